@@ -1,6 +1,6 @@
 //! `pyramid recover`: a data directory from the object store and the key file alone.
 //!
-//! What is recovered, and how, is decided in `pyramid_writer::recover`. Here are the files beside it that a
+//! What is recovered, and how, is decided in `pyramid_writer::objects::recover`. Here are the files beside it that a
 //! `pyramid dev` needs: its key file, and what it remembers of its object store.
 
 mod print;
@@ -13,10 +13,10 @@ use anyhow::{Context, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::ObjectArgs;
-use pyramid_writer::data_dir::{self, Contents, DataDir, Identity};
-use pyramid_writer::disk::RealDisk;
-use pyramid_writer::recover::{Error, Options, Progress, Recovery, Report, Source};
-use pyramid_writer::wal;
+use pyramid_writer::log::data_dir::{self, Contents, DataDir, Identity};
+use pyramid_writer::log::disk::RealDisk;
+use pyramid_writer::log::wal;
+use pyramid_writer::objects::recover::{Error, Options, Progress, Recovery, Report, Source};
 use tokio::sync::watch;
 
 use crate::connection::DATA_DIR;

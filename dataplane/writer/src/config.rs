@@ -9,10 +9,10 @@ use pyramid_storage::object_store::{S3Options, SettingsError, StoreSettings};
 use pyramid_storage::{ClusterId, ObjectNames};
 use pyramid_telemetry::logs;
 
-use crate::checkpoint::keeper::CHECKPOINT_BYTES;
+use crate::log::raft::Timing;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
-use crate::raft::Timing;
-use crate::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, Defaults};
+use crate::objects::checkpoint::keeper::CHECKPOINT_BYTES;
+use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, Defaults};
 
 /// Bytes in flight of one stream. Unit: bytes.
 const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
@@ -249,7 +249,7 @@ pub struct Config {
     /// Payloads kept in memory for readers. Unit: bytes.
     pub cache_bytes_max: u64,
     /// Bytes in flight, of all and of one stream.
-    pub admission: crate::admission::Limits,
+    pub admission: crate::log::admission::Limits,
     /// How the memory limit is divided.
     pub memory: MemoryShares,
     /// Elections.
@@ -342,7 +342,7 @@ impl ReplicaArgs {
             segment_bytes,
             checkpoint_bytes: CHECKPOINT_BYTES,
             cache_bytes_max: memory.cache,
-            admission: crate::admission::Limits {
+            admission: crate::log::admission::Limits {
                 process_bytes_max,
                 stream_bytes_max: process_bytes_max.min(STREAM_IN_FLIGHT_BYTES_MAX),
             },

@@ -6,7 +6,7 @@
 mod applied;
 mod log;
 
-use crate::data_dir::Identity;
+use crate::log::data_dir::Identity;
 
 /// Takes any bytes. Panics if they break something.
 pub type Target = fn(&[u8]);

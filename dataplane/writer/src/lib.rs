@@ -17,41 +17,15 @@
 //! Absent on purpose: a queue of records per reader; a second copy of what the log holds; decisions
 //! outside of [`state`].
 
-pub mod admin;
-pub mod admission;
-pub mod appender;
-pub mod attachments;
-pub mod checkpoint;
-pub mod chunks;
+pub mod api;
 pub mod config;
-mod configured;
-pub mod data_dir;
-pub mod disk;
-pub mod entry;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod health;
-pub mod keks;
-pub mod live;
-pub mod live_index;
-pub mod log_time;
+pub mod log;
 pub mod member;
 pub mod memory;
-mod messages;
 pub mod metrics;
-mod observed;
+pub mod objects;
 mod ops;
-pub mod ports;
-pub mod raft;
-mod raft_thread;
-pub mod recover;
 pub mod replica;
-pub mod rights;
-pub mod service;
-mod shared_volume;
-pub mod shipper;
-pub mod snapshot;
 pub mod state;
-mod stats;
-pub mod view;
-pub mod wal;

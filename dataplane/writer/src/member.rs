@@ -1,5 +1,9 @@
 //! [`Member`]: a replica that holds data of a cluster, as the services see it.
 
+pub mod attachments;
+pub mod rights;
+pub(crate) mod stats;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,20 +14,20 @@ use pyramid_protocol::{Entropy, Threads};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Admission;
-use crate::appender::{AppenderHandle, Use};
-use crate::attachments::Attachments;
-use crate::chunks::Chunks;
-use crate::data_dir::Identity;
-use crate::disk::Disk;
+use crate::api::service::{command_failure, control_refusal, wal_full};
+use crate::log::admission::Admission;
+use crate::log::appender::{AppenderHandle, Use};
+use crate::log::data_dir::Identity;
+use crate::log::disk::Disk;
+use crate::log::raft::Consensus;
+use crate::log::wal::{Usage, Wal};
+use crate::member::attachments::Attachments;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::raft::Consensus;
-use crate::service::{command_failure, control_refusal, wal_full};
-use crate::shipper::ShipperHandle;
+use crate::objects::chunks::Chunks;
+use crate::objects::shipper::ShipperHandle;
 use crate::state::ControlOutcome;
-use crate::view::View;
-use crate::wal::{Usage, Wal};
+use crate::state::view::View;
 
 /// How often the volume is asked for its free bytes.
 const FREE_DISK_EVERY: Duration = Duration::from_secs(10);

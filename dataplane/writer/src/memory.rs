@@ -7,7 +7,7 @@
 //! | calls | connections, sessions, requests that arrive or wait for earlier ones | [`ClientMemory`] |
 //! | reads | open calls of `Read` and `Watch`, chunks that the Writer reads for them | [`ClientMemory`] |
 //! | answers | answers that clients have not taken | [`ClientMemory`] |
-//! | in flight | appends without an answer | [`Admission`](crate::admission::Admission) |
+//! | in flight | appends without an answer | [`Admission`](crate::log::admission::Admission) |
 //! | cache | payloads kept for readers | the write-ahead log |
 //! | live index | places of live records | the shipper, which slows appends down |
 //! | uploads | chunks that are built and uploaded | the shipper, by their size |

@@ -1,5 +1,8 @@
 //! Health and metrics of a replica, from the first moment to the last.
 
+pub(crate) mod health;
+pub(crate) mod observed;
+
 use std::fmt;
 use std::sync::Arc;
 
@@ -15,11 +18,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-use crate::disk::Disk;
-use crate::health::Vitals;
+use crate::log::disk::Disk;
 use crate::member::Phase;
 use crate::metrics::{self, Collected, Metrics, Port};
-use crate::observed::{ObservedDisk, ObservedStore};
+use crate::ops::health::Vitals;
+use crate::ops::observed::{ObservedDisk, ObservedStore};
 
 /// What is watched of a replica, and who may look at it.
 pub(crate) struct Ops {

@@ -34,20 +34,20 @@ use self::opening::found_here;
 pub use self::opening::wal_config;
 use self::recovering::recover;
 use self::running::{Running, failed};
-use crate::admin::{Found, Founding};
-use crate::checkpoint;
+use crate::api::admin::{Found, Founding};
+use crate::api::ports;
 use crate::config::Config;
-use crate::data_dir::{self, Contents, DataDir};
-use crate::disk::Disk;
-use crate::health::Vitals;
-use crate::keks::HeldKeks;
+use crate::log::data_dir::{self, Contents, DataDir};
+use crate::log::disk::Disk;
+use crate::log::wal;
 use crate::member::Phase;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
+use crate::objects::checkpoint;
+use crate::objects::keks::HeldKeks;
+use crate::objects::shipper::bucket;
 use crate::ops::Ops;
-use crate::ports;
-use crate::shipper::bucket;
-use crate::wal;
+use crate::ops::health::Vitals;
 
 /// The node that founds a cluster. Later ones get theirs from the log.
 const FOUNDER: u64 = 1;
@@ -278,7 +278,7 @@ async fn end_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
 struct Parts {
     config: Config,
     wal: wal::Config,
-    /// See [`crate::disk::Lock::place`].
+    /// See [`crate::log::disk::Lock::place`].
     place: String,
     disk: Arc<dyn Disk>,
     store: Arc<dyn ObjectStore>,

@@ -20,9 +20,11 @@
 mod append;
 mod chunks;
 mod control;
+pub mod entry;
 mod image;
 mod incarnation;
 mod keys;
+pub mod live_index;
 mod outcome;
 mod producers;
 mod retention;
@@ -30,6 +32,7 @@ mod shards;
 mod snapshots;
 mod stream;
 mod subscriptions;
+pub mod view;
 
 pub use chunks::Chunks;
 pub use control::{CLUSTER_ID_LEN, IDENTITY_BYTES_MAX, WRAPPED_KEY_LEN};
@@ -49,7 +52,7 @@ use std::sync::Arc;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{SpiffeId, StreamId, StreamName};
 
-use crate::entry::{Entry, LogId, Stamp};
+use crate::state::entry::{Entry, LogId, Stamp};
 use shards::Shards;
 use subscriptions::Subscriptions;
 

@@ -141,8 +141,11 @@ const NEVER: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
 const OPTIONAL: [&str; 5] = ["aws-sdk-s3", "aws-config", "kube", "k8s-openapi", "schemars"];
 
 /// The only places that may name openraft's types, so that an upgrade touches few files.
-const OPENRAFT_PLACES: [&str; 3] =
-    ["dataplane/writer/src/raft.rs", "dataplane/writer/src/raft/", "dataplane/writer/tests/"];
+const OPENRAFT_PLACES: [&str; 3] = [
+    "dataplane/writer/src/log/raft.rs",
+    "dataplane/writer/src/log/raft/",
+    "dataplane/writer/tests/",
+];
 
 /// Package → packages that its manifest names, for whatever purpose.
 type Manifests = BTreeMap<String, BTreeSet<String>>;
@@ -412,9 +415,9 @@ fn openraft_elsewhere_is_found() {
         ["dataplane/writer/src/state.rs names a type of openraft"]
     );
     assert_eq!(
-        openraft_elsewhere(&with("dataplane/writer/src/raft/wire.rs")),
+        openraft_elsewhere(&with("dataplane/writer/src/log/raft/wire.rs")),
         Vec::<String>::new()
     );
-    let comment = File::new("dataplane/writer/src/wal.rs", "// openraft's first entry.");
+    let comment = File::new("dataplane/writer/src/log/wal.rs", "// openraft's first entry.");
     assert_eq!(openraft_elsewhere(&[comment]), Vec::<String>::new());
 }

@@ -1,7 +1,7 @@
 //! What was recovered, for people and for programs.
 
 use pyramid_storage::ObjectNames;
-use pyramid_writer::recover::{LostStream, Report};
+use pyramid_writer::objects::recover::{LostStream, Report};
 use serde_json::{Value, json};
 
 use crate::log_time;

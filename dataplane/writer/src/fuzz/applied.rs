@@ -8,10 +8,10 @@ use pyramid_protocol::pb::stored::v1::{self as stored, command::Command};
 use pyramid_protocol::{Offset, StreamId};
 use sha2::{Digest, Sha256};
 
-use crate::checkpoint::{self, Checkpoint};
-use crate::disk::{Disk, SimDisk};
-use crate::entry::{self, Entry, Kind, LogId, Op, Stamp};
-use crate::live_index::LiveIndex;
+use crate::log::disk::{Disk, SimDisk};
+use crate::objects::checkpoint::{self, Checkpoint};
+use crate::state::entry::{self, Entry, Kind, LogId, Op, Stamp};
+use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State};
 
 const CLUSTER: [u8; 16] = [7; 16];

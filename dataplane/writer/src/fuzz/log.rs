@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::data_dir::Identity;
-use crate::disk::{Disk, SimDisk};
-use crate::wal::block::{self, Header, Place};
-use crate::wal::frame::{self, Frame, SegmentHead};
-use crate::wal::{self, Config, LogEntry, LogId, Purged, Vote, Wal};
+use crate::log::data_dir::Identity;
+use crate::log::disk::{Disk, SimDisk};
+use crate::log::wal::block::{self, Header, Place};
+use crate::log::wal::frame::{self, Frame, SegmentHead};
+use crate::log::wal::{self, Config, LogEntry, LogId, Purged, Vote, Wal};
 
 const IDENTITY: Identity =
     Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };

@@ -10,12 +10,12 @@ use pyramid_protocol::{Offset, StreamName};
 use pyramid_telemetry::metrics::{Collector, Scrape, Unit};
 use tokio::sync::watch;
 
-use crate::attachments::Pusher;
-use crate::health::Vitals;
-use crate::live_index::LiveIndex;
+use crate::log::raft::Consensus;
+use crate::member::attachments::Pusher;
 use crate::member::{Member, Phase};
 use crate::memory::Share;
-use crate::raft::Consensus;
+use crate::ops::health::Vitals;
+use crate::state::live_index::LiveIndex;
 use crate::state::{State, Stream};
 
 /// Most series of one kind. Of more streams there are only totals; of more lags, the largest.

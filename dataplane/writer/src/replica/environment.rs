@@ -10,8 +10,8 @@ use pyramid_tls::Tls;
 
 use super::{Error, settings};
 use crate::config::Config;
-use crate::disk::{Disk, RealDisk};
-use crate::keks::HeldKeks;
+use crate::log::disk::{Disk, RealDisk};
+use crate::objects::keks::HeldKeks;
 
 /// What differs between production and a simulation.
 pub struct Environment {

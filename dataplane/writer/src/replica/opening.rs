@@ -9,11 +9,11 @@ use tokio::task::JoinSet;
 
 use super::recovering::ToRecover;
 use super::{Error, FOUNDER, Parts};
-use crate::checkpoint;
 use crate::config::Config;
-use crate::data_dir::{self, Contents, DataDir, Identity};
-use crate::disk::Disk;
-use crate::wal::{self, Wal};
+use crate::log::data_dir::{self, Contents, DataDir, Identity};
+use crate::log::disk::Disk;
+use crate::log::wal::{self, Wal};
+use crate::objects::checkpoint;
 
 /// What a flush takes on a clock that is stopped.
 const FLUSH_TAKES: Duration = Duration::from_millis(1);

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Parts;
-use crate::data_dir::DataDir;
-use crate::recover::{Error, Options, Progress, Recovery, Report, Source};
+use crate::log::data_dir::DataDir;
+use crate::objects::recover::{Error, Options, Progress, Recovery, Report, Source};
 
 /// Between two attempts while the object store fails. Each attempt has retried its calls for a minute.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -122,7 +122,7 @@ mod tests {
     use pyramid_protocol::{Offset, StreamId};
 
     use super::*;
-    use crate::recover::RecoveredStream;
+    use crate::objects::recover::RecoveredStream;
 
     #[test]
     fn the_operator_can_read_what_many_streams_have_lost() {

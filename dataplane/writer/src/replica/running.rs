@@ -14,23 +14,23 @@ use tokio_util::sync::CancellationToken;
 
 use super::opening::{Held, read_back};
 use super::{Error, Parts, settings};
-use crate::admission::Admission;
-use crate::appender::{Appender, AppenderHandle};
-use crate::attachments::Attachments;
-use crate::checkpoint::Kept;
-use crate::checkpoint::keeper::{self, Keeper};
-use crate::chunks::Chunks;
 use crate::config::Config;
-use crate::data_dir::Identity;
+use crate::log::admission::Admission;
+use crate::log::appender::{Appender, AppenderHandle};
+use crate::log::data_dir::Identity;
+use crate::log::raft::{self, Consensus};
+use crate::log::raft_thread::RaftThread;
+use crate::log::wal::Wal;
+use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
-use crate::raft::{self, Consensus};
-use crate::raft_thread::RaftThread;
-use crate::shared_volume::SharedVolume;
-use crate::shipper::bucket::{Bucket, Claimant};
-use crate::shipper::{Shipper, ShipperHandle};
-use crate::snapshot::Publisher;
-use crate::view::View;
-use crate::wal::Wal;
+use crate::objects::checkpoint::Kept;
+use crate::objects::checkpoint::keeper::{self, Keeper};
+use crate::objects::chunks::Chunks;
+use crate::objects::shared_volume::SharedVolume;
+use crate::objects::shipper::bucket::{Bucket, Claimant};
+use crate::objects::shipper::{Shipper, ShipperHandle};
+use crate::objects::snapshot::Publisher;
+use crate::state::view::View;
 
 /// How long a start waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use super::State;
 use super::outcome::{Appended, Applied, Grown, Outcome, Refused, Written};
 use super::producers::Known;
 use super::stream::Stream;
-use crate::entry::Op;
+use crate::state::entry::Op;
 
 /// What the checks of an append came to.
 enum Verdict {

@@ -13,7 +13,7 @@ use super::outcome::{Change, ControlOutcome, ControlRefused};
 use super::producers::Init;
 use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use super::{Chunks, State};
-use crate::entry::LogId;
+use crate::state::entry::LogId;
 
 /// Length of a cluster id. Unit: bytes.
 pub const CLUSTER_ID_LEN: usize = 16;

@@ -19,7 +19,7 @@ use super::snapshots::check_snapshot;
 use super::stream::{DIGEST_LEN, Stream};
 use super::subscriptions::Subscriptions;
 use super::{Chunks, Incarnation, State};
-use crate::entry::{FEATURE_LEVEL_MAX, LogId};
+use crate::state::entry::{FEATURE_LEVEL_MAX, LogId};
 
 /// The index of a log id that is not there.
 const NO_INDEX: u64 = u64::MAX;

@@ -5,7 +5,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use super::control::{Result, WRAPPED_KEY_LEN, invalid};
 use super::outcome::{Change, ControlOutcome, ControlRefused};
 use super::{State, Stream};
-use crate::entry::LogId;
+use crate::state::entry::LogId;
 
 impl State {
     /// The KEK that wraps, as the log was told last; empty: it was not told yet.

@@ -9,7 +9,7 @@ mod random;
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1 as stored;
 
-use crate::entry::{Entry, LogId, Op, Stamp};
+use crate::state::entry::{Entry, LogId, Op, Stamp};
 use crate::state::{Appended, ControlOutcome, ControlRefused, Deleting, Outcome, Refused};
 
 /// Everything that ever happened.

@@ -5,7 +5,7 @@
 
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
-use crate::entry::LogId;
+use crate::state::entry::LogId;
 
 /// All that `State::apply` has to say about one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]

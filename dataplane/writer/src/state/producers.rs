@@ -8,7 +8,7 @@ use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 
 use super::outcome::{ControlRefused, ProducerReady, Refused};
-use crate::entry::{self, Op};
+use crate::state::entry::{self, Op};
 
 /// The producers of one stream, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use pyramid_protocol::{Offset, StreamId};
 use super::control::Result;
 use super::outcome::{Change, ControlOutcome, ControlRefused};
 use super::{State, Stream};
-use crate::entry::LogId;
+use crate::state::entry::LogId;
 
 impl State {
     pub(super) fn trim(

@@ -7,7 +7,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use super::State;
 use super::control::{Result, SHA256_LEN, invalid};
 use super::outcome::{ControlOutcome, ControlRefused};
-use crate::entry::LogId;
+use crate::state::entry::LogId;
 
 impl State {
     /// The newest snapshot that was published. Entries up to its index may be purged.

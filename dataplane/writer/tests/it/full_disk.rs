@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pyramid_protocol::pb::v1::{GetInfoRequest, Reason};
 use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
 use pyramid_storage::{ObjectKey, ObjectStore};
-use pyramid_writer::disk::{Disk, File, Lock, Volume};
+use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
 use tokio::time::{sleep, timeout};
 
 use crate::machine::Machine;

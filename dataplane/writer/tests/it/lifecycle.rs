@@ -11,7 +11,7 @@ use pyramid_protocol::SystemEntropy;
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_storage::Keks;
-use pyramid_writer::disk::SimDisk;
+use pyramid_writer::log::disk::SimDisk;
 use pyramid_writer::replica::Environment;
 
 use crate::certificates::certificates;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_storage::object_store::FaultRates;
-use pyramid_writer::admission::Limits;
 use pyramid_writer::config::Config;
+use pyramid_writer::log::admission::Limits;
 use tokio::time::{sleep, timeout};
 
 use crate::machine::Machine;

@@ -13,10 +13,10 @@ use pyramid_protocol::{Offset, SystemEntropy, Threads};
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::{ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
 use pyramid_telemetry::logs;
-use pyramid_writer::checkpoint;
-use pyramid_writer::data_dir::DataDir;
-use pyramid_writer::disk::SimDisk;
-use pyramid_writer::recover::{
+use pyramid_writer::log::data_dir::DataDir;
+use pyramid_writer::log::disk::SimDisk;
+use pyramid_writer::objects::checkpoint;
+use pyramid_writer::objects::recover::{
     Error, Options, Progress, RecoveredStream, Recovery, Report, Source,
 };
 use pyramid_writer::replica;

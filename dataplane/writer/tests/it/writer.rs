@@ -15,7 +15,7 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_protocol::{Batch, Records, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore};
 use pyramid_writer::config::{Args, Config};
-use pyramid_writer::raft::Timing;
+use pyramid_writer::log::raft::Timing;
 use pyramid_writer::replica::{self, Environment};
 use tempfile::TempDir;
 use tokio::sync::oneshot;

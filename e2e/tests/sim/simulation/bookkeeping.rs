@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::MemoryStore;
-use pyramid_writer::disk::OperationKind;
+use pyramid_writer::log::disk::OperationKind;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};

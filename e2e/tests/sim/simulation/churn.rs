@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1::{
 };
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_store::FaultRates;
-use pyramid_writer::checkpoint;
+use pyramid_writer::objects::checkpoint;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};

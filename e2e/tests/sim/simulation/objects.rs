@@ -6,11 +6,11 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use pyramid_storage::verify::{self, Options};
 use pyramid_storage::{ClusterId, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
-use pyramid_writer::checkpoint;
-use pyramid_writer::data_dir::{Contents, DataDir};
-use pyramid_writer::entry::Entry;
+use pyramid_writer::log::data_dir::{Contents, DataDir};
+use pyramid_writer::log::wal::Wal;
+use pyramid_writer::objects::checkpoint;
 use pyramid_writer::state::State;
-use pyramid_writer::wal::Wal;
+use pyramid_writer::state::entry::Entry;
 
 use super::founding::CLUSTER;
 use super::machine::Machine;

@@ -10,8 +10,8 @@ use pyramid_protocol::{Offset, SeededEntropy, StreamId};
 use stored::command::Command;
 
 use super::{Answer, MStream, Model};
-use crate::entry::{Entry, LogId, Stamp};
-use crate::live_index::LiveIndex;
+use crate::state::entry::{Entry, LogId, Stamp};
+use crate::state::live_index::LiveIndex;
 use crate::state::{Applied, Incarnation, State};
 use generator::Generator;
 

@@ -119,7 +119,8 @@ fn an_expectation_of_a_later_epoch_is_not_judged() {
 fn a_closed_stream_takes_nothing_until_it_is_opened() {
     let mut log = Log::with_orders(1);
     log.command(set_closed(ORDERS, true));
-    let of_revision = |stream_revision| crate::entry::Op { stream_revision, ..op(ORDERS, 1) };
+    let of_revision =
+        |stream_revision| crate::state::entry::Op { stream_revision, ..op(ORDERS, 1) };
     let stale = |revision| Outcome::Refused(Refused::StaleRevision { revision });
     assert_eq!(log.not_written(of_revision(1)), stale(2));
     assert_eq!(log.not_written(of_revision(2)), Outcome::Refused(Refused::Closed));
@@ -147,15 +148,16 @@ fn checks_are_made_in_the_order_that_is_written_down() {
     let stale = Outcome::Refused(Refused::StaleRevision { revision: 2 });
     assert_eq!(log.not_written(wrong), stale);
     // Closed before producer and expectation.
-    let wrong = crate::entry::Op { stream_revision: 2, ..wrong };
+    let wrong = crate::state::entry::Op { stream_revision: 2, ..wrong };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Closed));
     // Producer before expectation.
     log.command(set_closed(ORDERS, false));
-    let wrong = crate::entry::Op { stream_revision: 3, ..wrong };
+    let wrong = crate::state::entry::Op { stream_revision: 3, ..wrong };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Fenced { epoch: 1 }));
-    let wrong = crate::entry::Op { stream_revision: 3, ..expecting(from(wrong, 1, 2), 9, 0) };
+    let wrong =
+        crate::state::entry::Op { stream_revision: 3, ..expecting(from(wrong, 1, 2), 9, 0) };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::EpochAhead { epoch: 0 }));
-    let right = crate::entry::Op { expectation: None, ..wrong };
+    let right = crate::state::entry::Op { expectation: None, ..wrong };
     assert_eq!(log.appended(right), 7);
 }
 

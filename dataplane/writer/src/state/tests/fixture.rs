@@ -5,8 +5,8 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Offset, StreamId};
 use stored::command::Command;
 
-use crate::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
-use crate::live_index::LiveIndex;
+use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
+use crate::state::live_index::LiveIndex;
 use crate::state::{Applied, ControlOutcome, ControlRefused, Outcome, ProducerReady, State};
 
 /// Log time of the first entry.

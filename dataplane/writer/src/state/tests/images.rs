@@ -3,7 +3,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use stored::command::Command;
 
 use super::fixture::*;
-use crate::entry::{Entry, LogId};
+use crate::state::entry::{Entry, LogId};
 use crate::state::{ControlOutcome, State};
 
 /// A state with something in every part.

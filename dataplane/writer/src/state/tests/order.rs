@@ -3,7 +3,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use stored::command::Command;
 
 use super::fixture::*;
-use crate::entry::{Entry, LogId, Stamp};
+use crate::state::entry::{Entry, LogId, Stamp};
 use crate::state::{ControlOutcome, ControlRefused, Outcome, Refused, State};
 
 fn batch(stamp: Stamp) -> Entry {

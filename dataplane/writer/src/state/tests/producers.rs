@@ -1,7 +1,7 @@
 use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
 
 use super::fixture::*;
-use crate::entry::Op;
+use crate::state::entry::Op;
 use crate::state::{
     Appended, ControlOutcome, ControlRefused, IDENTITY_BYTES_MAX, Outcome, ProducerReady, Refused,
 };

@@ -14,7 +14,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{StreamId, SystemEntropy};
 use pyramid_storage::object_store::{self, Condition, FaultRates, Listing, Object, Version};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
-use pyramid_writer::recover::{Error, Options};
+use pyramid_writer::objects::recover::{Error, Options};
 use tokio::sync::Notify;
 
 use super::{

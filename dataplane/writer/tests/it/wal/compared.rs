@@ -7,7 +7,7 @@ use std::sync::{
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_writer::{
+use pyramid_writer::log::{
     disk::SimDisk,
     wal::{Driver, LogEntry, LogId, Wal},
 };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-use pyramid_writer::disk::{OperationKind, SimDisk};
-use pyramid_writer::wal::Wal;
+use pyramid_writer::log::disk::{OperationKind, SimDisk};
+use pyramid_writer::log::wal::Wal;
 
 use crate::tell;
 

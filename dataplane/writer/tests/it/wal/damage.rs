@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pyramid_writer::{
+use pyramid_writer::log::{
     data_dir::Identity,
     disk::{Disk as _, SimDisk},
     wal::{self, LogEntry, LogId, OpenError, Vote, Wal},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pyramid_writer::{
+use pyramid_writer::log::{
     disk::{Disk as _, OperationKind, SimDisk, Volume},
     wal::{Config, Driver, Fatal, LogEntry, LogId, Purged, Turn, Wal},
 };

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use pyramid_writer::wal::{Callback, LogEntry, LogId, Opened, Purged, Vote, Wal};
+use pyramid_writer::log::wal::{Callback, LogEntry, LogId, Opened, Purged, Vote, Wal};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Atom {

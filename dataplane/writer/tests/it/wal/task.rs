@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_writer::{
+use pyramid_writer::log::{
     disk::OperationKind,
     wal::{Error, Fatal, LogEntry, LogId},
 };

@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use pyramid_protocol::SystemEntropy;
-use pyramid_writer::{
+use pyramid_writer::log::{
     data_dir::{Contents, DataDir},
     disk::RealDisk,
     wal::{Config, LogEntry, LogId, Purged, Vote, Wal},

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pyramid_writer::{
+use pyramid_writer::log::{
     data_dir::Identity,
     disk::SimDisk,
     wal::{self, Config, Driver, LogEntry, LogId, Opened, Purged, Turn, Vote, Wal},

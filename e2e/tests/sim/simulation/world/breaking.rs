@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pyramid_storage::object_store::{Call, Fault as StoreFault, FaultRates};
-use pyramid_writer::disk::Disk;
+use pyramid_writer::log::disk::Disk;
 use rand::RngExt;
 
 use super::{DOWN_MAX, HELD_MAX, Next, World};

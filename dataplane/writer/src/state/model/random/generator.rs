@@ -8,7 +8,7 @@ use pyramid_protocol::{Entropy, Offset, SeededEntropy, StreamId};
 use stored::command::Command;
 
 use super::super::{MStream, Model};
-use crate::entry::{Entry, Expectation, Op, Producer, Stamp};
+use crate::state::entry::{Entry, Expectation, Op, Producer, Stamp};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const DAY_MS: u64 = 86_400_000;

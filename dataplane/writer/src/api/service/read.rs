@@ -1,0 +1,460 @@
+//! `Writer.Read`: chunks first, then live batches, then what is appended.
+//!
+//! One position walks through the stream; what comes next is decided anew at each step from the
+//! applied state. So nothing is lost or sent twice when a range moves from the log to the object
+//! store in the middle of a read.
+
+mod start;
+
+use std::sync::Arc;
+
+use futures::{Stream, stream};
+use pyramid_protocol::limits::LOCATIONS_PER_READ_MAX;
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, read_response::Item};
+use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
+use pyramid_storage::chunk::{ChunkReader, ReadError, Start as ChunkStart};
+use pyramid_storage::object_store;
+use pyramid_telemetry::logs;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::answer;
+use super::streams::{leaders_word, parse_name, present, resolve, wait_for};
+use crate::log::live;
+use crate::member::Member;
+use crate::member::rights::{Caller, Right};
+use crate::memory::{Account, HeldMemory, Share};
+use crate::metrics::{Call, SentFrom};
+use crate::state::view::Subscription;
+use crate::state::{State, Stream as StreamState};
+
+/// Bytes of batches in one item; a larger batch goes alone. A reader that stands still holds an item
+/// or two in memory, in buffers of up to twice their size.
+const ITEM_BYTES_MAX: usize = 256 << 10;
+
+/// The same for the first items; later ones grow with what was taken before. A connection takes
+/// some items also for a reader that takes nothing: so thousands of such readers hold little.
+const FIRST_ITEM_BYTES_MAX: usize = 16 << 10;
+
+/// Answers of one connection that the client has not taken, above which all its items are as short as the
+/// first ones. Unit: bytes.
+const UNTAKEN_BYTES_MAX: usize = 4 << 20;
+
+/// Memory of a chunk that the Writer reads for a caller: a few frames ahead, as they are stored and in
+/// clear. Unit: bytes.
+const OPEN_CHUNK_BYTES: usize = 2 << 20;
+
+/// The items of one read, to its end.
+pub(super) fn items(
+    member: Arc<Member>,
+    caller: Caller,
+    account: Account,
+    request: pb::ReadRequest,
+) -> impl Stream<Item = Result<pb::ReadResponse, Status>> {
+    let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
+    let walk = Walk::Begins(member, caller, account, request);
+    stream::unfold((walk, shutdown, metrics), |(walk, shutdown, metrics)| async move {
+        // Without a word, a reader could take the end of the process for the end of the stream.
+        let (item, walk) = tokio::select! {
+            biased;
+            next = walk.next() => next?,
+            () = shutdown.cancelled() => (Item::Refused(answer::stops()), Walk::Ended),
+        };
+        if let Item::Refused(refusal) = &item {
+            metrics.refused(Call::Read, refusal);
+        }
+        Some((Ok(pb::ReadResponse { item: Some(item) }), (walk, shutdown, metrics)))
+    })
+}
+
+enum Walk {
+    Begins(Arc<Member>, Caller, Account, pb::ReadRequest),
+    Goes(Box<Reader>),
+    Ended,
+}
+
+impl Walk {
+    async fn next(self) -> Option<(Item, Self)> {
+        match self {
+            Self::Begins(member, caller, account, request) => {
+                match begin(member, caller, account, request).await {
+                    Ok((start, reader)) => Some((Item::Start(start), Self::Goes(Box::new(reader)))),
+                    Err(refusal) => Some((Item::Refused(refusal), Self::Ended)),
+                }
+            }
+            Self::Goes(mut reader) => match reader.next().await {
+                Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Ended)),
+                Ok(Some(item)) => Some((item, Self::Goes(reader))),
+                Ok(None) => None,
+                Err(refusal) => Some((Item::Refused(refusal), Self::Ended)),
+            },
+            Self::Ended => None,
+        }
+    }
+}
+
+struct Reader {
+    member: Arc<Member>,
+    caller: Caller,
+    account: Account,
+    /// Moves when the right to read may have been taken.
+    configuration: watch::Receiver<u64>,
+    /// Moves with it if that is because of a subscription. Else the stream itself has changed.
+    subscriptions: watch::Receiver<()>,
+    name: StreamName,
+    stream_id: StreamId,
+    /// All before it is sent.
+    position: Offset,
+    follow: bool,
+    want_locations: bool,
+    left: Left,
+    /// Bytes of all batches so far.
+    sent_bytes: u64,
+    locations_sent: usize,
+    caught_up: bool,
+    subscription: Subscription,
+    chunk: Option<OpenChunk>,
+    /// Where a chunk did not verify at the first try.
+    damaged_at: Option<Offset>,
+}
+
+/// A chunk that the Writer reads for the caller.
+struct OpenChunk {
+    reader: ChunkReader,
+    _held: HeldMemory,
+}
+
+/// What may still be sent. The first batch is always sent.
+struct Left {
+    records: Option<u64>,
+    bytes: Option<u64>,
+    untouched: bool,
+}
+
+/// What comes next.
+enum Step {
+    Chunk(Arc<StreamState>, ChunkRef),
+    Live { end: Offset },
+    CaughtUp { next: Offset },
+}
+
+async fn begin(
+    member: Arc<Member>,
+    caller: Caller,
+    account: Account,
+    request: pb::ReadRequest,
+) -> Result<(pb::ReadStart, Reader), Refusal> {
+    let name = parse_name(&request.stream)?;
+    leaders_word(&member).await?;
+    let configuration = member.view.configuration();
+    let subscriptions = member.view.subscriptions();
+    let stream = resolve(&member, &caller, Right::Read, &name, request.stream_id)?;
+    account.confirm_rights();
+    wait_for(&member, stream.id, request.min_next_offset).await?;
+    let subscription = member.view.subscribe([stream.id].into());
+    let (stream, epoch) = member.view.read(|state, _| {
+        let stream = present(state, &caller, name.as_str(), stream.id)?;
+        caller.check(Right::Read, stream, state)?;
+        Ok::<_, Refusal>((Arc::clone(stream), state.epoch()))
+    })?;
+    let position = start::find(&member, &caller, &account, &stream, epoch, &request).await?;
+    let start = pb::ReadStart {
+        position: Some(Position { stream_id: stream.id, epoch, offset: position }.into()),
+        first_offset: stream.first.get(),
+        next_offset: stream.next.get(),
+    };
+    let limit = |limit: u64| (limit > 0).then_some(limit);
+    let left = Left {
+        records: limit(request.max_records),
+        bytes: limit(request.max_bytes),
+        untouched: true,
+    };
+    let reader = Reader {
+        stream_id: stream.id,
+        name,
+        position,
+        follow: request.follow,
+        want_locations: request.want_locations,
+        left,
+        sent_bytes: 0,
+        locations_sent: 0,
+        caught_up: false,
+        subscription,
+        chunk: None,
+        damaged_at: None,
+        configuration,
+        subscriptions,
+        caller,
+        account,
+        member,
+    };
+    Ok((start, reader))
+}
+
+fn trimmed(stream: &StreamState, offset: Offset) -> Refusal {
+    Refusal::new(
+        Reason::Trimmed,
+        format!("offset {offset} is trimmed; the first kept record is {}", stream.first),
+    )
+    .with_detail(Detail::FirstOffset(stream.first.get()))
+}
+
+fn open(
+    member: &Member,
+    account: &Account,
+    stream: &StreamState,
+    chunk: ChunkRef,
+    start: ChunkStart,
+) -> Result<OpenChunk, Refusal> {
+    let held = account.hold(Share::Reads, OPEN_CHUNK_BYTES)?;
+    let reader = member.chunks.read(stream, chunk, start).map_err(|error| {
+        tracing::error!(
+            stream = %stream.id,
+            error = logs::causes(&error),
+            "a chunk cannot be opened"
+        );
+        Refusal::new(Reason::Unavailable, "the stream's key cannot be opened; see the Writer's log")
+    })?;
+    Ok(OpenChunk { reader, _held: held })
+}
+
+fn chunk_refusal(error: &ReadError) -> Refusal {
+    match error {
+        ReadError::Damaged(damaged) => {
+            tracing::error!(%damaged, "a stored chunk does not verify");
+            Refusal::new(
+                Reason::Damaged,
+                format!("{damaged}; the rest of it is not returned, restore the object"),
+            )
+        }
+        // State refers to it, so it was there.
+        ReadError::Store(object_store::Error::NotFound { key }) => {
+            tracing::error!(key, "a stored chunk is missing");
+            Refusal::new(
+                Reason::Damaged,
+                format!("{key} is missing from the object store; restore the object"),
+            )
+        }
+        ReadError::Store(store) => {
+            tracing::warn!(error = logs::causes(store), "a chunk cannot be read now");
+            Refusal::new(Reason::Unavailable, "the object store does not deliver; retry")
+        }
+    }
+}
+
+impl Reader {
+    async fn next(&mut self) -> Result<Option<Item>, Refusal> {
+        loop {
+            self.check_right()?;
+            if self.left.is_used_up() || (self.caught_up && !self.follow) {
+                return Ok(None);
+            }
+            if let Some(batches) = self.read_chunk_on().await? {
+                if let Some(item) = self.send(SentFrom::Chunk, batches)? {
+                    return Ok(Some(item));
+                }
+                continue;
+            }
+            match self.member.view.read(|state, _| self.step(state))? {
+                Step::Chunk(stream, chunk) if self.want_locations => {
+                    let located = self.locate(&stream, &chunk).await?;
+                    // The object store took its time; keys are not for who lost the right meanwhile.
+                    self.check_right()?;
+                    return Ok(Some(located));
+                }
+                Step::Chunk(stream, chunk) => {
+                    let start = ChunkStart::Offset(self.position);
+                    self.chunk = Some(open(&self.member, &self.account, &stream, chunk, start)?);
+                }
+                Step::Live { end } => {
+                    let batches = self.read_live(end).await?;
+                    if let Some(item) = self.send(SentFrom::Live, batches)? {
+                        return Ok(Some(item));
+                    }
+                }
+                Step::CaughtUp { next } if !self.caught_up => {
+                    self.caught_up = true;
+                    return Ok(Some(Item::CaughtUp(pb::CaughtUp { next_offset: next.get() })));
+                }
+                Step::CaughtUp { .. } => {
+                    tokio::select! {
+                        _ = self.subscription.changed() => {}
+                        // The view lives as long as its reader.
+                        _ = self.subscriptions.changed() => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Looks again whether the caller may read, if anything was configured since the last look.
+    fn check_right(&mut self) -> Result<(), Refusal> {
+        if !self.configuration.has_changed().unwrap_or(false) {
+            return Ok(());
+        }
+        self.configuration.mark_unchanged();
+        self.member.view.read(|state, _| {
+            let stream = present(state, &self.caller, self.name.as_str(), self.stream_id)?;
+            self.caller.check(Right::Read, stream, state)
+        })
+    }
+
+    fn step(&self, state: &State) -> Result<Step, Refusal> {
+        let stream = present(state, &self.caller, self.name.as_str(), self.stream_id)?;
+        if self.position < stream.first {
+            return Err(trimmed(stream, self.position));
+        }
+        if self.position < stream.shipped {
+            let chunk = stream.chunks.from(self.position).next();
+            let chunk = chunk.filter(|chunk| chunk.base_offset <= self.position.get());
+            let chunk = chunk.ok_or_else(|| self.missing_record())?;
+            return Ok(Step::Chunk(Arc::clone(stream), chunk.clone()));
+        }
+        if self.position < stream.next {
+            return Ok(Step::Live { end: stream.next });
+        }
+        Ok(Step::CaughtUp { next: stream.next })
+    }
+
+    async fn locate(&mut self, stream: &StreamState, chunk: &ChunkRef) -> Result<Item, Refusal> {
+        if self.locations_sent == LOCATIONS_PER_READ_MAX {
+            return Ok(Item::Moved(pb::Moved { offset: self.position.get() }));
+        }
+        let location = self.member.chunks.locate(stream, chunk).await.map_err(|error| {
+            tracing::error!(
+                stream = %stream.id,
+                error = logs::causes(&error),
+                "a chunk cannot be located"
+            );
+            Refusal::new(Reason::Unavailable, "the chunk cannot be located now; retry")
+        })?;
+        self.locations_sent += 1;
+        self.member.metrics.locations.inc();
+        let records = chunk.next_offset - self.position.get();
+        self.left.take(records, chunk.plain_bytes);
+        self.position = Offset::new(chunk.next_offset);
+        Ok(Item::Chunk(location))
+    }
+
+    /// The next batches of the chunk that is being read; `None` when there is none, or no more.
+    async fn read_chunk_on(&mut self) -> Result<Option<Vec<Batch>>, Refusal> {
+        let Some(chunk) = &mut self.chunk else { return Ok(None) };
+        let batches = match chunk.reader.next().await {
+            Ok(batches) => batches,
+            // The bytes may have been changed on their way. What is damaged in the store is so again.
+            Err(ReadError::Damaged(damaged)) if self.damaged_at != Some(self.position) => {
+                tracing::warn!(%damaged, "a chunk did not verify and is read once more");
+                self.damaged_at = Some(self.position);
+                None
+            }
+            Err(error) => {
+                // Who stands still for long finds that it was trimmed, and its object deleted.
+                self.member.view.read(|state, _| self.step(state))?;
+                return Err(chunk_refusal(&error));
+            }
+        };
+        if batches.is_none() {
+            self.chunk = None;
+        }
+        Ok(batches)
+    }
+
+    async fn read_live(&self, end: Offset) -> Result<Vec<Batch>, Refusal> {
+        let Member { view, wal, .. } = &*self.member;
+        let bytes_max = if self.account.untaken_bytes() > UNTAKEN_BYTES_MAX {
+            FIRST_ITEM_BYTES_MAX
+        } else {
+            let bytes_max = usize::try_from(self.sent_bytes / 2).unwrap_or(ITEM_BYTES_MAX);
+            bytes_max.clamp(FIRST_ITEM_BYTES_MAX, ITEM_BYTES_MAX)
+        };
+        let read = live::read(view, wal, self.stream_id, self.position, end, bytes_max);
+        match read.await {
+            Ok(batches) => Ok(batches),
+            // Shipped in between: the next step finds the chunk.
+            Err(live::Error::Moved) => Ok(Vec::new()),
+            Err(error) => {
+                tracing::error!(
+                    stream = %self.stream_id,
+                    error = logs::causes(&error),
+                    "live records cannot be read"
+                );
+                Err(Refusal::new(
+                    Reason::Unavailable,
+                    "the log cannot be read; see its Writer's log",
+                ))
+            }
+        }
+    }
+
+    /// Shortens the first batch to the position, keeps the limits, moves the position.
+    fn send(&mut self, from: SentFrom, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
+        let mut encoded = Vec::with_capacity(batches.len());
+        for batch in batches {
+            if batch.next_offset() <= self.position {
+                continue;
+            }
+            let batch = if batch.base_offset < self.position {
+                batch.skip_to(self.position).map_err(|error| self.damaged(&error))?
+            } else {
+                batch.verify().map_err(|error| self.damaged(&error))?;
+                batch
+            };
+            if batch.base_offset != self.position {
+                return Err(self.missing_record());
+            }
+            let bytes = u64::try_from(batch.encoded_len()).unwrap_or(u64::MAX);
+            if !self.left.allows(u64::from(batch.record_count), bytes) {
+                self.left.use_up();
+                break;
+            }
+            self.left.take(u64::from(batch.record_count), bytes);
+            self.sent_bytes = self.sent_bytes.saturating_add(bytes);
+            self.position = batch.next_offset();
+            encoded.push(batch.encode());
+        }
+        self.member.metrics.sent(from, encoded.iter().map(bytes::Bytes::len).sum());
+        let batches = pb::ReadBatches { batches: encoded };
+        Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
+    }
+
+    /// Offsets of a stream have no gap, so this is a defect of the Writer. It concerns one stream:
+    /// the read ends, and the process continues to serve the others.
+    fn missing_record(&self) -> Refusal {
+        tracing::error!(
+            stream = %self.stream_id,
+            offset = %self.position,
+            "the record is neither in a chunk nor in the log"
+        );
+        let offset = self.position;
+        Refusal::new(Reason::Internal, format!("the Writer does not find the record {offset}"))
+    }
+
+    fn damaged(&self, error: &pyramid_protocol::batch::Error) -> Refusal {
+        tracing::error!(stream = %self.stream_id, %error, "records do not match their checksum");
+        Refusal::new(Reason::Damaged, error.to_string())
+    }
+}
+
+impl Left {
+    fn allows(&self, records: u64, bytes: u64) -> bool {
+        self.untouched
+            || (self.records.is_none_or(|left| records <= left)
+                && self.bytes.is_none_or(|left| bytes <= left))
+    }
+
+    fn take(&mut self, records: u64, bytes: u64) {
+        self.untouched = false;
+        self.records = self.records.map(|left| left.saturating_sub(records));
+        self.bytes = self.bytes.map(|left| left.saturating_sub(bytes));
+    }
+
+    fn use_up(&mut self) {
+        self.records = Some(0);
+    }
+
+    fn is_used_up(&self) -> bool {
+        !self.untouched && (self.records == Some(0) || self.bytes == Some(0))
+    }
+}

@@ -1,0 +1,11 @@
+//! The replicated log: admission, ordering, consensus, and the files that make entries durable.
+
+pub mod admission;
+pub mod appender;
+pub mod data_dir;
+pub mod disk;
+pub mod live;
+pub mod log_time;
+pub mod raft;
+pub(crate) mod raft_thread;
+pub mod wal;

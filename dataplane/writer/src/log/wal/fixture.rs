@@ -1,0 +1,22 @@
+//! An empty log, for the tests of those who use one.
+
+use std::sync::Arc;
+
+use crate::log::data_dir::Identity;
+use crate::log::disk::SimDisk;
+use crate::log::wal::{self, Config, Driver, Wal};
+
+/// It writes when it is told to.
+pub(crate) fn empty() -> (Wal, Driver) {
+    let disk = Arc::new(SimDisk::new());
+    let config = Config {
+        segment_bytes: 24 << 10,
+        block_bytes_max: 6 << 10,
+        entry_bytes_max: 6 << 10,
+        ..Config::new(1 << 20, 0)
+    };
+    let identity = Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+    wal::create(&*disk, &config, &identity).unwrap();
+    let (wal, _, driver) = Wal::open_driven(disk, config, &identity, None).unwrap();
+    (wal, driver)
+}

@@ -1,0 +1,337 @@
+//! What is readable: ids, the live cache, and where older entries lie.
+//!
+//! An entry is readable from the moment it is queued. It stays in the cache at
+//! least until it is flushed; from then on it may be read from its segment.
+//!
+//! The index of the segments is sparse: one [`Sample`] for each
+//! [`SAMPLE_BYTES`] of log, and one at the head of each segment, so that it
+//! stays true when the segments before go. Samples rise in index and in LSN. An entry of the
+//! log always lies at or behind the last sample whose index is not above its
+//! own, because what is written again after a cut is written further behind.
+
+use std::{
+    collections::VecDeque,
+    ops::{Range, RangeInclusive},
+};
+
+use crate::log::wal::{
+    Error, LogEntry, LogId, Purged, Vote,
+    frame::{Frame, SegmentHead},
+};
+
+/// A read of one entry walks at most about this far. Unit: bytes.
+const SAMPLE_BYTES: u64 = 256 << 10;
+
+/// The logical log. Pure.
+#[derive(Debug)]
+pub(crate) struct Log {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) committed: Option<LogId>,
+    pub(crate) purged: Option<Purged>,
+    pub(crate) opened_at: Option<u64>,
+    /// The index of the first entry; below `next` unless there is none.
+    first: u64,
+    /// The index that the next entry must have; `None`: the log never held one.
+    next: Option<u64>,
+    /// Where terms begin, rising in index.
+    terms: VecDeque<LogId>,
+    /// The last entries, without a gap up to the end of the log.
+    cache: VecDeque<Cached>,
+    cache_bytes: u64,
+    cache_bytes_max: u64,
+    samples: VecDeque<Sample>,
+}
+
+#[derive(Debug)]
+struct Cached {
+    entry: LogEntry,
+    /// The request that brought it. It may leave when that is flushed.
+    sequence: u64,
+}
+
+/// A block from which a walk can start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Sample {
+    /// The first entry in the block.
+    pub(crate) index: u64,
+    /// Where the block lies.
+    pub(crate) lsn: u64,
+}
+
+/// What lies before the segment that a scan begins with.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Before {
+    /// The first entry that can still be read; `None`: there is none before the scan.
+    pub(crate) first: Option<u64>,
+    /// Where terms begin, rising in index.
+    pub(crate) terms: Vec<LogId>,
+    /// The heads of the segments, rising in index.
+    pub(crate) samples: Vec<Sample>,
+}
+
+/// Frames of a log that cannot have been written in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Contradiction;
+
+impl Log {
+    pub(crate) fn new(cache_bytes_max: u64) -> Self {
+        Self {
+            vote: None,
+            committed: None,
+            purged: None,
+            opened_at: None,
+            first: 0,
+            next: None,
+            terms: VecDeque::new(),
+            cache: VecDeque::new(),
+            cache_bytes: 0,
+            cache_bytes_max,
+            samples: VecDeque::new(),
+        }
+    }
+
+    /// Begins behind the first segment of the log: `head` repeats what was said before it, and `next`
+    /// is the first entry in the block with that head, if there is one.
+    pub(crate) fn begin(&mut self, head: &SegmentHead, next: Option<u64>, before: &Before) {
+        self.vote = head.vote;
+        self.committed = head.committed;
+        self.purged = head.purged;
+        self.opened_at = head.opened_at;
+        self.next = next;
+        let purged = head.purged.map_or(0, |purged| purged.upto.index + 1);
+        self.first = before.first.or(next).map_or(purged, |first| first.max(purged));
+        let earlier = before.terms.iter().filter(|run| next.is_some_and(|next| run.index < next));
+        self.terms = earlier.copied().collect();
+        self.samples = before.samples.iter().copied().collect();
+        self.forget_before_first();
+    }
+
+    /// The places that can be read.
+    pub(crate) fn indexes(&self) -> Range<u64> {
+        self.first..self.next.unwrap_or(self.first)
+    }
+
+    /// The last entry, or what was purged last.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        let indexes = self.indexes();
+        if indexes.is_empty() {
+            return self.purged.map(|purged| purged.upto);
+        }
+        self.id_at(indexes.end - 1)
+    }
+
+    /// The id of the entry at `index`.
+    pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
+        if !self.indexes().contains(&index) {
+            return None;
+        }
+        let run = self.terms.partition_point(|start| start.index <= index).checked_sub(1)?;
+        self.terms.get(run).map(|start| LogId { term: start.term, index })
+    }
+
+    pub(crate) fn check_append(&self, entries: &[LogEntry]) -> Result<(), Error> {
+        let mut expected = self.next;
+        for entry in entries {
+            let got = entry.id.index;
+            let wanted = expected.unwrap_or(got);
+            // The last index is kept: it means none on the disk.
+            if got != wanted || got == u64::MAX {
+                return Err(Error::Gap { expected: wanted, got });
+            }
+            expected = Some(got + 1);
+        }
+        Ok(())
+    }
+
+    /// Takes an entry that was checked.
+    pub(crate) fn push(&mut self, entry: LogEntry, sequence: u64) {
+        let index = entry.id.index;
+        if self.indexes().is_empty() {
+            self.first = index;
+            self.terms.clear();
+        }
+        if self.terms.back().is_none_or(|run| run.term != entry.id.term) {
+            self.terms.push_back(entry.id);
+        }
+        self.next = Some(index + 1);
+        self.cache_bytes += len_of(&entry);
+        self.cache.push_back(Cached { entry, sequence });
+    }
+
+    /// Everything up to this request is flushed: the cache may shrink.
+    pub(crate) fn flushed(&mut self, sequence: u64) {
+        while self.cache_bytes > self.cache_bytes_max
+            && self.cache.front().is_some_and(|cached| cached.sequence <= sequence)
+        {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some(cached) = self.cache.pop_front() {
+            self.cache_bytes -= len_of(&cached.entry);
+        }
+    }
+
+    pub(crate) fn check_truncate(&self, after: Option<LogId>) -> Result<(), Error> {
+        // What was purged was committed, whether or not a mark has said it.
+        let purged = self.purged.map(|purged| purged.upto);
+        let committed = self.committed.into_iter().chain(purged).max_by_key(|last| last.index);
+        match committed {
+            Some(committed) if after.is_none_or(|after| after.index < committed.index) => {
+                Err(Error::CutsCommitted { after, committed })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Cuts the log behind `after`.
+    pub(crate) fn truncate_after(&mut self, after: Option<LogId>) {
+        let indexes = self.indexes();
+        let end = after.map_or(indexes.start, |after| after.index + 1);
+        if end >= indexes.end {
+            return;
+        }
+        self.next = Some(end);
+        // What was scanned may begin with entries behind the cut.
+        self.first = self.first.min(end);
+        while self.terms.back().is_some_and(|run| run.index >= end) {
+            self.terms.pop_back();
+        }
+        let mut cut = None;
+        while let Some(sample) = self.samples.pop_back_if(|sample| sample.index >= end) {
+            cut = cut.or(Some(sample));
+        }
+        // What comes next is written behind it. The sample before may lie in a segment that goes.
+        self.samples.extend(cut.map(|cut| Sample { index: end, ..cut }));
+        while self.cache.back().is_some_and(|cached| cached.entry.id.index >= end) {
+            if let Some(cached) = self.cache.pop_back() {
+                self.cache_bytes -= len_of(&cached.entry);
+            }
+        }
+    }
+
+    /// Forgets the entries up to `purged`. An older mark changes nothing.
+    pub(crate) fn purge(&mut self, purged: Purged) {
+        if self.purged.is_some_and(|last| last.upto.index >= purged.upto.index) {
+            return;
+        }
+        self.purged = Some(purged);
+        let indexes = self.indexes();
+        let first = purged.upto.index.saturating_add(1);
+        self.first = first.max(indexes.start);
+        self.next = Some(self.next.unwrap_or(first).max(first));
+        self.forget_before_first();
+        while self.cache.front().is_some_and(|cached| cached.entry.id.index < first) {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_before_first(&mut self) {
+        let first = self.first;
+        while self.terms.get(1).is_some_and(|run| run.index <= first) {
+            self.terms.pop_front();
+        }
+        while self.samples.get(1).is_some_and(|sample| sample.index <= first) {
+            self.samples.pop_front();
+        }
+    }
+
+    /// Takes a commit mark; it never goes back.
+    pub(crate) fn commit(&mut self, id: LogId) {
+        if self.committed.is_none_or(|committed| committed.index < id.index) {
+            self.committed = Some(id);
+        }
+    }
+
+    /// Takes a frame that was read from the disk.
+    pub(crate) fn replay(&mut self, frame: Frame) -> Result<(), Contradiction> {
+        match frame {
+            Frame::Entry(entry) => {
+                self.check_append(std::slice::from_ref(&entry)).map_err(|_| Contradiction)?;
+                self.push(entry, 0);
+                self.flushed(0);
+            }
+            Frame::Vote(vote) => self.vote = Some(vote),
+            Frame::Committed(id) => self.commit(id),
+            Frame::TruncateAfter(after) => {
+                self.check_truncate(after).map_err(|_| Contradiction)?;
+                self.truncate_after(after);
+            }
+            Frame::Purged(purged) => self.purge(purged),
+            Frame::SegmentHead(head) => self.replay_head(&head)?,
+            Frame::Idle => {}
+        }
+        Ok(())
+    }
+
+    /// The head of a segment must repeat what the segments before it said.
+    fn replay_head(&mut self, head: &SegmentHead) -> Result<(), Contradiction> {
+        if (head.vote, head.committed, head.purged) != (self.vote, self.committed, self.purged) {
+            return Err(Contradiction);
+        }
+        self.opened_at = head.opened_at;
+        Ok(())
+    }
+
+    /// Where terms begin, from that of the first entry on, rising in index.
+    pub(crate) fn terms(&self) -> impl Iterator<Item = LogId> + '_ {
+        self.terms.iter().copied()
+    }
+
+    /// The last entry of each term in `range`, rising.
+    pub(crate) fn last_of_terms(&self, range: RangeInclusive<u64>) -> Vec<LogId> {
+        let (first, last) = range.into_inner();
+        let ends = self.terms.iter().skip(1).map(|next| next.index - 1).chain([last]);
+        let lasts = self.terms.iter().zip(ends).map(|(run, end)| (run, end.min(last)));
+        let lasts = lasts.filter(|(run, end)| run.index <= last && *end >= first);
+        lasts.map(|(run, index)| LogId { term: run.term, index }).collect()
+    }
+
+    /// Says that a flushed block at the head of a segment has entries from `index` on.
+    pub(crate) fn sample_head(&mut self, sample: Sample) {
+        self.sample(sample);
+        if self.samples.back().is_none_or(|last| last.lsn < sample.lsn) {
+            self.samples.push_back(sample);
+        }
+    }
+
+    /// Says that a flushed block has entries from `index` on.
+    pub(crate) fn sample(&mut self, sample: Sample) {
+        let mut replaces = false;
+        while self.samples.back().is_some_and(|last| last.index >= sample.index) {
+            self.samples.pop_back();
+            replaces = true;
+        }
+        let is_due = self.samples.back().is_none_or(|last| sample.lsn >= last.lsn + SAMPLE_BYTES);
+        if replaces || is_due {
+            self.samples.push_back(sample);
+        }
+    }
+
+    /// Where what is not purged begins, or a little before. Unit: bytes of log.
+    pub(crate) fn needed_from(&self) -> u64 {
+        let first = self.samples.front().filter(|_| self.purged.is_some());
+        first.map_or(0, |sample| sample.lsn)
+    }
+
+    /// Where a walk to the entry at `index` starts.
+    pub(crate) fn sample_before(&self, index: u64) -> Option<Sample> {
+        let after = self.samples.partition_point(|sample| sample.index <= index);
+        self.samples.get(after.checked_sub(1)?).copied()
+    }
+
+    /// The entry at `index`, if it is in memory.
+    pub(crate) fn cached(&self, index: u64) -> Option<&LogEntry> {
+        let first = self.cache.front()?.entry.id.index;
+        let at = usize::try_from(index.checked_sub(first)?).ok()?;
+        self.cache.get(at).map(|cached| &cached.entry)
+    }
+}
+
+fn len_of(entry: &LogEntry) -> u64 {
+    u64::try_from(entry.payload.len()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests;

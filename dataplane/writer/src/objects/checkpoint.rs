@@ -1,0 +1,364 @@
+//! Checkpoints: what is applied, as a file, so that a start need not read all of the log.
+//!
+//! ```text
+//! checkpoint/<index:016x>.ckpt   named after the last entry that it holds
+//!
+//!  0  8 "PYRCKPT1"    8  4 version (1)   12 4 zero
+//! 16 16 cluster id
+//! 32  8 term         40  8 index         of the last entry that it holds
+//! 48  8 lsn           the log was flushed up to here
+//! 56  8 purgeable     entries up to here are of no use to a start from this file; all ones: none
+//! 64  8 body_len
+//! 72    body: stored.v1.Checkpoint
+//! .. 32 SHA-256 of all before
+//! ```
+//!
+//! All integers are little endian. A file is written under another name, synced and renamed, and only
+//! when the log is flushed up to its last entry. Two are kept, besides one that waits to be published
+//! as a snapshot: a start takes the newest one that is whole.
+//!
+//! [`keeper`] decides when one is written.
+
+pub mod keeper;
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _};
+use prost::Message as _;
+use pyramid_protocol::pb::stored::v1 as stored;
+use sha2::{Digest as _, Sha256};
+
+use crate::log::disk::Disk;
+use crate::log::wal;
+use crate::state::State;
+use crate::state::entry::LogId;
+use crate::state::live_index::LiveIndex;
+use crate::state::view::Image;
+
+/// The directory, below the root of the disk.
+const DIR: &str = "checkpoint";
+
+const MAGIC: &[u8; 8] = b"PYRCKPT1";
+const VERSION: u32 = 1;
+
+/// Unit: bytes.
+const HEADER_LEN: usize = 72;
+const HASH_LEN: usize = 32;
+
+/// None, in `purgeable`.
+const NONE: u64 = u64::MAX;
+
+/// What is applied, after one entry.
+#[derive(Clone, Debug)]
+pub struct Checkpoint {
+    /// What it holds.
+    pub image: Image,
+    /// What it says of the log.
+    pub base: wal::Base,
+}
+
+/// Why there is no checkpoint to start with.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The disk refused. Mend the volume and start again.
+    #[error("{action} {path}")]
+    Io {
+        /// What was tried, as a verb.
+        action: &'static str,
+        /// The file or directory.
+        path: String,
+        /// What the operating system said.
+        source: io::Error,
+    },
+    /// A newer program wrote it. Start that one.
+    #[error("{path} was written by a newer version; start that version again")]
+    Unsupported {
+        /// The file.
+        path: String,
+    },
+}
+
+/// A file that was written or found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Kept {
+    /// The last entry that it holds.
+    pub index: u64,
+    /// A start from it needs no entry up to here.
+    pub purgeable: Option<u64>,
+    /// The log was flushed up to here. Unit: bytes of log.
+    pub flushed_lsn: u64,
+}
+
+/// What a start finds.
+#[derive(Debug, Default)]
+pub struct Found {
+    /// The newest one that is whole.
+    pub newest: Option<Checkpoint>,
+    /// All that seem usable, oldest first; the newest one is last.
+    pub kept: Vec<Kept>,
+}
+
+/// What a file is worth.
+enum Read {
+    Whole(Box<Checkpoint>),
+    /// Of another cluster, cut or changed.
+    Damaged,
+}
+
+impl Checkpoint {
+    /// What is kept of it in memory.
+    #[must_use]
+    pub fn kept(&self) -> Kept {
+        let snapshot = self.image.snapshot.as_ref().map(|snapshot| snapshot.index);
+        // A start also needs a snapshot to tell others of, if its log has no beginning.
+        let wal::Base { covers, flushed_lsn, .. } = self.base;
+        Kept { index: covers.index, purgeable: snapshot, flushed_lsn }
+    }
+
+    /// Writes the file; durable when it returns. Answers with its length in bytes.
+    ///
+    /// # Errors
+    ///
+    /// What the file system said. What was begun is removed if the disk allows; it is never read.
+    pub fn write(&self, disk: &dyn Disk, cluster_id: &[u8; 16]) -> io::Result<u64> {
+        let bytes = self.encode(cluster_id);
+        disk.create_dir(DIR)?;
+        disk.sync_dir("")?;
+        let path = path(self.base.covers.index);
+        let unfinished = format!("{path}.tmp");
+        let write = || {
+            let file = disk.create(&unfinished)?;
+            file.write_at(&bytes, 0)?;
+            file.sync()?;
+            disk.rename(&unfinished, &path)?;
+            disk.sync_dir(DIR)
+        };
+        if let Err(error) = write() {
+            // The room is wanted back. What stays is removed at the next start.
+            disk.remove(&unfinished).ok();
+            return Err(error);
+        }
+        Ok(u64::try_from(bytes.len()).unwrap_or(u64::MAX))
+    }
+
+    fn encode(&self, cluster_id: &[u8; 16]) -> Vec<u8> {
+        let Image { state, live, snapshot, changed_index } = &self.image;
+        let body = stored::Checkpoint {
+            state: Some(state.to_image()),
+            live_streams: live.to_image(),
+            terms: self.base.terms.iter().map(to_term_start).collect(),
+            snapshot: snapshot.as_deref().cloned(),
+            changed_index: *changed_index,
+        };
+        let body_len = body.encoded_len();
+        let mut bytes = Vec::with_capacity(HEADER_LEN + body_len + HASH_LEN);
+        bytes.put_slice(MAGIC);
+        bytes.put_u32_le(VERSION);
+        bytes.put_u32_le(0);
+        bytes.put_slice(cluster_id);
+        bytes.put_u64_le(self.base.covers.term);
+        bytes.put_u64_le(self.base.covers.index);
+        bytes.put_u64_le(self.base.flushed_lsn);
+        bytes.put_u64_le(self.kept().purgeable.unwrap_or(NONE));
+        bytes.put_u64_le(u64::try_from(body_len).unwrap_or(u64::MAX));
+        body.encode_raw(&mut bytes);
+        let hash = Sha256::digest(&bytes);
+        bytes.put_slice(&hash);
+        bytes
+    }
+
+    fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
+        let (checked, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_LEN)?)?;
+        let header = Header::decode(checked)?;
+        let body = checked.get(HEADER_LEN..)?;
+        let is_whole = header.cluster_id == *cluster_id
+            && u64::try_from(body.len()) == Ok(header.body_len)
+            && Sha256::digest(checked).as_slice() == hash;
+        if !is_whole {
+            return None;
+        }
+        // From a slice: what State keeps of it must not hold all of the file in memory.
+        let body = stored::Checkpoint::decode(body).ok()?;
+        let state = State::from_image(body.state?).ok()?;
+        if state.applied() != Some(header.covers) {
+            return None;
+        }
+        let live = LiveIndex::from_image(body.live_streams, &state).ok()?;
+        let terms = body.terms.iter().map(|run| LogId { term: run.term, index: run.index });
+        let (snapshot, changed_index) = (body.snapshot.map(Arc::new), body.changed_index);
+        Some(Self {
+            image: Image { state, live, snapshot, changed_index },
+            base: wal::Base {
+                covers: header.covers,
+                flushed_lsn: header.lsn,
+                terms: terms.collect(),
+            },
+        })
+    }
+}
+
+fn to_term_start(run: &LogId) -> stored::TermStart {
+    stored::TermStart { term: run.term, index: run.index }
+}
+
+struct Header {
+    cluster_id: [u8; 16],
+    covers: LogId,
+    lsn: u64,
+    purgeable: Option<u64>,
+    body_len: u64,
+}
+
+impl Header {
+    /// `None`: not a checkpoint of this version.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
+        let version = fields.try_get_u32_le().ok()?;
+        let zero = fields.try_get_u32_le().ok()?;
+        let mut cluster_id = [0; 16];
+        fields.try_copy_to_slice(&mut cluster_id).ok()?;
+        let term = fields.try_get_u64_le().ok()?;
+        let index = fields.try_get_u64_le().ok()?;
+        let lsn = fields.try_get_u64_le().ok()?;
+        let purgeable = Some(fields.try_get_u64_le().ok()?).filter(|index| *index != NONE);
+        let body_len = fields.try_get_u64_le().ok()?;
+        (version == VERSION && zero == 0).then_some(Self {
+            cluster_id,
+            covers: LogId { term, index },
+            lsn,
+            purgeable,
+            body_len,
+        })
+    }
+}
+
+/// Finds the newest checkpoint that is whole. Nothing is written.
+///
+/// # Errors
+///
+/// [`Error`]. Damage is no error here: it is logged, and an older one counts.
+pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<Found, Error> {
+    let mut found = Found::default();
+    for index in indexes(disk)?.into_iter().rev() {
+        let path = path(index);
+        if found.newest.is_some() {
+            found.kept.extend(header(disk, &path)?.map(|header| Kept {
+                index,
+                purgeable: header.purgeable,
+                flushed_lsn: header.lsn,
+            }));
+            continue;
+        }
+        match read(disk, &path, cluster_id)? {
+            Read::Whole(checkpoint) => {
+                found.kept.push(checkpoint.kept());
+                found.newest = Some(*checkpoint);
+            }
+            Read::Damaged => {
+                tracing::error!(
+                    path,
+                    "a checkpoint is damaged; an older one is used, if there is one"
+                );
+            }
+        }
+    }
+    found.kept.reverse();
+    Ok(found)
+}
+
+/// Reads the checkpoint of this index again. `None`: it is damaged.
+///
+/// # Errors
+///
+/// [`Error`].
+pub fn open(
+    disk: &dyn Disk,
+    cluster_id: &[u8; 16],
+    index: u64,
+) -> Result<Option<Checkpoint>, Error> {
+    match read(disk, &path(index), cluster_id)? {
+        Read::Whole(checkpoint) => Ok(Some(*checkpoint)),
+        Read::Damaged => Ok(None),
+    }
+}
+
+/// Removes all files but those of these indexes, also what was never finished.
+///
+/// # Errors
+///
+/// What the file system said; to be called again.
+pub fn keep_only(disk: &dyn Disk, kept: &[u64]) -> io::Result<()> {
+    let names = match disk.list(DIR) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        names => names?,
+    };
+    let mut removed = false;
+    for name in names {
+        let is_ours = name.ends_with(".ckpt") || name.ends_with(".ckpt.tmp");
+        if is_ours && !kept.iter().any(|index| name == file_name(*index)) {
+            disk.remove(&format!("{DIR}/{name}"))?;
+            removed = true;
+        }
+    }
+    if removed { disk.sync_dir(DIR) } else { Ok(()) }
+}
+
+fn file_name(index: u64) -> String {
+    format!("{index:016x}.ckpt")
+}
+
+fn path(index: u64) -> String {
+    format!("{DIR}/{}", file_name(index))
+}
+
+/// Of all files that have the name of a checkpoint, rising.
+fn indexes(disk: &dyn Disk) -> Result<Vec<u64>, Error> {
+    let names = match disk.list(DIR) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        names => names.map_err(failed("list", DIR))?,
+    };
+    let indexes = names.iter().filter_map(|name| {
+        let index = u64::from_str_radix(name.strip_suffix(".ckpt")?, 16).ok()?;
+        (file_name(index) == *name).then_some(index)
+    });
+    let mut indexes: Vec<u64> = indexes.collect();
+    indexes.sort_unstable();
+    Ok(indexes)
+}
+
+fn header(disk: &dyn Disk, path: &str) -> Result<Option<Header>, Error> {
+    let file = disk.open(path).map_err(failed("open", path))?;
+    let mut bytes = [0; HEADER_LEN];
+    let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    Ok(Header::decode(bytes.get(..read).unwrap_or_default()))
+}
+
+fn read(disk: &dyn Disk, path: &str, cluster_id: &[u8; 16]) -> Result<Read, Error> {
+    let file = disk.open(path).map_err(failed("open", path))?;
+    let len = file.len().map_err(failed("measure", path))?;
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+    let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    bytes.truncate(read);
+    let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
+        rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && has_its_hash(&bytes)
+    });
+    if is_newer {
+        return Err(Error::Unsupported { path: path.to_owned() });
+    }
+    Ok(Checkpoint::decode(&bytes, cluster_id)
+        .map_or(Read::Damaged, |checkpoint| Read::Whole(Box::new(checkpoint))))
+}
+
+fn has_its_hash(bytes: &[u8]) -> bool {
+    let parts = bytes.len().checked_sub(HASH_LEN).and_then(|len| bytes.split_at_checked(len));
+    parts.is_some_and(|(checked, hash)| Sha256::digest(checked).as_slice() == hash)
+}
+
+fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Error {
+    let path = path.to_owned();
+    move |source| Error::Io { action, path, source }
+}
+
+#[cfg(test)]
+mod tests;

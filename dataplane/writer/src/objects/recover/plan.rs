@@ -1,0 +1,313 @@
+//! The State that a new Writer begins with, from what the bucket holds. Pure.
+//!
+//! It is that of the snapshot, with each stream continued by the chunks that were shipped since. All that
+//! only the old volume had is cut off: records that were not shipped, open seals, producers. The epoch
+//! rises, and each stream says where it was cut, so that a reader that is ahead learns it.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
+
+use pyramid_protocol::pb::RECOVERED_UID;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::{Entropy, Offset, StreamId};
+use pyramid_storage::{Keks, chunk};
+use stored::{ChunkRef, MarkedChunk, SafeOffset};
+
+use super::chain::{self, End, Link};
+use super::objects::{FoundKey, Objects};
+use super::report::{LostStream, RecoveredStream};
+use crate::log::data_dir::Identity;
+use crate::state::entry::LogId;
+use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State};
+
+/// The new log begins so far behind all that the bucket names: the old one had written more.
+const INDEX_GAP: u64 = 1 << 32;
+
+/// What the new Writer does not have from the bucket.
+pub(super) struct Begin<'a> {
+    pub(super) epoch: u32,
+    pub(super) incarnation: [u8; INCARNATION_LEN],
+    pub(super) identity: Identity,
+    /// The greatest term and the greatest index of all snapshots.
+    pub(super) newest: LogId,
+    pub(super) keks: &'a Keks,
+    pub(super) entropy: &'a dyn Entropy,
+    /// See [`super::Options::release_streams`].
+    pub(super) release_streams: bool,
+}
+
+/// What is brought back.
+pub(super) struct Plan {
+    pub(super) state: State,
+    /// By name.
+    pub(super) streams: Vec<RecoveredStream>,
+    /// By id.
+    pub(super) lost_streams: Vec<LostStream>,
+}
+
+/// What all streams have in common.
+struct Planner<'a> {
+    begin: &'a Begin<'a>,
+    /// The entry that the new log begins behind.
+    at: LogId,
+    epoch: u32,
+    /// Of the snapshot.
+    epoch_before: u32,
+    running_ms: u64,
+}
+
+/// A stream as it will be.
+struct Continued {
+    id: StreamId,
+    stream: stored::Stream,
+    missing: Vec<Range<Offset>>,
+    known_offset: u64,
+    /// No snapshot has it, so it was created later than all that are there.
+    is_new: bool,
+}
+
+/// Plans the State.
+///
+/// # Errors
+///
+/// Something in the bucket is authentic and breaks a rule of State: a newer program has written it.
+pub(super) fn plan(
+    snapshot: Option<&State>,
+    streams: &BTreeMap<StreamId, Objects>,
+    begin: &Begin<'_>,
+) -> Result<Plan, ImageError> {
+    let mut image = snapshot.cloned().unwrap_or_default().to_image();
+    let planner = Planner::new(&image, streams, begin);
+    let known = std::mem::take(&mut image.streams).into_iter();
+    let mut known: BTreeMap<u64, stored::Stream> =
+        known.map(|stream| (stream.id, stream)).collect();
+    let (mut by_name, mut lost_streams) = (BTreeMap::<String, Continued>::new(), Vec::new());
+    for (id, objects) in streams {
+        let known = known.remove(&id.get());
+        let Some(key) = &objects.key else {
+            lost_streams.push(LostStream { stream_id: *id, name: known.map(|stream| stream.name) });
+            continue;
+        };
+        let continued = planner.continue_stream(*id, known, key, objects);
+        match by_name.entry(continued.stream.name.clone()) {
+            Entry::Vacant(free) => {
+                free.insert(continued);
+            }
+            Entry::Occupied(mut taken) => {
+                // A name is free again only once its stream is deleted: only the newest one is alive.
+                let is_newest = continued.rank() > taken.get().rank();
+                let deleted = if is_newest { taken.insert(continued) } else { continued };
+                delete(&mut image, &deleted.stream, planner.at.index);
+            }
+        }
+    }
+    let recovered = by_name.values().map(Continued::report).collect();
+    image.streams = by_name.into_values().map(|continued| continued.stream).collect();
+    planner.finish(&mut image);
+    Ok(Plan { state: State::from_image(image)?, streams: recovered, lost_streams })
+}
+
+/// The objects of the stream go as after any deletion.
+fn delete(image: &mut stored::State, stream: &stored::Stream, index: u64) {
+    image.used_stream_ids.push(stream.id);
+    image.deleting_streams.push(stored::DeletingStream {
+        stream_id: stream.id,
+        index,
+        deleted_ms: image.running_ms,
+        object_count: u64::try_from(stream.chunks.len()).unwrap_or(u64::MAX).saturating_add(1),
+        had_uploads: true,
+    });
+}
+
+impl<'a> Planner<'a> {
+    fn new(
+        image: &stored::State,
+        streams: &BTreeMap<StreamId, Objects>,
+        begin: &'a Begin<'a>,
+    ) -> Self {
+        let intents = streams.values().flat_map(|objects| &objects.chunks);
+        let index = intents.map(|(_, intent, _)| *intent).max().max(Some(begin.newest.index));
+        // Without cluster.json nothing else may tell of the newest epoch.
+        let epoch = streams.values().filter_map(Objects::newest_epoch).max().unwrap_or(0);
+        Self {
+            begin,
+            at: LogId {
+                term: begin.newest.term.saturating_add(1),
+                index: index.unwrap_or(0).saturating_add(INDEX_GAP),
+            },
+            epoch: epoch.saturating_add(1).max(begin.epoch),
+            epoch_before: image.epoch,
+            running_ms: image.running_ms,
+        }
+    }
+
+    fn continue_stream(
+        &self,
+        id: StreamId,
+        known: Option<stored::Stream>,
+        key: &FoundKey,
+        objects: &Objects,
+    ) -> Continued {
+        let is_new = known.is_none();
+        let mut stream = known.unwrap_or_else(|| undeclared(id));
+        if let Some(object) = &key.object {
+            // Of a new stream, or of one whose wrapped key in the snapshot needs a KEK that is gone.
+            stream.wrapped_key = Some(self.begin.keks.wrap(&key.key));
+            (stream.key_object_r, stream.replaced_key_r) = (Some(object.r), None);
+            stream.key_object_kek_id.clone_from(&object.kek_id);
+            if is_new {
+                stream.name.clone_from(&object.name);
+                stream.settings = object.settings;
+            }
+        }
+        let known_offset = stream.next_offset;
+        let mut missing = Vec::new();
+        for chunk in &stream.chunks {
+            if !objects.chunks.contains(&(chunk.base_offset, chunk.intent, chunk.r)) {
+                add(&mut missing, chunk.base_offset..chunk.next_offset);
+            }
+        }
+        let mut end = End {
+            next: stream.shipped_offset,
+            digest: digest(&stream.last_digest),
+            time_ms: stream.chunks.last().map_or(0, |chunk| chunk.last_time_ms),
+            epoch: self.epoch_before,
+        };
+        for Link { chunk, after, .. } in chain::follow(end, objects.links()) {
+            if is_new && stream.chunks.is_empty() {
+                // What was before it may have been trimmed, and nothing tells.
+                (stream.first_offset, end.next) = (chunk.base_offset, chunk.base_offset);
+            }
+            if end.next < chunk.base_offset {
+                let lost = end.next..chunk.base_offset;
+                stream.chunks.push(self.lost_chunk(&lost, &end, key));
+                add(&mut missing, lost);
+            }
+            if end.epoch < chunk.epoch {
+                // An earlier recovery has cut the stream here, and its snapshot does not open.
+                let (epoch, offset) = (chunk.epoch, end.next);
+                stream.safe_offsets.push(SafeOffset { epoch, offset });
+            }
+            let ChunkRef { next_offset: next, last_time_ms: time_ms, epoch, .. } = chunk;
+            end = End { next, digest: after, time_ms, epoch };
+            stream.chunks.push(ChunkRef { sealed_running_ms: self.running_ms, ..chunk });
+        }
+        self.cut(&mut stream, &end);
+        if self.begin.release_streams {
+            stream.object = Some(no_object());
+        }
+        Continued { id, stream, missing, known_offset, is_new }
+    }
+
+    fn lost_chunk(&self, lost: &Range<u64>, end: &End, key: &FoundKey) -> ChunkRef {
+        let range = Offset::new(lost.start)..Offset::new(lost.end);
+        let lost = chunk::lost(&range, end.epoch, end.time_ms, &key.key, self.begin.entropy);
+        ChunkRef { sealed_running_ms: self.running_ms, ..lost }
+    }
+
+    /// Ends a stream where its chunks end.
+    fn cut(&self, stream: &mut stored::Stream, end: &End) {
+        (stream.next_offset, stream.shipped_offset) = (end.next, end.next);
+        // What was trimmed last had not been shipped.
+        stream.first_offset = stream.first_offset.min(end.next);
+        stream.last_digest = end.digest.to_vec().into();
+        if let Some(last) = stream.chunks.last() {
+            stream.last_time_ms = last.last_time_ms;
+        }
+        stream.safe_offsets.push(SafeOffset { epoch: self.epoch, offset: end.next });
+        stream.open_seals.clear();
+        stream.producers.clear();
+        // Trimmed before they were shipped.
+        let first = stream.first_offset;
+        let trimmed = stream.chunks.partition_point(|chunk| chunk.next_offset <= first);
+        let trimmed = stream.chunks.drain(..trimmed).map(|chunk| MarkedChunk {
+            base_offset: chunk.base_offset,
+            intent: chunk.intent,
+            r: chunk.r,
+            index: self.at.index,
+            marked_ms: self.running_ms,
+        });
+        stream.marked_chunks.extend(trimmed);
+    }
+
+    /// All that is not a stream's.
+    fn finish(&self, image: &mut stored::State) {
+        let (LogId { term, index }, Identity { cluster_id, node_id, disk_id, .. }) =
+            (self.at, self.begin.identity);
+        let times = image.streams.iter().map(|stream| stream.last_time_ms);
+        image.time_ms = times.max().unwrap_or(0).max(image.time_ms);
+        image.streams.sort_unstable_by_key(|stream| stream.id);
+        image.used_stream_ids.sort_unstable();
+        image.deleting_streams.sort_unstable_by_key(|one| one.stream_id);
+        image.cluster_id = cluster_id.to_vec().into();
+        image.epoch = self.epoch;
+        (image.entry_term, image.entry_number) = (term, 0);
+        (image.applied_term, image.applied_index) = (term, index);
+        (image.membership_term, image.membership_index) = (term, index);
+        let node =
+            stored::Node { id: node_id, host: String::new(), disk_id: disk_id.to_vec().into() };
+        let configurations = vec![stored::Voters { node_ids: vec![node_id] }];
+        let membership = stored::Membership { configurations, nodes: vec![node] };
+        let before = image.membership.replace(membership).unwrap_or_default();
+        image.removed_node_ids.extend(before.nodes.iter().map(|node| node.id));
+        image.removed_node_ids.sort_unstable();
+        image.removed_node_ids.dedup();
+        // It belongs to the log that is gone.
+        image.snapshot = None;
+        image.incarnation = self.begin.incarnation.to_vec().into();
+        image.incarnation_before.clear();
+        self.begin.keks.newest_id().clone_into(&mut image.kek_id);
+        image.keys_changed_index = index;
+    }
+}
+
+impl Continued {
+    /// Of two streams with one name, the one that was created later has the greater rank.
+    fn rank(&self) -> (bool, u64) {
+        (self.is_new, self.stream.last_time_ms)
+    }
+
+    fn report(&self) -> RecoveredStream {
+        let Self { id, stream, missing, known_offset, .. } = self;
+        RecoveredStream {
+            stream_id: *id,
+            name: stream.name.clone(),
+            first_offset: Offset::new(stream.first_offset),
+            next_offset: Offset::new(stream.next_offset),
+            newest_ms: Some(stream.last_time_ms).filter(|ms| *ms > 0),
+            missing: missing.clone(),
+            known_offset: Offset::new(stream.next_offset.max(*known_offset)),
+        }
+    }
+}
+
+/// A stream without a chunk, of which only the key object tells.
+fn undeclared(id: StreamId) -> stored::Stream {
+    stored::Stream {
+        id: id.get(),
+        object: Some(no_object()),
+        revision: FIRST_REVISION,
+        last_digest: FIRST_DIGEST.to_vec().into(),
+        ..stored::Stream::default()
+    }
+}
+
+/// Stands for an object that is unknown or gone.
+fn no_object() -> stored::ObjectRef {
+    stored::ObjectRef { uid: RECOVERED_UID.to_owned(), ..stored::ObjectRef::default() }
+}
+
+fn digest(bytes: &[u8]) -> chain::Digest {
+    bytes.try_into().unwrap_or(FIRST_DIGEST)
+}
+
+/// Adds a range behind the others, or to the last one if it continues that.
+fn add(missing: &mut Vec<Range<Offset>>, range: Range<u64>) {
+    let range = Offset::new(range.start)..Offset::new(range.end);
+    if let Some(last) = missing.last_mut().filter(|last| last.end == range.start) {
+        last.end = range.end;
+    } else {
+        missing.push(range);
+    }
+}

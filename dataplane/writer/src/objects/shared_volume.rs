@@ -1,0 +1,82 @@
+//! [`SharedVolume`]: an object store that may lie on the volume of the log, as that of `pyramid dev`.
+//!
+//! Chunks and snapshots are what makes the log shorter and removes trimmed objects. On a full volume they
+//! get the room of the log's spare files.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_protocol::Threads;
+use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
+use pyramid_storage::{ObjectKey, ObjectStore};
+
+use crate::log::disk::Disk;
+use crate::log::wal::Wal;
+
+/// Room besides the object itself, for names and the like, without which a put fails. Unit: bytes.
+const MARGIN_BYTES: u64 = 1 << 20;
+
+/// An object store that may lie on the volume of the log.
+#[derive(Debug)]
+pub(crate) struct SharedVolume {
+    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) wal: Wal,
+    pub(crate) threads: Threads,
+}
+
+impl SharedVolume {
+    /// Gives room to an object that found none. Returns whether there may be more now.
+    async fn give_room(&self, object_bytes: u64) -> bool {
+        let disk = Arc::clone(&self.disk);
+        let asked = self.threads.spawn_blocking(move || disk.volume()).await;
+        let free_bytes = match asked {
+            Ok(Ok(volume)) => volume.free_bytes,
+            Ok(Err(_)) | Err(_) => 0,
+        };
+        // With so much room here, it is another volume that is full.
+        free_bytes < object_bytes.saturating_add(MARGIN_BYTES) && self.wal.give_room().await
+    }
+}
+
+#[tonic::async_trait]
+impl ObjectStore for SharedVolume {
+    async fn put(
+        &self,
+        key: &ObjectKey,
+        bytes: Bytes,
+        condition: Condition,
+    ) -> Result<Version, Error> {
+        let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        loop {
+            let put = self.store.put(key, bytes.clone(), condition.clone()).await;
+            let is_full = matches!(put, Err(Error::NoRoom { .. }));
+            if !is_full || !self.give_room(len).await {
+                return put;
+            }
+        }
+    }
+
+    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
+        self.store.get(key, range).await
+    }
+
+    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
+        self.store.list(prefix, after).await
+    }
+
+    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
+        self.store.delete(key).await
+    }
+
+    async fn locate(
+        &self,
+        key: &ObjectKey,
+        range: Range<u64>,
+        life: Duration,
+    ) -> Result<String, Error> {
+        self.store.locate(key, range, life).await
+    }
+}

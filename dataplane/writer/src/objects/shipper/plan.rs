@@ -1,0 +1,181 @@
+//! When a stream is cut, and where; and which of its chunks is built next. Pure.
+
+use std::time::Duration;
+
+use pyramid_protocol::Offset;
+use pyramid_protocol::pb::stored::v1::OpenSeal;
+use pyramid_protocol::pb::v1::StreamSettings;
+
+use super::Defaults;
+use crate::state::Stream;
+use crate::state::live_index::Unsealed;
+
+/// Largest size that a chunk may be cut at. With little memory it is smaller, see
+/// [`Defaults::chunk_bytes_max`]. Unit: bytes of records.
+pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
+
+/// While the log is pressed for space, chunks may be this many times smaller and younger.
+const PRESSURE: u64 = 8;
+
+/// When one stream is cut now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rule {
+    /// Most record bytes of a chunk with more than one batch.
+    pub(super) chunk_bytes: u64,
+    seal_bytes: u64,
+    seal_age_ms: u64,
+}
+
+/// Most record bytes of one chunk of this stream.
+pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: Defaults) -> u64 {
+    let bytes = if settings.chunk_bytes == 0 { defaults.chunk_bytes } else { settings.chunk_bytes };
+    bytes.min(defaults.chunk_bytes_max)
+}
+
+impl Rule {
+    pub(super) fn new(settings: &StreamSettings, defaults: Defaults, pressed: bool) -> Self {
+        let chunk_bytes = chunk_bytes(settings, defaults);
+        let age_ms = match settings.chunk_age_ms {
+            0 => millis(defaults.chunk_age),
+            age_ms => age_ms,
+        };
+        let part = if pressed { PRESSURE } else { 1 };
+        Self { chunk_bytes, seal_bytes: chunk_bytes / part, seal_age_ms: age_ms / part }
+    }
+
+    /// Whether it is time, and how much to seal then. Cheap: it is asked for every stream. Ages are
+    /// log time: after a jump of the wall clock a chunk is smaller than usual, or up to twice as old.
+    pub(super) fn due(&self, unsealed: &Unsealed, now_ms: u64) -> Option<Due> {
+        if now_ms.saturating_sub(unsealed.oldest_ms) >= self.seal_age_ms {
+            return Some(Due::All);
+        }
+        (unsealed.len_bytes >= self.seal_bytes).then_some(Due::OneChunk)
+    }
+}
+
+/// How much of a stream is sealed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Due {
+    /// All that there is: its oldest record is old.
+    All,
+    /// The first chunk's worth; the rest stays live.
+    OneChunk,
+}
+
+/// What to do next for the chunks of one stream.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum NextBuild {
+    /// Build this one. The stream has no other chunk that is built and not committed.
+    First(OpenSeal),
+    /// Build this one while those before it are uploaded, if there is memory to spare.
+    Ahead(OpenSeal),
+    /// Wait: all that is sealed is built, and more may be sealed before it is committed.
+    Wait,
+    /// Nothing: all that was built is committed, or not by this uploader.
+    Done,
+}
+
+/// The chunks of this stream are built up to `built`; `None`: none is.
+pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
+    let built = built.unwrap_or(stream.shipped);
+    match stream.open_seals.iter().find(|seal| seal.base_offset == built.get()) {
+        Some(seal) if built == stream.shipped => NextBuild::First(*seal),
+        Some(seal) => NextBuild::Ahead(*seal),
+        None if built > stream.shipped && built == stream.sealed() => NextBuild::Wait,
+        None => NextBuild::Done,
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::stored::v1::command::Command;
+
+    use super::*;
+    use crate::state::tests::fixture::{Log, ORDERS, commit, id, key_stored, op, seal};
+
+    const DEFAULTS: Defaults = Defaults {
+        live_index_bytes_max: 1 << 20,
+        chunk_bytes: 8_000,
+        chunk_bytes_max: 1 << 20,
+        chunk_age: Duration::from_millis(600),
+        chunk_memory_bytes_max: 4 << 20,
+        delete_wait: Duration::from_secs(6),
+        orphan_age: Duration::from_secs(60),
+    };
+
+    fn unsealed(len_bytes: u64) -> Unsealed {
+        Unsealed { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
+    }
+
+    fn due(settings: StreamSettings, pressed: bool, len_bytes: u64, now_ms: u64) -> Option<Due> {
+        Rule::new(&settings, DEFAULTS, pressed).due(&unsealed(len_bytes), now_ms)
+    }
+
+    #[test]
+    fn a_full_chunk_is_sealed_and_the_rest_stays_live() {
+        assert_eq!(due(StreamSettings::default(), false, 8_000, 1_000), Some(Due::OneChunk));
+        assert_eq!(due(StreamSettings::default(), false, 7_999, 1_000), None);
+    }
+
+    #[test]
+    fn an_old_record_seals_all() {
+        assert_eq!(due(StreamSettings::default(), false, 1, 1_600), Some(Due::All));
+        assert_eq!(due(StreamSettings::default(), false, 1, 1_599), None);
+    }
+
+    #[test]
+    fn a_stream_may_say_otherwise() {
+        let settings =
+            StreamSettings { chunk_bytes: 100, chunk_age_ms: 50, ..StreamSettings::default() };
+        assert_eq!(due(settings, false, 100, 1_000), Some(Due::OneChunk));
+        assert_eq!(due(settings, false, 99, 1_049), None);
+        assert_eq!(due(settings, false, 99, 1_050), Some(Due::All));
+    }
+
+    #[test]
+    fn pressure_seals_smaller_and_younger() {
+        assert_eq!(due(StreamSettings::default(), true, 1_000, 1_000), Some(Due::OneChunk));
+        assert_eq!(due(StreamSettings::default(), true, 999, 1_074), None);
+        assert_eq!(due(StreamSettings::default(), true, 999, 1_075), Some(Due::All));
+    }
+
+    #[test]
+    fn a_chunk_never_has_more_than_fits_in_memory_whatever_a_stream_says() {
+        let chunk_of = |bytes| {
+            chunk_bytes(&StreamSettings { chunk_bytes: bytes, ..Default::default() }, DEFAULTS)
+        };
+        let sizes = [0, 1, 1 << 20, (1 << 20) + 1, CHUNK_BYTES_MAX].map(chunk_of);
+        assert_eq!(sizes, [8_000, 1, 1 << 20, 1 << 20, 1 << 20]);
+    }
+
+    #[test]
+    fn chunks_are_built_in_order_and_ahead_of_their_commits() {
+        let mut log = Log::with_orders(1);
+        for _ in 1..5 {
+            log.appended(op(ORDERS, 1));
+        }
+        log.command(key_stored(ORDERS, 3));
+        let next = |log: &Log, built: Option<u64>| {
+            next_build(log.state.stream(id(ORDERS)).unwrap(), built.map(Offset::new))
+        };
+        assert_eq!(next(&log, None), NextBuild::Done);
+        log.command(seal(ORDERS, 0, 2));
+        log.command(seal(ORDERS, 2, 4));
+        let seals = log.state.stream(id(ORDERS)).unwrap().open_seals.clone();
+        assert_eq!(next(&log, None), NextBuild::First(seals[0]));
+        assert_eq!(next(&log, Some(2)), NextBuild::Ahead(seals[1]));
+        assert_eq!(next(&log, Some(4)), NextBuild::Wait);
+
+        log.command(Command::ChunkCommitted(commit(seals[0].intent, 0, 2, (0, 1))));
+        assert_eq!(next(&log, None), NextBuild::First(seals[1]));
+        assert_eq!(next(&log, Some(2)), NextBuild::First(seals[1]));
+        assert_eq!(next(&log, Some(4)), NextBuild::Wait);
+        log.command(Command::ChunkCommitted(commit(seals[1].intent, 2, 4, (1, 2))));
+        assert_eq!(next(&log, Some(4)), NextBuild::Done);
+        assert_eq!(next(&log, Some(2)), NextBuild::Done, "another uploader has committed more");
+    }
+}

@@ -1,0 +1,515 @@
+//! One stream's open seals → chunks in the object store, in offset order.
+//!
+//! Build in memory, decrypt and compare, put under a name that was never used, read the head back,
+//! then `ChunkCommitted`. A process that ends between any two of these leaves at most an object
+//! that nothing refers to; the intent is still open, and the next attempt has a new name.
+//!
+//! The next chunks are built while one is uploaded. Building needs only the log and the processor, and is
+//! bounded by [`ChunkMemory`]. Everything that needs the object store is part of the upload, and is bounded
+//! by [`UploadSlots`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{self as stored, OpenSeal};
+use pyramid_protocol::{Batch, Entropy, Offset, StreamId};
+use pyramid_storage::StreamKey;
+use pyramid_storage::chunk::{self, DIGEST_LEN, Identity, SealedChunk};
+use pyramid_storage::object_store::{self, Condition};
+use pyramid_telemetry::logs;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use tokio::try_join;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::log::appender::{AppenderHandle, Failure};
+use crate::log::live;
+use crate::log::wal::Wal;
+use crate::metrics::{Metrics, UploadFailure};
+use crate::objects::chunks::{self, Chunks};
+use crate::objects::shipper::bucket::{self, Bucket, CHECK_EVERY};
+use crate::objects::shipper::chunk_memory::{ChunkContent, ChunkMemory, ChunkPermit};
+use crate::objects::shipper::plan::{self, NextBuild};
+use crate::objects::shipper::upload_slots::{UploadResult, UploadSlots};
+use crate::objects::shipper::{ShipperHandle, TICK, Trouble, key_objects};
+use crate::state::view::View;
+use crate::state::{ControlOutcome, ControlRefused, Stream};
+
+/// The first wait after a failure, and the longest.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+
+/// After a failed check of the object store, before the second one that confirms it.
+const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+
+/// Chunks of one stream that are built and wait for their upload at most, however small they are.
+const BUILT_MAX: usize = 64;
+
+/// Bytes of batches that are read from the log at once.
+const READ_BYTES_MAX: usize = 1 << 20;
+
+pub(super) struct Uploader {
+    pub(super) view: Arc<View>,
+    pub(super) wal: Wal,
+    pub(super) appender: AppenderHandle,
+    pub(super) chunks: Chunks,
+    pub(super) entropy: Arc<dyn Entropy>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) memory: ChunkMemory,
+    pub(super) slots: UploadSlots,
+    pub(super) trouble: Trouble,
+    pub(super) bucket: Arc<Bucket>,
+    /// Knows how full the log is.
+    pub(super) handle: ShipperHandle,
+}
+
+/// A chunk that is being built. When this is dropped before that has started, the chunk is not built.
+struct Building {
+    seal: OpenSeal,
+    chunk: AbortOnDropHandle<Result<(SealedChunk, ChunkPermit), Error>>,
+}
+
+/// Why an attempt failed. All are tried again, after a wait.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("read the records to seal")]
+    Read(#[source] live::Error),
+    #[error("the records to seal are not live, and in no chunk")]
+    Gone,
+    #[error("open the stream's key; is this the KEK file of this cluster?")]
+    Key(#[source] pyramid_storage::keys::UnwrapError),
+    #[error("seal a chunk")]
+    Seal(#[source] chunk::SealError),
+    #[error("verify an object")]
+    Damaged(#[source] pyramid_storage::Damaged),
+    #[error("store an object")]
+    Store(#[source] object_store::Error),
+    #[error("claim the objects of this cluster")]
+    Bucket(#[source] bucket::Error),
+    #[error("the object store did not answer in time")]
+    Timeout,
+    #[error("tell the log")]
+    Log(#[source] Failure),
+    #[error("the log refused what was stored: {0:?}")]
+    Refused(ControlRefused),
+}
+
+impl Error {
+    fn label(&self) -> UploadFailure {
+        match self {
+            Self::Read(_) | Self::Gone => UploadFailure::Read,
+            Self::Key(_) => UploadFailure::Key,
+            Self::Seal(_) | Self::Damaged(_) => UploadFailure::Chunk,
+            Self::Bucket(bucket::Error::OtherStore) => UploadFailure::OtherStore,
+            Self::Store(_) | Self::Bucket(_) => UploadFailure::Store,
+            Self::Timeout => UploadFailure::Timeout,
+            Self::Log(_) | Self::Refused(_) => UploadFailure::Log,
+        }
+    }
+
+    /// Whether the same upload may succeed when fewer run at once. A line that is too slow for all of them
+    /// also shows as connections that the store, or a proxy before it, ends.
+    fn is_overload(&self) -> bool {
+        matches!(self, Self::Timeout | Self::Store(object_store::Error::Unavailable { .. }))
+    }
+
+    /// How long the object store asks to be left alone.
+    fn wait(&self) -> Option<Duration> {
+        match self {
+            Self::Store(error) => error.wait(),
+            Self::Bucket(error) => error.wait(),
+            Self::Read(_)
+            | Self::Gone
+            | Self::Key(_)
+            | Self::Seal(_)
+            | Self::Damaged(_)
+            | Self::Timeout
+            | Self::Log(_)
+            | Self::Refused(_) => None,
+        }
+    }
+}
+
+impl From<key_objects::Error> for Error {
+    fn from(error: key_objects::Error) -> Self {
+        match error {
+            key_objects::Error::Key(error) => Self::Key(error),
+            key_objects::Error::Store(error) => Self::Store(error),
+            key_objects::Error::Damaged(error) => Self::Damaged(error),
+        }
+    }
+}
+
+/// One line for people; nothing else says why chunks stay in the log.
+fn tell(stream_id: StreamId, error: &Error, wait: Duration) {
+    let retry_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    let (stream, causes) = (stream_id.get(), logs::causes(error));
+    let needs_somebody = matches!(error, Error::Store(object_store::Error::Refused { .. }))
+        || matches!(error, Error::Bucket(error) if error.needs_somebody());
+    if needs_somebody {
+        tracing::error!(
+            stream,
+            error = causes,
+            retry_ms,
+            "a chunk was not shipped, until somebody mends this; tried again meanwhile"
+        );
+    } else {
+        tracing::warn!(
+            stream,
+            error = causes,
+            retry_ms,
+            "a chunk was not shipped; tried again, and told once a minute"
+        );
+    }
+}
+
+impl Uploader {
+    /// Reads `cluster.json` every few seconds. So this Writer answers a challenge of another one in
+    /// time, and reports wrong settings and a store that is away or not the right one before a chunk
+    /// has to wait. Appends do not wait for this.
+    pub(super) async fn watch_store(self: Arc<Self>) {
+        loop {
+            let away = self.check_store().await;
+            let is_news = self.trouble.is_away(away.clone());
+            match away {
+                Some(error) if is_news => tracing::error!(
+                    error,
+                    "the object store cannot be used now; the write-ahead log is kept until it can"
+                ),
+                None if is_news => tracing::info!("the object store can be used again"),
+                Some(_) | None => {}
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Why the object store cannot be used now. `None` also while another Writer may answer that it
+    /// uses these objects.
+    async fn check_store(&self) -> Option<String> {
+        if self.bucket.check().await.is_ok() {
+            return None;
+        }
+        sleep(CONFIRM_AFTER).await;
+        match self.bucket.check().await {
+            Ok(()) | Err(bucket::Error::Challenged) => None,
+            Err(error) => Some(logs::causes(&error)),
+        }
+    }
+
+    /// Ships all open seals of a stream. Returns early when this replica stops leading.
+    pub(super) async fn ship(&self, stream_id: StreamId) {
+        let mut backoff = BACKOFF_MIN;
+        while self.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
+            let Err(error) = self.ship_open(stream_id, &mut backoff).await else { continue };
+            self.trouble.is(logs::causes(&error));
+            self.metrics.upload_failures.inc(error.label());
+            // Jitter shortens a wait, and never the one that the store asks for.
+            let wait = self.jitter(backoff).max(error.wait().unwrap_or_default());
+            if self.trouble.is_news(error.label(), Instant::now()) {
+                tell(stream_id, &error, wait);
+            }
+            sleep(wait).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    fn has_open_seals(&self, stream_id: StreamId) -> bool {
+        let has_some = |stream: &Arc<Stream>| !stream.open_seals.is_empty();
+        self.view.read(|state, _| state.stream(stream_id).is_some_and(has_some))
+    }
+
+    /// Builds chunks and uploads them at the same time, until one fails or all are committed. Each commit
+    /// resets `backoff`.
+    async fn ship_open(&self, stream_id: StreamId, backoff: &mut Duration) -> Result<(), Error> {
+        // What is built ahead is lost with a failure. So after one, a single chunk shows first whether
+        // uploads succeed again.
+        let builds_ahead = *backoff == BACKOFF_MIN;
+        let (queue, built) = mpsc::channel(BUILT_MAX);
+        let progress = Notify::new();
+        let building = self.build_open(stream_id, builds_ahead, queue, &progress);
+        // Chunks before one that cannot be built are still uploaded.
+        let building = async { Ok::<_, Error>(building.await) };
+        let uploading = self.upload_built(stream_id, built, &progress, backoff);
+        let (all_built, ()) = try_join!(building, uploading)?;
+        all_built
+    }
+
+    /// Builds the chunks of a stream in offset order. Several are built at the same time: each needs only the
+    /// digest of the one before. `progress` wakes it when a chunk is built or committed.
+    async fn build_open(
+        &self,
+        stream_id: StreamId,
+        builds_ahead: bool,
+        queue: mpsc::Sender<Building>,
+        progress: &Notify,
+    ) -> Result<(), Error> {
+        // Where the newest chunk ends, and the digest there.
+        let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
+        while self.appender.log_time_ms().is_some() {
+            let found = self.view.read(|state, _| {
+                let stream = state.stream(stream_id)?;
+                let next = plan::next_build(stream, newest.map(|(end, _)| end));
+                Some((Arc::clone(stream), next, state.epoch()))
+            });
+            let Some((stream, next, epoch)) = found else { return Ok(()) };
+            let ready = match next {
+                NextBuild::First(seal) => {
+                    Some((seal, self.memory.acquire(self.content(stream_id, seal)).await))
+                }
+                NextBuild::Ahead(seal) => {
+                    let memory = self.memory.try_acquire_ahead(self.content(stream_id, seal));
+                    memory.map(|memory| (seal, memory))
+                }
+                NextBuild::Wait => None,
+                NextBuild::Done => return Ok(()),
+            };
+            let Some((seal, memory)) = ready else {
+                tokio::select! {
+                    () = progress.notified() => {}
+                    () = sleep(TICK) => {}
+                }
+                continue;
+            };
+            self.metrics.uploads.inc();
+            let Some(batches) = self.batches(stream_id, seal).await? else {
+                // Without a wait, the next look at an open seal would be the same one.
+                let is_open = self.open_stream(stream_id, seal).is_some();
+                return if is_open { Err(Error::Gone) } else { Ok(()) };
+            };
+            let digest_before = newest.map_or(stream.last_digest, |(_, digest)| digest);
+            let (building, digest_after) =
+                self.build(&stream, epoch, seal, digest_before, batches, memory)?;
+            if queue.send(building).await.is_err() || !builds_ahead {
+                return Ok(());
+            }
+            // A blocking task is lost only by a panic, which ends the process.
+            let digest_after = digest_after.await.expect("the digest is sent before the chunk");
+            newest = Some((Offset::new(seal.next_offset), digest_after));
+        }
+        Ok(())
+    }
+
+    /// Uploads and commits the chunks of a stream, one after the other.
+    async fn upload_built(
+        &self,
+        stream_id: StreamId,
+        mut built: mpsc::Receiver<Building>,
+        progress: &Notify,
+        backoff: &mut Duration,
+    ) -> Result<(), Error> {
+        while let Some(Building { seal, chunk }) = built.recv().await {
+            // A blocking task is lost only by a panic, which ends the process.
+            let (sealed, _memory) = chunk.await.expect("sealing does not panic")?;
+            // It has given back most of its memory, which the next chunk may wait for.
+            progress.notify_one();
+            let permit = self.slots.acquire().await;
+            let uploaded = self.upload(stream_id, seal, &sealed).await;
+            let result = match &uploaded {
+                Ok(result) => *result,
+                Err(error) if error.is_overload() => UploadResult::Overloaded,
+                Err(_) => UploadResult::Other,
+            };
+            self.slots.release(permit, result);
+            // Nothing is uploaded for a stream that was deleted, so it says nothing about the object store.
+            if uploaded? == UploadResult::Shipped {
+                self.trouble.is_over();
+                *backoff = BACKOFF_MIN;
+            }
+            progress.notify_one();
+        }
+        Ok(())
+    }
+
+    /// The stream of a seal that is still open.
+    fn open_stream(&self, stream_id: StreamId, seal: OpenSeal) -> Option<Arc<Stream>> {
+        self.view.read(|state, _| {
+            let stream = state.stream(stream_id)?;
+            stream.open_seal(seal.intent).map(|_| Arc::clone(stream))
+        })
+    }
+
+    fn content(&self, stream_id: StreamId, seal: OpenSeal) -> ChunkContent {
+        let range = Offset::new(seal.base_offset)..Offset::new(seal.next_offset);
+        self.view.read(|_, live| ChunkContent {
+            record_bytes: live.range_bytes(stream_id, range.clone()),
+            batches_max: live.range_batches_max(stream_id, range),
+        })
+    }
+
+    /// From half of `wait` to all of it, so that failing uploads do not come back all at once.
+    fn jitter(&self, wait: Duration) -> Duration {
+        let per_mille = u32::try_from(self.entropy.u64() % 501).unwrap_or(500);
+        wait * (500 + per_mille) / 1000
+    }
+
+    async fn upload(
+        &self,
+        stream_id: StreamId,
+        seal: OpenSeal,
+        sealed: &SealedChunk,
+    ) -> Result<UploadResult, Error> {
+        // Looked up only now: the stream may be deleted by the time there is a slot.
+        let Some(stream) = self.open_stream(stream_id, seal) else {
+            return Ok(UploadResult::Other);
+        };
+        let began = Instant::now();
+        self.prepare(&stream).await?;
+        within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await?;
+        // Without a time limit: the log may have no room for hours, and a new attempt would upload the chunk
+        // again.
+        self.commit(stream_id, seal, sealed).await?;
+        self.metrics.upload_latency.observe(began.elapsed());
+        Ok(UploadResult::Shipped)
+    }
+
+    /// Ensures that the object store may get chunks of this stream, and has its key.
+    async fn prepare(&self, stream: &Stream) -> Result<(), Error> {
+        self.bucket.claim().await.map_err(Error::Bucket)?;
+        if stream.key_object_r.is_none() {
+            let key = self.chunks.stream_key(stream).map_err(Error::Key)?;
+            self.store_key(stream, &key).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_key(&self, stream: &Stream, key: &StreamKey) -> Result<(), Error> {
+        let keks = self.chunks.keks.now();
+        let stored = key_objects::store(&self.chunks, &*self.entropy, stream, key.clone(), &keks);
+        let r = within_timeout(0, async { stored.await.map_err(Error::from) }).await?;
+        let (stream_id, kek_id) = (stream.id.get(), keks.newest_id().to_owned());
+        let command = Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id });
+        match self.command(command).await {
+            // Deleted meanwhile: the next look finds nothing.
+            Ok(()) | Err(Error::Refused(ControlRefused::NotFound)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// `None` if the range is not live any more: somebody else has shipped or deleted it.
+    async fn batches(
+        &self,
+        stream_id: StreamId,
+        seal: OpenSeal,
+    ) -> Result<Option<Vec<Batch>>, Error> {
+        let (mut from, end) = (Offset::new(seal.base_offset), Offset::new(seal.next_offset));
+        let mut batches = Vec::new();
+        while from < end {
+            let (view, wal) = (&self.view, &self.wal);
+            let read = live::read_many(view, wal, stream_id, from, end, READ_BYTES_MAX);
+            match read.await {
+                Ok(read) => {
+                    let Some(last) = read.last() else { return Ok(None) };
+                    from = last.next_offset();
+                    batches.extend(read);
+                }
+                Err(live::Error::Moved) => return Ok(None),
+                Err(error) => return Err(Error::Read(error)),
+            }
+        }
+        Ok(Some(batches))
+    }
+
+    /// Starts to seal a chunk, and to open it again and compare it, on a thread that appends do not wait for.
+    /// The digest after the chunk is there long before the chunk.
+    fn build(
+        &self,
+        stream: &Stream,
+        epoch: u32,
+        seal: OpenSeal,
+        digest_before: [u8; DIGEST_LEN],
+        batches: Vec<Batch>,
+        mut memory: ChunkPermit,
+    ) -> Result<(Building, oneshot::Receiver<[u8; DIGEST_LEN]>), Error> {
+        let stream_key = self.chunks.stream_key(stream).map_err(Error::Key)?;
+        let (names, entropy) = (self.chunks.names.clone(), Arc::clone(&self.entropy));
+        let (stream_id, (sender, digest_after)) = (stream.id, oneshot::channel());
+        let priority = self.handle.usage(&self.wal).background_priority();
+        let chunk = self.chunks.threads.spawn_background(priority, move || {
+            let identity = Identity {
+                names: &names,
+                epoch,
+                stream_id,
+                intent: seal.intent,
+                generation: 0,
+                stream_key: &stream_key,
+                digest_before,
+            };
+            let digest_after = identity.digest_after(&batches);
+            // After a failure nothing waits for it.
+            let _gone = sender.send(digest_after);
+            let sealed = chunk::seal(&identity, &batches, digest_after, &*entropy);
+            let sealed = sealed.map_err(Error::Seal)?;
+            // The digest stands for them.
+            drop(batches);
+            sealed.verify(&identity).map_err(Error::Damaged)?;
+            memory.shrink_to(sealed.chunk_ref().total_len);
+            Ok((sealed, memory))
+        });
+        Ok((Building { seal, chunk }, digest_after))
+    }
+
+    async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {
+        let store = &self.chunks.store;
+        store
+            .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+            .await
+            .map_err(Error::Store)?;
+        let read_back = store.get(sealed.key(), 0..sealed.head_len());
+        let (head, checked) = join(read_back, self.bucket.check_before_commit()).await;
+        let head = head.map_err(Error::Store)?;
+        checked.map_err(Error::Bucket)?;
+        sealed.verify_read_back(&head.bytes, head.total_len).map_err(Error::Damaged)
+    }
+
+    async fn commit(
+        &self,
+        stream_id: StreamId,
+        seal: OpenSeal,
+        sealed: &SealedChunk,
+    ) -> Result<(), Error> {
+        let chunk = sealed.chunk_ref().clone();
+        let total_len = chunk.total_len;
+        let command = Command::ChunkCommitted(stored::ChunkCommitted {
+            stream_id: stream_id.get(),
+            intent: seal.intent,
+            chunk: Some(chunk),
+            digest_before: sealed.digest_before().to_vec().into(),
+            digest_after: sealed.digest_after().to_vec().into(),
+        });
+        match self.command(command).await {
+            Ok(()) => {
+                self.metrics.shipped(sealed.chunk_ref().plain_bytes, total_len);
+                tracing::debug!(
+                    stream = %stream_id,
+                    base = seal.base_offset,
+                    next = seal.next_offset,
+                    total_len,
+                    "shipped a chunk"
+                );
+                Ok(())
+            }
+            // Another leader was faster, or the stream is deleted: the object is an orphan.
+            Err(Error::Refused(ControlRefused::IntentClosed | ControlRefused::NotFound)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn command(&self, command: Command) -> Result<(), Error> {
+        let (_, applied) = self.appender.command_when_room(command).await.map_err(Error::Log)?;
+        if let Some(ControlOutcome::Refused(refused)) = &applied.control {
+            return Err(Error::Refused(refused.clone()));
+        }
+        Ok(())
+    }
+}
+
+/// Bounds a call of the object store that carries `len` bytes: one that never returns would hold its slot
+/// forever.
+async fn within_timeout<T>(
+    len: u64,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    timeout(chunks::call_timeout(len), call).await.unwrap_or(Err(Error::Timeout))
+}

@@ -1,0 +1,424 @@
+//! What is applied, as everybody in this process sees it, and who waits for more.
+//!
+//! One writer, the state machine; many readers, for a moment each. After an entry is applied, the
+//! streams that grew are marked in each subscriber that waits for them: a set and one wake slot. No
+//! queue of records per reader exists, so a slow reader holds nothing and a wake cannot be lost.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{StreamId, StreamName};
+use tokio::sync::{Notify, watch};
+
+use crate::state::entry::{Entry, LogId};
+use crate::state::live_index::LiveIndex;
+use crate::state::{Applied, Change, State};
+
+/// Changes of the configuration that the view remembers. A follower that missed more of them looks at
+/// everything again.
+const RECENT_MAX: usize = 1024;
+
+/// The applied state, shared.
+pub struct View {
+    applied: RwLock<Contents>,
+    subscribers: Mutex<Subscribers>,
+    progress: watch::Sender<Option<LogId>>,
+    configuration: watch::Sender<u64>,
+    subscriptions: watch::Sender<()>,
+    recent: Mutex<RecentChanges>,
+}
+
+type Subscribers = HashMap<StreamId, Vec<Arc<Subscriber>>>;
+
+/// The newest changes of the configuration.
+#[derive(Default)]
+struct RecentChanges {
+    /// How many there were in all.
+    count: u64,
+    /// At most [`RECENT_MAX`], oldest first.
+    newest: VecDeque<Configured>,
+}
+
+/// What a change of the configuration concerns.
+enum Configured {
+    /// A stream that was created, deleted or changed.
+    Stream(StreamId, StreamName),
+    /// Any stream: a subscription lets its pushers read.
+    Any,
+}
+
+struct Contents {
+    state: State,
+    live: LiveIndex,
+    /// The snapshot that this replica began with; State may not have heard of it yet.
+    installed: Option<Arc<SnapshotDescriptor>>,
+    changed_index: Option<u64>,
+}
+
+/// All that is applied, at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Image {
+    /// What the log has decided.
+    pub state: State,
+    /// Where batches lie in the log that are in no committed chunk.
+    pub live: LiveIndex,
+    /// The newest snapshot that was published or installed here.
+    pub snapshot: Option<Arc<SnapshotDescriptor>>,
+    /// The newest entry that changed what users see.
+    pub changed_index: Option<u64>,
+}
+
+#[derive(Default)]
+struct Subscriber {
+    grown: Mutex<BTreeSet<StreamId>>,
+    wake: Notify,
+}
+
+impl View {
+    /// Of a state that may hold something already.
+    #[must_use]
+    pub fn new(image: Image) -> Self {
+        let Image { state, live, snapshot: installed, changed_index } = image;
+        let applied = state.applied();
+        Self {
+            applied: RwLock::new(Contents { state, live, installed, changed_index }),
+            subscribers: Mutex::default(),
+            progress: watch::Sender::new(applied),
+            configuration: watch::Sender::new(0),
+            subscriptions: watch::Sender::new(()),
+            recent: Mutex::default(),
+        }
+    }
+
+    /// Applies the next entry and wakes who waits for it. Only the state machine calls this.
+    pub fn apply(&self, at: LogId, entry: &Entry) -> Applied {
+        let (applied, configured) = {
+            let mut contents = self.applied.write().unwrap_or_else(PoisonError::into_inner);
+            let applied = contents.state.apply(at, entry);
+            contents.live.apply(&applied);
+            if is_change(entry) {
+                contents.changed_index = Some(at.index);
+            }
+            let change = applied.change.as_ref();
+            let configured = change.and_then(|change| configured(change, &contents.state));
+            (applied, configured)
+        };
+        self.progress.send_replace(Some(at));
+        if let Some(configured) = configured {
+            let concerns_any_stream = matches!(configured, Configured::Any);
+            let count = self.recent().push(configured);
+            self.configuration.send_replace(count);
+            if concerns_any_stream {
+                self.subscriptions.send_replace(());
+            }
+        }
+        let changed = applied.change.as_ref().and_then(changed_stream);
+        self.wake(applied.grown.iter().map(|grown| grown.stream_id).chain(changed));
+        applied
+    }
+
+    /// Looks at the state. Short and without I/O: no entry is applied during it. Longer work takes
+    /// [`View::image`].
+    pub fn read<T>(&self, look: impl FnOnce(&State, &LiveIndex) -> T) -> T {
+        let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
+        look(&contents.state, &contents.live)
+    }
+
+    /// All that is applied. Cheap: it shares what does not change.
+    #[must_use]
+    pub fn image(&self) -> Image {
+        let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
+        let Contents { state, live, installed, changed_index } = &*contents;
+        Image {
+            state: state.clone(),
+            live: live.clone(),
+            snapshot: newest(state, installed.as_ref()),
+            changed_index: *changed_index,
+        }
+    }
+
+    /// The newest snapshot that was published or installed here.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<Arc<SnapshotDescriptor>> {
+        let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
+        newest(&contents.state, contents.installed.as_ref())
+    }
+
+    /// The newest entry that changed what users see.
+    #[must_use]
+    pub fn changed_index(&self) -> Option<u64> {
+        self.applied.read().unwrap_or_else(PoisonError::into_inner).changed_index
+    }
+
+    /// The log id applied last, and its changes.
+    #[must_use]
+    pub fn progress(&self) -> watch::Receiver<Option<LogId>> {
+        self.progress.subscribe()
+    }
+
+    /// Counts changes of what is configured: streams made, deleted, closed or given other rights,
+    /// subscriptions.
+    #[must_use]
+    pub fn configuration(&self) -> watch::Receiver<u64> {
+        self.configuration.subscribe()
+    }
+
+    /// Changes of [`View::configuration`] that may give or take the right to read any stream. Those of one
+    /// stream wake its [`Subscription`]s: a new stream does not wake all readers.
+    #[must_use]
+    pub fn subscriptions(&self) -> watch::Receiver<()> {
+        self.subscriptions.subscribe()
+    }
+
+    /// The streams that were created, deleted or changed since [`View::configuration`] had this value.
+    /// `None`: any stream may look different to a caller.
+    #[must_use]
+    pub fn configured_since(&self, count: u64) -> Option<Vec<(StreamId, StreamName)>> {
+        let recent = self.recent();
+        let missed = usize::try_from(recent.count.saturating_sub(count)).ok()?;
+        let known = recent.newest.len().checked_sub(missed)?;
+        let missed = recent.newest.iter().skip(known).map(|configured| match configured {
+            Configured::Stream(stream_id, name) => Some((*stream_id, name.clone())),
+            Configured::Any => None,
+        });
+        missed.collect()
+    }
+
+    fn recent(&self) -> MutexGuard<'_, RecentChanges> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins to wait for growth of streams. Look at the state after this call, not before.
+    #[must_use]
+    pub fn subscribe(self: &Arc<Self>, streams: BTreeSet<StreamId>) -> Subscription {
+        let subscriber = Arc::new(Subscriber::default());
+        {
+            let mut subscribers = self.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
+            for stream in &streams {
+                subscribers.entry(*stream).or_default().push(Arc::clone(&subscriber));
+            }
+        }
+        Subscription { view: Arc::clone(self), subscriber, streams }
+    }
+
+    fn wake(&self, grown: impl Iterator<Item = StreamId>) {
+        let subscribers = self.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
+        if subscribers.is_empty() {
+            return;
+        }
+        for stream in grown {
+            for subscriber in subscribers.get(&stream).into_iter().flatten() {
+                subscriber.grown.lock().unwrap_or_else(PoisonError::into_inner).insert(stream);
+                subscriber.wake.notify_one();
+            }
+        }
+    }
+}
+
+impl RecentChanges {
+    /// Adds a change. Returns how many there were in all.
+    fn push(&mut self, configured: Configured) -> u64 {
+        if self.newest.len() == RECENT_MAX {
+            self.newest.pop_front();
+        }
+        self.newest.push_back(configured);
+        self.count += 1;
+        self.count
+    }
+}
+
+fn newest(
+    state: &State,
+    installed: Option<&Arc<SnapshotDescriptor>>,
+) -> Option<Arc<SnapshotDescriptor>> {
+    let known = state.snapshot().into_iter().chain(installed);
+    known.max_by_key(|snapshot| (snapshot.epoch, snapshot.index)).cloned()
+}
+
+/// Whether an entry is more than the Writer's own bookkeeping: what an idle Writer writes is none.
+fn is_change(entry: &Entry) -> bool {
+    match entry {
+        Entry::Batch { .. } => true,
+        Entry::Control { command, .. } => {
+            !matches!(command, Command::SnapshotPublished(_) | Command::SetTime(_))
+        }
+        Entry::Blank | Entry::Membership(_) => false,
+    }
+}
+
+/// What followers of the configuration must look at again. A trim is not part of it: one for each stream
+/// with a retention, again and again, would keep all pushers busy.
+fn configured(change: &Change, state: &State) -> Option<Configured> {
+    match change {
+        Change::StreamCreated { stream_id, name } | Change::StreamDeleted { stream_id, name } => {
+            Some(Configured::Stream(*stream_id, name.clone()))
+        }
+        Change::StreamChanged { stream_id } => {
+            let stream = state.stream(*stream_id);
+            stream.map(|stream| Configured::Stream(*stream_id, stream.name.clone()))
+        }
+        Change::Subscription { .. } | Change::Cluster => Some(Configured::Any),
+        Change::Trimmed { .. }
+        | Change::KeyStored { .. }
+        | Change::Sealed { .. }
+        | Change::Shipped { .. }
+        | Change::ObjectsDeleted { .. } => None,
+    }
+}
+
+/// The stream whose readers and shipper must look again.
+fn changed_stream(change: &Change) -> Option<StreamId> {
+    match change {
+        Change::StreamCreated { stream_id, .. }
+        | Change::StreamDeleted { stream_id, .. }
+        | Change::StreamChanged { stream_id }
+        | Change::KeyStored { stream_id }
+        | Change::Sealed { stream_id, .. }
+        | Change::Shipped { stream_id, .. } => Some(*stream_id),
+        // A reader that waits is at the end of its stream, which no trim moves.
+        Change::Trimmed { .. }
+        | Change::ObjectsDeleted { .. }
+        | Change::Subscription { .. }
+        | Change::Cluster => None,
+    }
+}
+
+/// Waits for growth of some streams. Dropping it ends that.
+pub struct Subscription {
+    view: Arc<View>,
+    subscriber: Arc<Subscriber>,
+    streams: BTreeSet<StreamId>,
+}
+
+impl Subscription {
+    /// Also waits for growth of this stream. Look at the state after this call, not before.
+    pub fn add(&mut self, stream: StreamId) {
+        if self.streams.insert(stream) {
+            let subscribers = self.view.subscribers.lock();
+            let mut subscribers = subscribers.unwrap_or_else(PoisonError::into_inner);
+            subscribers.entry(stream).or_default().push(Arc::clone(&self.subscriber));
+        }
+    }
+
+    /// Does not wait for growth of this stream any more.
+    pub fn remove(&mut self, stream: StreamId) {
+        if self.streams.remove(&stream) {
+            let subscribers = self.view.subscribers.lock();
+            let mut subscribers = subscribers.unwrap_or_else(PoisonError::into_inner);
+            remove(&mut subscribers, stream, &self.subscriber);
+        }
+    }
+
+    /// The streams that changed since the last call; waits for one. Not empty.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is lost when dropped.
+    pub async fn changed(&self) -> BTreeSet<StreamId> {
+        loop {
+            let grown = std::mem::take(
+                &mut *self.subscriber.grown.lock().unwrap_or_else(PoisonError::into_inner),
+            );
+            if !grown.is_empty() {
+                return grown;
+            }
+            self.subscriber.wake.notified().await;
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut subscribers = self.view.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
+        for stream in &self.streams {
+            remove(&mut subscribers, *stream, &self.subscriber);
+        }
+    }
+}
+
+fn remove(subscribers: &mut Subscribers, stream: StreamId, subscriber: &Arc<Subscriber>) {
+    if let Some(waiting) = subscribers.get_mut(&stream) {
+        waiting.retain(|other| !Arc::ptr_eq(other, subscriber));
+        if waiting.is_empty() {
+            subscribers.remove(&stream);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::state::tests::fixture::{
+        Log, ORDERS, bootstrap, create, delete, id, set_closed, trim,
+    };
+
+    fn view_of(log: &Log) -> Arc<View> {
+        let (state, live) = (log.state.clone(), log.live.clone());
+        Arc::new(View::new(Image { state, live, ..Image::default() }))
+    }
+
+    fn apply(log: &mut Log, view: &View, command: Command) {
+        let entry = Entry::Control { stamp: log.next_stamp(), command };
+        view.apply(log.next_id(), &entry);
+        log.apply(&entry);
+    }
+
+    #[test]
+    fn a_trim_wakes_neither_pushers_nor_readers() {
+        let mut log = Log::with_orders(3);
+        let view = view_of(&log);
+        let (configuration, growth) = (view.configuration(), view.subscribe([id(ORDERS)].into()));
+        apply(&mut log, &view, trim(ORDERS, 2));
+        assert_eq!(view.read(|state, _| state.stream(id(ORDERS)).unwrap().first.get()), 2);
+        assert!(!configuration.has_changed().unwrap());
+        assert_eq!(growth.changed().now_or_never(), None);
+        apply(&mut log, &view, set_closed(ORDERS, true));
+        assert!(configuration.has_changed().unwrap());
+        assert_eq!(growth.changed().now_or_never(), Some([id(ORDERS)].into()));
+    }
+
+    #[test]
+    fn a_new_stream_wakes_no_readers_of_others() {
+        let mut log = Log::empty();
+        let view = view_of(&log);
+        let subscriptions = view.subscriptions();
+        let growth = view.subscribe([id(ORDERS)].into());
+        apply(&mut log, &view, bootstrap(7));
+        assert!(subscriptions.has_changed().unwrap(), "it may concern any stream");
+        let subscriptions = view.subscriptions();
+        apply(&mut log, &view, create("second", 12));
+        assert!(!subscriptions.has_changed().unwrap());
+        assert_eq!(growth.changed().now_or_never(), None);
+    }
+
+    #[test]
+    fn changes_name_their_streams_until_too_many_were_missed() {
+        let mut log = Log::empty();
+        let view = view_of(&log);
+        apply(&mut log, &view, bootstrap(7));
+        assert_eq!(view.configured_since(0), None, "it may concern any stream");
+        let (orders, second) = ((id(ORDERS), "orders"), (id(12), "second"));
+        apply(&mut log, &view, create(orders.1, ORDERS));
+        apply(&mut log, &view, create(second.1, 12));
+        apply(&mut log, &view, set_closed(ORDERS, true));
+        apply(&mut log, &view, delete(12));
+        for (count, expected) in [
+            (1, vec![orders, second, orders, second]),
+            (3, vec![orders, second]),
+            (4, vec![second]),
+            (5, vec![]),
+        ] {
+            let expected = expected.into_iter().map(|(id, name)| (id, name.parse().unwrap()));
+            assert_eq!(view.configured_since(count), Some(expected.collect()), "{count}");
+        }
+        for change in 0..RECENT_MAX {
+            apply(&mut log, &view, set_closed(ORDERS, change % 2 == 1));
+        }
+        assert_eq!(view.configured_since(4), None);
+        assert_eq!(view.configured_since(5).map(|changed| changed.len()), Some(RECENT_MAX));
+    }
+}
