@@ -9,7 +9,7 @@ use pyramid_tls::Authority;
 use tokio::sync::watch;
 
 use crate::admin::Writers;
-use crate::kinds::bound::Bound;
+use crate::controllers::kinds::bound::Bound;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 

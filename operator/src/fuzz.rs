@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt as _;
 
-use crate::inject::{InjectionMetrics, Standing, State, Subscriptions, Template, router};
 use crate::settings::Pusher;
+use crate::webhook::inject::{InjectionMetrics, Standing, State, Subscriptions, Template, router};
 
 /// Takes any bytes. Panics if they break something.
 pub type Target = fn(&[u8]);

@@ -7,34 +7,23 @@
 //! Public is what runs the operator, and those parts of it that hold only if the API server keeps
 //! its promises: they are tried against a real one from outside.
 
-pub mod authority;
-pub mod issuer;
+mod checks;
+mod controllers;
 pub mod leader;
 pub mod settings;
 
 mod admin;
-mod audit;
-mod bootstrap;
 mod client;
 mod context;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod identity;
-mod inject;
-mod kinds;
 mod lean;
 mod metrics;
-mod pki;
+pub mod pki;
 mod run;
-mod self_test;
-mod stats;
-mod stream;
-mod subscription;
 mod webhook;
-mod webhook_bundle;
-mod writer;
 
+pub use checks::self_test::{SelfTest, SelfTestError};
 pub use context::Trust;
 pub use metrics::{Issue, Metrics};
 pub use run::{Config, Error, run};
-pub use self_test::{SelfTest, SelfTestError};

@@ -14,9 +14,9 @@ use pyramid_telemetry::metrics::{
 use pyramid_tls::{Reason, Status, Tls};
 use tokio::sync::watch;
 
-use crate::audit::AuditMetrics;
+use crate::checks::audit::AuditMetrics;
 use crate::context::Trust;
-use crate::inject::InjectionMetrics;
+use crate::webhook::inject::InjectionMetrics;
 
 use self::objects::Objects;
 

@@ -2,6 +2,10 @@
 //!
 //! [`writer_secret`] decides about the Secret of a Writer; whoever reconciles Writers applies it.
 
+pub mod authority;
+pub(crate) mod identity;
+pub mod issuer;
+
 use std::time::Duration;
 
 use k8s_openapi::ByteString;

@@ -30,15 +30,17 @@ use tokio_util::sync::CancellationToken;
 use self::health::{Starting, Vitals};
 use self::lead::Audit;
 use crate::admin::Writers;
-use crate::audit::AuditMetrics;
+use crate::checks::audit::AuditMetrics;
 use crate::context::{Context, MANAGER, Trust};
-use crate::inject::{InjectionMetrics, Template};
-use crate::issuer::{Access, Issuer};
 use crate::leader::Candidate;
 use crate::metrics::Metrics;
+use crate::pki::issuer::{Access, Issuer};
+use crate::pki::{authority, identity, issuer};
 use crate::settings::{self, Settings};
-use crate::webhook_bundle::{self, Filled};
-use crate::{authority, client, identity, inject, issuer, webhook};
+use crate::webhook::inject;
+use crate::webhook::inject::{InjectionMetrics, Template};
+use crate::webhook::webhook_bundle::{self, Filled};
+use crate::{client, webhook};
 
 /// At a stop, webhook and issuer go on for this long: the API server and pods hear only then that
 /// this replica is not to be asked any more.

@@ -6,6 +6,9 @@
 //!
 //! [`Protocols::Http`]: pyramid_tls::Protocols::Http
 
+pub(crate) mod inject;
+pub(crate) mod webhook_bundle;
+
 use std::convert::Infallible;
 use std::future::pending;
 use std::panic::AssertUnwindSafe;

@@ -3,7 +3,7 @@ use pyramid_telemetry::metrics;
 use pyramid_tls::Authority;
 
 use super::*;
-use crate::identity;
+use crate::pki::identity;
 use crate::settings::Settings;
 
 const DAY: Duration = Duration::from_secs(86_400);

@@ -3,8 +3,8 @@
 use pyramid_telemetry::health::{Answer, Health, Monitor, Pulse, moves};
 use tokio_util::sync::CancellationToken;
 
-use crate::issuer::Access;
-use crate::webhook_bundle::Filled;
+use crate::pki::issuer::Access;
+use crate::webhook::webhook_bundle::Filled;
 
 /// What probes are answered from. It is made when webhook and issuer listen with a certificate.
 pub(super) struct Vitals {

@@ -12,10 +12,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{Error, Outcome};
-use crate::audit::{self, AuditMetrics};
+use crate::checks::audit::{self, AuditMetrics};
 use crate::context::Context;
+use crate::controllers::{kinds, writer};
 use crate::leader::{Candidate, Leadership};
-use crate::{kinds, webhook_bundle, writer};
+use crate::webhook::webhook_bundle;
 
 /// Controllers have this long to end what they do.
 const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(5);

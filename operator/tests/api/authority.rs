@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, PostParams};
 use pyramid_crds::Writer;
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::Trust;
-use pyramid_operator::authority::{self, Error, SECRET};
+use pyramid_operator::pki::authority::{self, Error, SECRET};
 use pyramid_operator::settings::Settings;
 use pyramid_protocol::{SystemClock, SystemEntropy};
 use pyramid_tls::{Authority, bundle};

@@ -11,7 +11,7 @@ use kube::runtime::watcher;
 use kube::{Api, ResourceExt as _};
 use pyramid_crds::{Stream, Subscription};
 use pyramid_e2e::process::wait_until;
-use pyramid_operator::issuer::{self, Access, Issuer};
+use pyramid_operator::pki::issuer::{self, Access, Issuer};
 use pyramid_operator::settings::Pki;
 use pyramid_operator::{Issue, Metrics, Trust};
 use pyramid_protocol::net::{self, TcpAccept, TcpConnect};

@@ -1,0 +1,163 @@
+//! [`blocker`]: whether a Pod that serves may be replaced now by one of the newest template.
+//!
+//! One Writer at a time loses such a Pod, and the next one only after it is stable again. So a template
+//! that does not work, for example with an image that does not exist, stops one Writer and no other.
+//!
+//! A Writer has the reason `RollingUpdate` in `Progressing` before its Pod is evicted and until it is
+//! stable, also while later templates are tried. Nothing is kept in memory: the next leader decides the
+//! same.
+
+use std::time::Duration;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use pyramid_crds::Writer;
+use pyramid_crds::condition::{Truth, find, reasons, types};
+
+use crate::controllers::kinds::writers::WriterName;
+use crate::settings::Settings;
+
+/// After this time a Writer no longer blocks others with the same image if another one is stable with
+/// the newest template: then something else is wrong, and its owner must not be able to stop all updates.
+const TURN_MAX: Duration = Duration::from_secs(600);
+
+/// The Writer that has to be stable before `own` may lose a Pod that serves.
+pub(super) fn blocker(
+    own: &Writer,
+    writers: &[Writer],
+    settings: &Settings,
+    now: Timestamp,
+) -> Option<WriterName> {
+    let wanted = |writer: &Writer| {
+        writer.spec.image.clone().unwrap_or_else(|| settings.writer_image.clone())
+    };
+    let (own, image) = (WriterName::of(own), wanted(own));
+    // One that waits for its update is ready, too, but with its old template, which may differ in more than
+    // the image.
+    let works = |writer: &Writer| {
+        let running = writer.status.as_ref().and_then(|status| status.image.as_ref());
+        let is_stable = progressing(writer).is_some_and(|one| one.reason == reasons::STABLE);
+        is_ready(writer) && is_stable && running == Some(&image)
+    };
+    let is_other = |writer: &&Writer| WriterName::of(writer) != own;
+    let has_worked = writers.iter().filter(is_other).any(works);
+    let blocks = |writer: &&Writer| {
+        let namespace = writer.namespace().unwrap_or_default();
+        writer.metadata.deletion_timestamp.is_none()
+            && settings.enables(&namespace)
+            && wanted(writer) == image
+            && rolling(writer).is_some_and(|rolling| {
+                // A time in the future comes from another clock.
+                let elapsed = now.duration_since(rolling.last_transition_time.0);
+                let elapsed = Duration::try_from(elapsed).unwrap_or_default();
+                elapsed < TURN_MAX || !(is_ready(writer) || has_worked)
+            })
+    };
+    writers.iter().filter(is_other).find(blocks).map(WriterName::of)
+}
+
+/// Whether the status says that a Pod that served is being replaced.
+pub(super) fn is_rolling(writer: &Writer) -> bool {
+    rolling(writer).is_some()
+}
+
+fn rolling(writer: &Writer) -> Option<&Condition> {
+    progressing(writer).filter(|progressing| progressing.reason == reasons::ROLLING_UPDATE)
+}
+
+fn progressing(writer: &Writer) -> Option<&Condition> {
+    find(&writer.status.as_ref()?.conditions, types::PROGRESSING)
+}
+
+fn is_ready(writer: &Writer) -> bool {
+    let conditions = writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
+    find(conditions, types::READY).is_some_and(|ready| ready.status == Truth::True.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::super::fixture::{from, settings};
+    use super::*;
+
+    const NEW: &str = "localhost/pyramid-writer:0.1.0";
+    const OLD: &str = "localhost/pyramid-writer:0.0.9";
+
+    /// Its Pod runs `image`. `progressing` is a reason that is true since 2030.
+    fn writer(name: &str, image: &str, ready: &str, progressing: &str) -> Writer {
+        let condition = |r#type: &str, status: &str, reason: &str| {
+            json!({
+                "type": r#type, "status": status, "reason": reason, "message": "",
+                "lastTransitionTime": "2030-01-01T00:00:00Z",
+            })
+        };
+        from(json!({
+            "metadata": {"name": name, "namespace": "shop"},
+            "spec": {"objectStorage": {"bucket": "abc"}},
+            "status": {
+                "image": image,
+                "conditions": [
+                    condition("Ready", ready, "NoLeader"),
+                    condition("Progressing", "True", progressing),
+                ],
+            },
+        }))
+    }
+
+    fn at(time: &str, writers: &[Writer]) -> Option<String> {
+        let own = writer("own", OLD, "True", "Stable");
+        let now = time.parse().unwrap();
+        blocker(&own, writers, &settings(), now).map(|writer| writer.to_string())
+    }
+
+    const AT_ONCE: &str = "2030-01-01T00:00:01Z";
+    const NEXT_DAY: &str = "2030-01-02T00:00:00Z";
+
+    #[test]
+    fn a_bad_image_stops_at_the_first_writer() {
+        let first = writer("first", NEW, "False", "RollingUpdate");
+        let others = [first, writer("other", OLD, "True", "Stable")];
+        for time in [AT_ONCE, NEXT_DAY] {
+            assert_eq!(at(time, &others).as_deref(), Some("shop/first"), "{time}");
+        }
+        assert_eq!(at(NEXT_DAY, &[writer("first", NEW, "True", "Stable")]), None);
+    }
+
+    /// Such as one with a security context that the cluster refuses.
+    #[test]
+    fn a_bad_template_with_the_old_image_stops_at_the_first_writer() {
+        let first = writer("first", NEW, "False", "RollingUpdate");
+        let others = [first, writer("other", NEW, "True", "RolloutBlocked")];
+        assert_eq!(at(NEXT_DAY, &others).as_deref(), Some("shop/first"));
+    }
+
+    #[test]
+    fn writers_are_replaced_one_after_the_other() {
+        // Its Pod was evicted a moment ago: the status does not show it yet.
+        let evicted = [writer("a", OLD, "True", "RollingUpdate")];
+        assert_eq!(at(AT_ONCE, &evicted).as_deref(), Some("shop/a"));
+        // The eviction is refused, for example by a PodDisruptionBudget.
+        assert_eq!(at(NEXT_DAY, &evicted), None);
+    }
+
+    #[test]
+    fn a_writer_that_is_broken_for_another_reason_does_not_stop_all_updates() {
+        assert_eq!(at(AT_ONCE, &[writer("a", NEW, "False", "Starting")]), None);
+        let broken = writer("a", NEW, "False", "RollingUpdate");
+        let works = writer("b", NEW, "True", "Stable");
+        assert_eq!(at(AT_ONCE, &[broken.clone(), works.clone()]).as_deref(), Some("shop/a"));
+        assert_eq!(at(NEXT_DAY, &[broken.clone(), works]), None);
+        let with = |place: &str, value: Value| {
+            let mut changed = serde_json::to_value(&broken).unwrap();
+            let (object, name) = place.split_once('.').unwrap();
+            changed[object][name] = value;
+            at(NEXT_DAY, &[from(changed)])
+        };
+        assert_eq!(with("metadata.namespace", json!("shop")).as_deref(), Some("shop/a"));
+        assert_eq!(with("spec.image", json!("own:1")), None);
+        assert_eq!(with("metadata.deletionTimestamp", json!(AT_ONCE)), None);
+        assert_eq!(with("metadata.namespace", json!("not-enabled")), None);
+    }
+}
