@@ -432,7 +432,7 @@ impl Replica {
         self.drop_connection();
         let refusal = Refusal::from_status(&status);
         if refusal.reason() == Reason::Unavailable {
-            let cause = pyramid_telemetry::logs::causes(&status);
+            let cause = pyramid_protocol::text::error_chain(&status);
             return Err(unreachable(cause));
         }
         Err(Error::from_refusal(refusal))

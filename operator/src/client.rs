@@ -128,7 +128,7 @@ mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::Api;
     use kube::api::{ListParams, WatchParams};
-    use pyramid_telemetry::logs::causes;
+    use pyramid_protocol::text::error_chain;
     use serde_json::json;
     use tokio::time::Instant;
 
@@ -158,7 +158,7 @@ mod tests {
             let start = Instant::now();
             let error = config_maps(sent).get("a").await.unwrap_err();
             assert!(start.elapsed() >= CALL_TIMEOUT, "{:?}", start.elapsed());
-            let text = causes(&error);
+            let text = error_chain(&error);
             assert!(text.contains("the API server did not answer within 30 s"), "{text}");
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::runtime::events::{Event, EventType, Recorder};
-use pyramid_telemetry::logs::causes;
+use pyramid_protocol::text::error_chain;
 use pyramid_tls::Authority;
 use tokio::sync::watch;
 
@@ -69,14 +69,14 @@ impl Context {
             secondary: related,
         };
         if let Err(error) = self.recorder.publish(&event, object).await {
-            tracing::debug!(error = causes(&error), reason, "publish an event");
+            tracing::debug!(error = error_chain(&error), reason, "publish an event");
         }
     }
 }
 
 /// What the API server said, for people: kube's own text repeats the whole answer.
 pub(crate) fn said(error: &kube::Error) -> String {
-    if let kube::Error::Api(status) = error { status.message.clone() } else { causes(error) }
+    if let kube::Error::Api(status) = error { status.message.clone() } else { error_chain(error) }
 }
 
 /// The authority, as its Secret holds it.

@@ -11,6 +11,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
 use pyramid_operator::{Config, SelfTest, run};
 use pyramid_protocol::open_files;
+use pyramid_protocol::text::error_chain;
 use pyramid_telemetry::logs;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -137,6 +138,6 @@ fn ended(outcome: Result<(), impl Error + 'static>) -> ExitCode {
 
 /// One line that says what happened, with its causes.
 fn fail(error: &(dyn Error + 'static)) -> ExitCode {
-    drop(writeln!(std::io::stderr(), "pyramid-operator: {}", logs::causes(error)));
+    drop(writeln!(std::io::stderr(), "pyramid-operator: {}", error_chain(error)));
     ExitCode::FAILURE
 }

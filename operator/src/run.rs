@@ -17,8 +17,8 @@ use std::time::Duration;
 use kube::Client;
 use kube::runtime::events::{Recorder, Reporter};
 use pyramid_protocol::net::TcpAccept;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy as _, SystemClock, SystemEntropy};
-use pyramid_telemetry::logs::causes;
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use pyramid_tls::{Protocols, Tls};
@@ -134,7 +134,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     };
     let place = identity::Place { directory: &config.identity, namespace: &config.namespace };
     let tls = identity::open(place, &trust, &settings, Arc::clone(&clock))
-        .map_err(|error| Error::Identity { text: causes(&error) })?;
+        .map_err(|error| Error::Identity { text: error_chain(&error) })?;
     let (sender, trust) = watch::channel(Arc::new(trust));
     let reporter = Reporter { controller: MANAGER.to_owned(), instance: Some(config.pod.clone()) };
     let metrics = Metrics::default();
@@ -234,9 +234,9 @@ async fn trust(
         match loaded {
             Ok(trust) => return Ok(Some(trust)),
             Err(error @ authority::Error::Api { .. }) => {
-                tracing::warn!("the authority is not there yet: {}", causes(&error));
+                tracing::warn!("the authority is not there yet: {}", error_chain(&error));
             }
-            Err(error) => return Err(Error::Authority { text: causes(&error) }),
+            Err(error) => return Err(Error::Authority { text: error_chain(&error) }),
         }
         tokio::select! {
             biased;
@@ -386,7 +386,7 @@ mod tests {
         let mut tasks = JoinSet::new();
         tasks.spawn(pending());
         tasks.spawn(task);
-        causes(&supervise(tasks, &stop()).await.unwrap_err())
+        error_chain(&supervise(tasks, &stop()).await.unwrap_err())
     }
 
     #[tokio::test]

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_client::{Backoff, Client};
+use pyramid_client::Client;
+use pyramid_protocol::Backoff;
 use pyramid_protocol::pb::v1::attach_request::Message as Request;
 use pyramid_protocol::pb::v1::attach_response::Message as Response;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -83,7 +84,7 @@ impl Attachment {
             // Said once, not at each try: it may last until a person gives the right back.
             let is_news = backoff.failures() == 0 || said != refusal.message;
             let advised = Duration::from_millis(refusal.retry_after_ms.into());
-            let wait = backoff.wait(self.client.entropy()).max(advised);
+            let wait = backoff.next_jittered(self.client.entropy()).max(advised);
             let subscription = &*self.subscription;
             if is_news {
                 tracing::warn!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pyramid_client::Backoff;
+use pyramid_protocol::Backoff;
 use pyramid_protocol::Entropy;
 
 /// First and longest wait after an application that is absent, slow or answers nonsense.
@@ -29,7 +29,7 @@ impl Waits {
 
     /// After a failure: growing.
     pub(crate) fn failed(&mut self, entropy: &dyn Entropy) -> Duration {
-        self.failures.wait(entropy)
+        self.failures.next_jittered(entropy)
     }
 
     /// After `NotReady`: as the application says, within a limit, else growing.
@@ -38,7 +38,7 @@ impl Waits {
         advised: Option<Duration>,
         entropy: &dyn Entropy,
     ) -> Duration {
-        let own = self.failures.wait(entropy);
+        let own = self.failures.next_jittered(entropy);
         advised.map_or(own, |advised| advised.min(ADVISED_MAX))
     }
 
@@ -48,7 +48,7 @@ impl Waits {
         if self.resumes <= RESUMES_AT_ONCE_MAX {
             Duration::ZERO
         } else {
-            self.failures.wait(entropy)
+            self.failures.next_jittered(entropy)
         }
     }
 

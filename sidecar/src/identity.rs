@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_client::Backoff;
+use pyramid_protocol::Backoff;
 use pyramid_protocol::net::Connect;
 use pyramid_protocol::{Clock, Entropy};
 use pyramid_tls::{Error as TlsError, Tls, Validity, replace_bundle};
@@ -86,7 +86,7 @@ impl Identity {
                             kept = Ok(issued);
                         }
                         Err(issuer::Error { message, retry_after }) => {
-                            wait = backoff.wait(&*self.entropy).max(retry_after);
+                            wait = backoff.next_jittered(&*self.entropy).max(retry_after);
                             if said != message {
                                 tracing::warn!(
                                     "no certificate, asked for again and again: {message}"

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::backoff::Backoff;
+use pyramid_protocol::Backoff;
 
 /// First and longest wait before a lost Writer is tried again.
 pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
@@ -372,6 +372,6 @@ pub(crate) fn wait(refusal: &Refusal, backoff: &mut Backoff, entropy: &dyn Entro
     // A leader that was named is asked at once, unless replicas send us in a circle.
     let at_once = matches!(&refusal.detail, Some(Detail::LeaderAddress(address)) if !address.is_empty())
         && backoff.failures() == 0;
-    let own = backoff.wait(entropy);
+    let own = backoff.next_jittered(entropy);
     if at_once { Duration::ZERO } else { own.max(advised) }
 }

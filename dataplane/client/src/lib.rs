@@ -11,7 +11,6 @@
 //! unknown), and a reset of a position (a reader that cannot go on says why and ends).
 
 pub mod append;
-pub mod backoff;
 pub mod budget;
 pub mod connection;
 pub mod producer;
@@ -19,7 +18,6 @@ pub mod read;
 pub mod watch;
 
 pub use append::AppendSession;
-pub use backoff::Backoff;
 pub use budget::ByteBudget;
 pub use connection::Client;
 pub use producer::Producer;

@@ -9,8 +9,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::backoff::Backoff;
 use crate::connection::{Client, Error, RETRY, Writer, wait};
+use pyramid_protocol::Backoff;
 
 /// How long a replica may take to begin.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,6 +17,12 @@ impl Clock for SystemClock {
             .duration_since(std::time::UNIX_EPOCH)
             // A clock before 1970 is as wrong as one at 1970, and the log's time never goes back.
             .unwrap_or_default();
-        u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+        millis(since_1970)
     }
+}
+
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
+#[must_use]
+pub fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

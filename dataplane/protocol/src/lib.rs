@@ -18,6 +18,7 @@
 
 #![warn(missing_docs)]
 
+mod backoff;
 pub mod batch;
 pub mod bootstrap;
 mod canary;
@@ -40,11 +41,13 @@ pub mod refusal;
 mod secret;
 mod spiffe_id;
 pub mod stream_name;
+pub mod text;
 mod threads;
 
+pub use backoff::Backoff;
 pub use batch::Batch;
 pub use canary::Canary;
-pub use clock::{Clock, SystemClock};
+pub use clock::{Clock, SystemClock, millis};
 pub use directory::{create_directory, sync_directory};
 pub use entropy::{Entropy, SeededEntropy, SystemEntropy};
 pub use grantee::{Grantee, ParseGranteeError};

@@ -115,18 +115,6 @@ fn is_told(event: &Metadata<'_>) -> bool {
     *event.level() <= Level::WARN || !TELL_REQUESTS.contains(&library)
 }
 
-/// An error with all that it was made from, in one line.
-#[must_use]
-pub fn causes(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut line = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        line = format!("{line}: {error}");
-        cause = error.source();
-    }
-    line
-}
-
 /// From now on a panic is logged, and ends no more than its task: for a program that catches panics
 /// of requests and supervises all else.
 pub fn tell_panics() {

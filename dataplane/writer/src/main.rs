@@ -5,6 +5,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
+use pyramid_protocol::text::error_chain;
 use pyramid_telemetry::logs;
 use pyramid_writer::config::Args;
 use pyramid_writer::replica::{self, Addresses, Environment};
@@ -72,6 +73,6 @@ async fn run(args: Args) -> Result<(), Failure> {
 
 /// One line that says what happened, with its causes.
 fn fail(code: u8, error: &(dyn Error + 'static)) -> ExitCode {
-    drop(writeln!(std::io::stderr(), "pyramid-writer: {}", logs::causes(error)));
+    drop(writeln!(std::io::stderr(), "pyramid-writer: {}", error_chain(error)));
     ExitCode::from(code)
 }

@@ -169,7 +169,7 @@ pub(crate) async fn run(context: Arc<Context>, shutdown: CancellationToken) {
         .run(reconcile, error_policy, shared)
         .for_each(|visited| async move {
             if let Err(error) = visited {
-                let error = pyramid_telemetry::logs::causes(&error);
+                let error = pyramid_protocol::text::error_chain(&error);
                 tracing::debug!(error, "Writers are watched again");
             }
         })
@@ -249,7 +249,7 @@ fn error_policy(found: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Acti
         wait = wait.min(shared.context.settings.waits.stats());
     }
     let wait = jittered(wait, &SystemEntropy);
-    let error = pyramid_telemetry::logs::causes(error);
+    let error = pyramid_protocol::text::error_chain(error);
     tracing::warn!(namespace, name, ?wait, error, "the Writer is looked at again later");
     Action::requeue(wait)
 }
@@ -320,7 +320,7 @@ impl Shared {
                     let step = refused.map_or(step, Step::Stop);
                     let written = self.settle(parent, &live, &seen, &step, key).await;
                     if let Err(unwritten) = written {
-                        let error = pyramid_telemetry::logs::causes(&unwritten);
+                        let error = pyramid_protocol::text::error_chain(&unwritten);
                         tracing::warn!(namespace, name, error, "the status is written later");
                     }
                 }

@@ -23,8 +23,8 @@ use kube::api::{ListParams, PostParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client};
 use pyramid_crds::{Writer, label};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy};
-use pyramid_telemetry::logs::causes;
 use pyramid_tls::authority::{self, Damaged};
 use pyramid_tls::{Authority, bundle};
 use serde_json::json;
@@ -332,7 +332,7 @@ fn take(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<Trust>>)
                 tracing::info!("the Secret {SECRET} has changed and is in use");
             }
         }
-        Err(error) => tracing::error!("the authority in use is kept: {}", causes(&error)),
+        Err(error) => tracing::error!("the authority in use is kept: {}", error_chain(&error)),
     }
 }
 

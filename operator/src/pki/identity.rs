@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
-use pyramid_telemetry::logs::causes;
 use pyramid_tls::authority::{self, Issued, Request, Usage};
 use pyramid_tls::{Tls, write_directory};
 use tokio::sync::watch;
@@ -101,7 +101,7 @@ pub(crate) async fn keep(
         if let Err(error) = renew(&tls, &namespace, current, settings.clone(), &clock).await {
             // Tried again at the next look, long before the certificate ends.
             trust.mark_changed();
-            tracing::error!("the operator's certificate is not renewed: {}", causes(&error));
+            tracing::error!("the operator's certificate is not renewed: {}", error_chain(&error));
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kube::core::DeserializeGuard;
 use kube::runtime::reflector::Store;
 use pyramid_crds::Subscription;
-use pyramid_telemetry::logs::causes;
+use pyramid_protocol::text::error_chain;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +69,7 @@ pub(super) async fn lead(
     });
     let ended = tokio::select! {
         biased;
-        lost = leadership.keep() => Err(Error::Lost { text: causes(&lost) }),
+        lost = leadership.keep() => Err(Error::Lost { text: error_chain(&lost) }),
         () = shutdown.cancelled() => Ok("leader"),
         broken = first_end(&mut controllers) => Err(broken),
     };
@@ -121,7 +121,7 @@ async fn drain(
     let ended = async { while controllers.join_next().await.is_some() {} };
     tokio::select! {
         biased;
-        lost = leadership.keep() => return Err(Error::Lost { text: causes(&lost) }),
+        lost = leadership.keep() => return Err(Error::Lost { text: error_chain(&lost) }),
         // What does not end in time is stopped between two of its steps.
         _all_or_not = timeout(CONTROLLERS_TIMEOUT, ended) => {}
     }
@@ -141,7 +141,7 @@ mod tests {
             let mut controllers = JoinSet::new();
             controllers.spawn(pending());
             controllers.spawn(async move { task() });
-            causes(&first_end(&mut controllers).await)
+            error_chain(&first_end(&mut controllers).await)
         };
         assert_eq!(said(|| "writers").await, "the task writers has ended");
         let text = said(|| panic!("no such place")).await;

@@ -12,12 +12,12 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use crate::backoff::Backoff;
 use crate::budget::{OpenChunk, Share};
 use crate::connection::{Client, RETRY, Writer, wait};
 use crate::read::chunk::{self, ChunkBatches};
 use crate::read::progress::{Admitted, Broken, Progress};
 use crate::read::{Batches, Error, Item, Options, Origin};
+use pyramid_protocol::Backoff;
 
 /// How long a replica may take to say where the read begins. The wait for `min_next_offset` comes
 /// on top, so a read with one is not timed.

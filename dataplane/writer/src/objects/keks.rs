@@ -9,9 +9,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use pyramid_protocol::Threads;
+use pyramid_protocol::text::error_chain;
 use pyramid_storage::Keks;
 use pyramid_storage::keys::LoadError;
-use pyramid_telemetry::logs;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -97,7 +97,7 @@ impl HeldKeks {
         let keks = match loaded {
             Ok(keks) if keks == *self.now() => return None,
             Ok(keks) => keks,
-            Err(error) => return Some(logs::causes(&error)),
+            Err(error) => return Some(error_chain(&error)),
         };
         // Unwrapping the keys of many streams takes long, and entries are not applied during `View::read`.
         let state = view.image().state;
@@ -108,7 +108,7 @@ impl HeldKeks {
         }
         let opened = state.streams().try_for_each(|one| keks.unwrap(&one.wrapped_key).map(drop));
         if let Err(error) = opened {
-            return Some(logs::causes(&error));
+            return Some(error_chain(&error));
         }
         tracing::info!(?keks, "took the changed key file into use");
         *self.keks.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keks);

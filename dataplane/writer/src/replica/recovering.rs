@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::text::error_chain;
 use pyramid_storage::{ClusterId, ObjectNames};
-use pyramid_telemetry::logs;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -45,7 +45,7 @@ pub(super) async fn recover(
             Ok(report) => return summary(&report),
             Err(error) => error,
         };
-        let causes = logs::causes(&error);
+        let causes = error_chain(&error);
         if !error.is_of_store() {
             tracing::error!(error = causes, "the recovery failed; remove the cause and restart");
             return pb::Recovery { error: causes, ..pb::Recovery::default() };

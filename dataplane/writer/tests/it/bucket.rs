@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::text::error_chain;
 use pyramid_storage::object_store::{Call, Fault, FaultRates};
 use pyramid_storage::{ClusterId, MemoryStore, ObjectNames, cluster_file};
-use pyramid_telemetry::logs;
 use pyramid_writer::replica;
 use tokio::time::{Instant, sleep};
 
@@ -64,7 +64,7 @@ async fn found(machine: &Machine) -> Writer {
 /// Exit code and what the program would print.
 fn told(ended: Result<(), replica::Error>) -> (u8, String) {
     let error = ended.expect_err("it ends with an error");
-    (error.exit_code(), logs::causes(&error))
+    (error.exit_code(), error_chain(&error))
 }
 
 /// What a Writer says that must not use the objects.

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Offset, SystemEntropy, Threads};
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::{ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
-use pyramid_telemetry::logs;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::SimDisk;
 use pyramid_writer::objects::checkpoint;
@@ -230,7 +230,7 @@ async fn what_cannot_be_recovered_changes_no_object() {
         let objects = machine.store.objects();
         let refusal = recover(machine, options).await.unwrap_err();
         assert_eq!(machine.store.objects(), objects);
-        logs::causes(&refusal)
+        error_chain(&refusal)
     };
     // Another key file, with and without a snapshot.
     for has_snapshot in [false, true] {
@@ -267,14 +267,14 @@ async fn a_writer_that_runs_keeps_its_objects_until_an_operator_says_otherwise()
 
     let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.ended());
     let ended = ended.expect_err("it stops");
-    let text = logs::causes(&ended);
+    let text = error_chain(&ended);
     assert_eq!(ended.exit_code(), 75, "{text}");
     assert!(text.contains("a recovery has given these objects to a new Writer"), "{text}");
     assert_eq!(ranges(&report.unwrap()), [("a", 0, 5, vec![])]);
     // Its epoch is over, whatever the operator says.
     let config = machine.folder.config(&["--take-over"]);
     let refused = machine.try_start(config).await.map(drop).expect_err("it does not start");
-    assert_eq!(logs::causes(&refused), text);
+    assert_eq!(error_chain(&refused), text);
     let mut writer = next.start(&FLAGS).await;
     assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "3", "4"]));
     writer.stop().await;

@@ -14,8 +14,8 @@ use pyramid_protocol::pb::v1::{
     AppendRequest, AppendResponse, ReadRequest, ReadResponse, Record, Refusal, append_response,
     read_request, read_response,
 };
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Records, SystemClock};
-use pyramid_telemetry::logs::causes;
 use pyramid_tls::{Issuer, Tls};
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -67,7 +67,7 @@ impl Identity {
             clock: Arc::new(SystemClock),
         };
         let issued = issuer.issue_into(&self.identity, token.trim().to_owned()).await;
-        issued.map(drop).map_err(|error| causes(&error))
+        issued.map(drop).map_err(|error| error_chain(&error))
     }
 
     /// The Writer of the Stream.
@@ -76,9 +76,9 @@ impl Identity {
         let address = writer.and_then(|writer| writer.replicas.first());
         let address = address.ok_or_else(|| format!("{CONFIG_MAP} has no Writer of {stream}"))?;
         let tls = Tls::open(&self.identity, Arc::new(SystemClock));
-        let tls = tls.map_err(|error| causes(&error))?;
+        let tls = tls.map_err(|error| error_chain(&error))?;
         let channel = net::channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address);
-        Ok(WriterClient::new(channel.map_err(|error| causes(&error))?))
+        Ok(WriterClient::new(channel.map_err(|error| error_chain(&error))?))
     }
 }
 

@@ -16,7 +16,7 @@ fn settings(trust_domain: &str) -> Settings {
 }
 
 fn read(secret: &Secret, settings: &Settings) -> Result<String, String> {
-    let trust = Trust::read(secret, settings).map_err(|error| causes(&error))?;
+    let trust = Trust::read(secret, settings).map_err(|error| error_chain(&error))?;
     Ok(trust.trust_domain)
 }
 

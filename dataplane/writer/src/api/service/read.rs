@@ -13,10 +13,10 @@ use pyramid_protocol::limits::LOCATIONS_PER_READ_MAX;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, read_response::Item};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use pyramid_storage::chunk::{ChunkReader, ReadError, Start as ChunkStart};
 use pyramid_storage::object_store;
-use pyramid_telemetry::logs;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -212,7 +212,7 @@ fn open(
     let reader = member.chunks.read(stream, chunk, start).map_err(|error| {
         tracing::error!(
             stream = %stream.id,
-            error = logs::causes(&error),
+            error = error_chain(&error),
             "a chunk cannot be opened"
         );
         Refusal::new(Reason::Unavailable, "the stream's key cannot be opened; see the Writer's log")
@@ -238,7 +238,7 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
             )
         }
         ReadError::Store(store) => {
-            tracing::warn!(error = logs::causes(store), "a chunk cannot be read now");
+            tracing::warn!(error = error_chain(store), "a chunk cannot be read now");
             Refusal::new(Reason::Unavailable, "the object store does not deliver; retry")
         }
     }
@@ -325,7 +325,7 @@ impl Reader {
         let location = self.member.chunks.locate(stream, chunk).await.map_err(|error| {
             tracing::error!(
                 stream = %stream.id,
-                error = logs::causes(&error),
+                error = error_chain(&error),
                 "a chunk cannot be located"
             );
             Refusal::new(Reason::Unavailable, "the chunk cannot be located now; retry")
@@ -377,7 +377,7 @@ impl Reader {
             Err(error) => {
                 tracing::error!(
                     stream = %self.stream_id,
-                    error = logs::causes(&error),
+                    error = error_chain(&error),
                     "live records cannot be read"
                 );
                 Err(Refusal::new(

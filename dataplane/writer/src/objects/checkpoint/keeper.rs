@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Canary, Offset, StreamId};
-use pyramid_telemetry::logs;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -337,7 +337,7 @@ impl Keeper {
             Err(error) => {
                 self.publishes.failed(Instant::now());
                 self.standing.set_oldest(None);
-                let error = logs::causes(&error);
+                let error = error_chain(&error);
                 if self.is_newest_lost {
                     tracing::warn!(
                         error,

@@ -21,10 +21,10 @@ use std::time::Duration;
 use pyramid_protocol::Entropy;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
 use pyramid_storage::object_store::{self, Version};
-use pyramid_telemetry::logs;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -367,7 +367,7 @@ impl Bucket {
         let released = timeout(RELEASE_TIMEOUT, self.write_stopped()).await;
         if let Err(error) = released.unwrap_or(Err(Error::Timeout)) {
             tracing::info!(
-                error = logs::causes(&error),
+                error = error_chain(&error),
                 "cluster.json does not say that this Writer has stopped; a start on another \
                  machine waits for {} s",
                 ANSWER_WITHIN.as_secs()

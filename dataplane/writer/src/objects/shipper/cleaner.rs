@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::{ObjectKey, ObjectNames, object_store};
-use pyramid_telemetry::logs;
 use tokio::time::{Instant, sleep};
 
 use super::ShipperHandle;
@@ -112,7 +112,7 @@ impl Cleaner {
         for (stream_id, error) in failures.iter().take(LOGGED_MAX) {
             tracing::warn!(
                 stream = stream_id.map(|id| self.stream_name(id)),
-                error = logs::causes(error),
+                error = error_chain(error),
                 failures = failures.len(),
                 "cleaning up the object store failed, retrying; logged once a minute"
             );

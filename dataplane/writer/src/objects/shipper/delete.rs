@@ -18,11 +18,11 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Entropy, StreamId};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_store::{self, Listing};
 use pyramid_storage::{Damaged, Keks, ObjectKey, StreamKey};
-use pyramid_telemetry::logs;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -224,7 +224,7 @@ impl Deleter {
             *logged = Some(now);
             tracing::warn!(
                 stream = %stream_id,
-                error = logs::causes(error),
+                error = error_chain(error),
                 "objects of a deleted stream are not deleted yet; tried again, and told once a minute"
             );
         }

@@ -14,11 +14,11 @@ use std::time::Duration;
 use futures::future::join;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, OpenSeal};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Entropy, Offset, StreamId};
 use pyramid_storage::StreamKey;
 use pyramid_storage::chunk::{self, DIGEST_LEN, Identity, SealedChunk};
 use pyramid_storage::object_store::{self, Condition};
-use pyramid_telemetry::logs;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio::try_join;
@@ -145,7 +145,7 @@ impl From<key_objects::Error> for Error {
 /// One line for people; nothing else says why chunks stay in the log.
 fn tell(stream_id: StreamId, error: &Error, wait: Duration) {
     let retry_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-    let (stream, causes) = (stream_id.get(), logs::causes(error));
+    let (stream, causes) = (stream_id.get(), error_chain(error));
     let needs_somebody = matches!(error, Error::Store(object_store::Error::Refused { .. }))
         || matches!(error, Error::Bucket(error) if error.needs_somebody());
     if needs_somebody {
@@ -194,7 +194,7 @@ impl Uploader {
         sleep(CONFIRM_AFTER).await;
         match self.bucket.check().await {
             Ok(()) | Err(bucket::Error::Challenged) => None,
-            Err(error) => Some(logs::causes(&error)),
+            Err(error) => Some(error_chain(&error)),
         }
     }
 
@@ -203,7 +203,7 @@ impl Uploader {
         let mut backoff = BACKOFF_MIN;
         while self.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
             let Err(error) = self.ship_open(stream_id, &mut backoff).await else { continue };
-            self.trouble.is(logs::causes(&error));
+            self.trouble.is(error_chain(&error));
             self.metrics.upload_failures.inc(error.label());
             // Jitter shortens a wait, and never the one that the store asks for.
             let wait = self.jitter(backoff).max(error.wait().unwrap_or_default());
