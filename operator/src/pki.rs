@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pyramid_crds::label;
 use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
-use pyramid_tls::authority::{self, Issued, Recognized, Request, Usage};
+use pyramid_tls::authority::{Issued, Recognized, Request, Usage};
 use pyramid_tls::{Validity, bundle};
 
 use crate::context::Trust;
@@ -37,7 +37,7 @@ pub(crate) enum Error {
     Identity(#[source] ParseSpiffeIdError),
     /// See what the authority says.
     #[error("make the Writer's certificate")]
-    Issue(#[source] authority::Error),
+    Issue(#[source] pyramid_tls::authority::Error),
 }
 
 /// Which Writer.
