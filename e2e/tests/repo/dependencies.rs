@@ -1,4 +1,5 @@
-//! Who may use what: the direction between our crates, and one owner per heavy package.
+//! Dependency rules: the direction between our crates, the owners of heavy packages, licences and
+//! duplicate versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -7,13 +8,13 @@ use serde_json::{Value, json};
 
 use crate::{File, checkout, nothing_wrong, root};
 
-/// The suites that see the whole. No program has them in it: whoever uses them does so in tests.
-const SUITES: &str = "pyramid-e2e";
+/// The end-to-end crate. Other crates may use it only as a dev-dependency.
+const E2E_CRATE: &str = "pyramid-e2e";
 
-/// Features that no usual build has: with them come planted bugs, and ways in for a fuzzer.
-const SPECIAL: [&str; 2] = ["canary", "fuzz"];
+/// Features that must be off by default, because they add planted bugs and fuzzing entry points.
+const TEST_ONLY_FEATURES: [&str; 2] = ["canary", "fuzz"];
 
-/// Which of our crates each of our crates may use.
+/// The workspace crates that each workspace crate may depend on.
 const MAY_USE: [(&str, &[&str]); 14] = [
     ("pyramid-protocol", &[]),
     ("pyramid-cipher", &[]),
@@ -28,7 +29,7 @@ const MAY_USE: [(&str, &[&str]); 14] = [
             "pyramid-storage",
             "pyramid-telemetry",
             "pyramid-tls",
-            // Its tests append as users of the library do.
+            // Its tests append through the client library.
             "pyramid-client",
         ],
     ),
@@ -97,19 +98,19 @@ const MAY_USE: [(&str, &[&str]); 14] = [
     ),
 ];
 
-/// Which of our crates may name a heavy package in their manifest.
+/// The crates that may depend on each heavy package.
 const OWNERS: [(&str, &[&str]); 21] = [
     ("openraft", &["pyramid-writer"]),
     ("zstd", &["pyramid-storage"]),
-    // Tests of storage make frames with wrong padding.
+    // The storage tests forge frames with invalid padding.
     ("aes", &["pyramid-cipher", "pyramid-storage"]),
     ("cbc", &["pyramid-cipher", "pyramid-storage"]),
-    // The suites unwrap keys in order to look for them where they must not be.
+    // The end-to-end tests unwrap keys in order to search for leaks.
     ("aes-kw", &["pyramid-storage", "pyramid-e2e"]),
     ("blake3", &["pyramid-storage"]),
     ("hkdf", &["pyramid-storage"]),
-    // The Writer compares declared objects by their digest, TLS tells trust bundles apart, the
-    // operator templates; the suites look for digests that leaked.
+    // The Writer hashes declared objects, TLS hashes trust bundles, the operator hashes pod
+    // templates, and the end-to-end tests search for leaked digests.
     (
         "sha2",
         &["pyramid-storage", "pyramid-writer", "pyramid-tls", "pyramid-operator", "pyramid-e2e"],
@@ -119,15 +120,15 @@ const OWNERS: [(&str, &[&str]); 21] = [
     // Storage fetches presigned URLs over HTTPS.
     ("rustls", &["pyramid-tls", "pyramid-storage"]),
     ("hyper-rustls", &["pyramid-storage"]),
-    // The suites look at what was issued.
+    // The end-to-end tests inspect issued certificates.
     ("x509-parser", &["pyramid-tls", "pyramid-e2e"]),
-    // Tests make certificates that no authority of ours would.
+    // Tests forge certificates that our CA would never issue.
     ("rcgen", &["pyramid-tls", "pyramid-storage", "pyramid-e2e"]),
     ("prometheus-client", &["pyramid-telemetry"]),
     ("tracing-subscriber", &["pyramid-telemetry"]),
     ("rusqlite", &["orders", "pyramid-e2e"]),
-    // The command does for people what kubectl does: it follows their kubeconfig, forwards ports,
-    // gets tokens and edits Streams. Without the package it would need kubectl beside it.
+    // The CLI reads the kubeconfig, forwards ports, requests tokens and edits Streams, so that it
+    // does not need kubectl.
     ("kube", &["pyramid-crds", "pyramid-operator", "pyramid"]),
     ("k8s-openapi", &["pyramid-crds", "pyramid-operator", "pyramid"]),
     ("schemars", &["pyramid-crds"]),
@@ -135,25 +136,61 @@ const OWNERS: [(&str, &[&str]); 21] = [
 ];
 
 /// Packages that must not be built: one TLS provider is enough, and both need more than a C compiler.
-const NEVER: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
+const BANNED: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
 
-/// Packages that the command needs only with its features `s3` and `kubernetes`.
-const OPTIONAL: [&str; 5] = ["aws-sdk-s3", "aws-config", "kube", "k8s-openapi", "schemars"];
+/// Packages that the CLI needs only with its features `s3` and `kubernetes`.
+const OPTIONAL_IN_CLI: [&str; 5] = ["aws-sdk-s3", "aws-config", "kube", "k8s-openapi", "schemars"];
 
 /// The only places that may name openraft's types, so that an upgrade touches few files.
-const OPENRAFT_PLACES: [&str; 3] = [
+const OPENRAFT_PATHS: [&str; 3] = [
     "dataplane/writer/src/log/raft.rs",
     "dataplane/writer/src/log/raft/",
     "dataplane/writer/tests/",
 ];
 
-/// Package → packages that its manifest names, for whatever purpose.
+/// The licences that a dependency may be used under. All are permissive and compatible with
+/// Apache-2.0.
+const LICENCES: [&str; 8] = [
+    "Apache-2.0",
+    "Apache-2.0 WITH LLVM-exception",
+    "BSD-2-Clause",
+    "BSD-3-Clause",
+    "ISC",
+    "MIT",
+    "Unicode-3.0",
+    "Zlib",
+];
+
+/// The packages that are built in more than one version, because dependencies have not caught up.
+/// Each one costs build time, so a new entry needs a reason.
+const DUPLICATES: [&str; 18] = [
+    "base64",
+    "bit-vec",
+    "block-buffer",
+    "cpufeatures",
+    "crypto-common",
+    "digest",
+    "foldhash",
+    "getrandom",
+    "hashbrown",
+    "prettyplease",
+    "rand",
+    "rand_core",
+    "sha2",
+    "syn",
+    "synstructure",
+    "thiserror",
+    "thiserror-impl",
+    "unicode-width",
+];
+
+/// The dependencies of each package, of all kinds.
 type Manifests = BTreeMap<String, BTreeSet<String>>;
 
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--locked"])
-        // Other platforms' packages are not on this machine.
+        // Packages for other platforms have not been downloaded.
         .args(["--filter-platform", &host()])
         .current_dir(root())
         .output()
@@ -162,14 +199,14 @@ fn metadata() -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The platform of this build, as cargo names it.
+/// Returns the target triple of this machine.
 fn host() -> String {
     let output = Command::new("rustc").arg("-vV").current_dir(root()).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines().find_map(|line| line.strip_prefix("host: ")).unwrap().to_owned()
 }
 
-/// Our packages: those without a registry.
+/// Returns the manifests of the workspace members.
 fn our_manifests(metadata: &Value) -> Manifests {
     let name = |value: &Value| value["name"].as_str().unwrap().to_owned();
     metadata["packages"]
@@ -184,43 +221,52 @@ fn our_manifests(metadata: &Value) -> Manifests {
         .collect()
 }
 
-/// Programs and libraries with the suites in them.
-fn suites_in_programs(metadata: &Value) -> Vec<String> {
+/// Returns the packages that link the end-to-end crate outside of tests.
+fn e2e_crate_dependents(metadata: &Value) -> Vec<String> {
     let packages = metadata["packages"].as_array().unwrap().iter();
-    let has_suites = |package: &&Value| {
+    let links_e2e = |package: &&Value| {
         let mut dependencies = package["dependencies"].as_array().unwrap().iter();
-        dependencies.any(|it| it["name"] == SUITES && it["kind"] != "dev")
+        dependencies.any(|it| it["name"] == E2E_CRATE && it["kind"] != "dev")
     };
-    packages
-        .filter(has_suites)
-        .map(|package| package["name"].as_str().unwrap().to_owned())
-        .collect()
+    packages.filter(links_e2e).map(|package| package["name"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Packages that have a special feature when nobody asks for features.
-fn with_special_features(metadata: &Value) -> Vec<&str> {
+/// Returns the packages that enable a test-only feature by default.
+fn with_test_only_features(metadata: &Value) -> Vec<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().unwrap().iter();
     let is_special = |node: &&Value| {
         let features = node["features"].as_array().unwrap();
-        SPECIAL.iter().any(|special| features.contains(&(*special).into()))
+        TEST_ONLY_FEATURES.iter().any(|special| features.contains(&(*special).into()))
     };
     nodes.filter(is_special).map(|node| node["id"].as_str().unwrap()).collect()
 }
 
-/// Names of all packages that a build of the workspace resolves to.
-fn resolved(metadata: &Value) -> BTreeSet<String> {
+/// Returns the packages that a build of the workspace compiles.
+fn resolved_packages(metadata: &Value) -> impl Iterator<Item = &Value> {
     let nodes = metadata["resolve"]["nodes"].as_array().unwrap();
     let ids: BTreeSet<&str> = nodes.iter().map(|node| node["id"].as_str().unwrap()).collect();
     let packages = metadata["packages"].as_array().unwrap();
-    packages
-        .iter()
-        .filter(|package| ids.contains(package["id"].as_str().unwrap()))
-        .map(|package| package["name"].as_str().unwrap().to_owned())
-        .collect()
+    packages.iter().filter(move |package| ids.contains(package["id"].as_str().unwrap()))
 }
 
-/// Names of all packages that a build of the command without its default features compiles.
-fn slim_command() -> BTreeSet<String> {
+fn resolved(metadata: &Value) -> BTreeSet<String> {
+    resolved_packages(metadata).map(|package| package["name"].as_str().unwrap().into()).collect()
+}
+
+/// Evaluates an SPDX expression against [`LICENCES`]. Older crates write `/` for `OR`.
+fn is_licence_allowed(expression: &str) -> bool {
+    if let Some((before, after)) = expression.split_once(')') {
+        let Some((before, inner)) = before.rsplit_once('(') else { return false };
+        let result = if is_licence_allowed(inner) { LICENCES[0] } else { "" };
+        return is_licence_allowed(&format!("{before}{result}{after}"));
+    }
+    let expression = expression.replace('/', " OR ");
+    let is_allowed = |licence: &str| LICENCES.contains(&licence.trim());
+    expression.split(" OR ").any(|choice| choice.split(" AND ").all(is_allowed))
+}
+
+/// Returns the packages that a build of the CLI without default features compiles.
+fn slim_cli_packages() -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--package", "pyramid", "--no-default-features"])
         .args(["--edges", "normal,build", "--prefix", "none", "--format", "{p}"])
@@ -249,7 +295,7 @@ fn wrong_directions(manifests: &Manifests) -> Vec<String> {
     problems
 }
 
-fn foreign_owners(manifests: &Manifests) -> Vec<String> {
+fn ownership_violations(manifests: &Manifests) -> Vec<String> {
     let mut problems = Vec::new();
     for (heavy, owners) in OWNERS {
         for (package, dependencies) in manifests {
@@ -261,15 +307,15 @@ fn foreign_owners(manifests: &Manifests) -> Vec<String> {
     problems
 }
 
-fn never_built(resolved: &BTreeSet<String>) -> Vec<&'static str> {
-    NEVER.into_iter().filter(|name| resolved.contains(*name)).collect()
+fn banned_packages(resolved: &BTreeSet<String>) -> Vec<&'static str> {
+    BANNED.into_iter().filter(|name| resolved.contains(*name)).collect()
 }
 
 fn openraft_elsewhere(files: &[File]) -> Vec<String> {
     files
         .iter()
         .filter(|file| file.has_extension(&["rs"]))
-        .filter(|file| !OPENRAFT_PLACES.iter().any(|place| file.path.starts_with(place)))
+        .filter(|file| !OPENRAFT_PATHS.iter().any(|place| file.path.starts_with(place)))
         .filter(|file| {
             let path = ["openraft", "::"].concat();
             let import = ["use ", "openraft", ";"].concat();
@@ -280,41 +326,44 @@ fn openraft_elsewhere(files: &[File]) -> Vec<String> {
 }
 
 #[test]
-fn our_crates_use_only_what_they_may() {
+fn workspace_dependencies_follow_the_table() {
     nothing_wrong(&wrong_directions(&our_manifests(&metadata())));
 }
 
 #[test]
-fn no_program_has_the_suites_in_it() {
+fn e2e_crate_is_only_a_dev_dependency() {
     let metadata = metadata();
-    nothing_wrong(&suites_in_programs(&metadata));
+    nothing_wrong(&e2e_crate_dependents(&metadata));
     let manifests = our_manifests(&metadata);
-    assert!(manifests.values().any(|dependencies| dependencies.contains(SUITES)), "nobody uses it");
+    assert!(
+        manifests.values().any(|dependencies| dependencies.contains(E2E_CRATE)),
+        "{E2E_CRATE} is unused"
+    );
 }
 
 #[test]
-fn no_usual_build_has_a_special_feature() {
+fn test_only_features_are_off_by_default() {
     let metadata = metadata();
-    assert_eq!(with_special_features(&metadata), Vec::<&str>::new());
+    assert_eq!(with_test_only_features(&metadata), Vec::<&str>::new());
     let packages = metadata["packages"].as_array().unwrap();
-    for special in SPECIAL {
+    for special in TEST_ONLY_FEATURES {
         let has_it = |package: &Value| !package["features"][special].is_null();
-        assert!(packages.iter().any(has_it), "nobody has {special}");
+        assert!(packages.iter().any(has_it), "no package has the feature {special}");
     }
 }
 
 #[test]
-fn every_crate_of_the_table_is_there() {
+fn table_lists_exactly_the_workspace_members() {
     let manifests = our_manifests(&metadata());
-    let there: BTreeSet<&str> = manifests.keys().map(String::as_str).collect();
-    assert_eq!(there, MAY_USE.into_iter().map(|(package, _)| package).collect());
+    let members: BTreeSet<&str> = manifests.keys().map(String::as_str).collect();
+    assert_eq!(members, MAY_USE.into_iter().map(|(package, _)| package).collect());
 }
 
 #[test]
 fn heavy_packages_have_one_owner() {
     let metadata = metadata();
-    nothing_wrong(&foreign_owners(&our_manifests(&metadata)));
-    // A package that nobody uses would make its row say nothing.
+    nothing_wrong(&ownership_violations(&our_manifests(&metadata)));
+    // A row for an unused package would check nothing.
     let resolved = resolved(&metadata);
     for (heavy, _) in OWNERS {
         assert!(resolved.contains(heavy), "{heavy} is not in the tree: drop its row");
@@ -323,16 +372,49 @@ fn heavy_packages_have_one_owner() {
 
 #[test]
 fn one_crypto_provider_is_in_the_tree() {
-    assert_eq!(never_built(&resolved(&metadata())), Vec::<&str>::new());
+    assert_eq!(banned_packages(&resolved(&metadata())), Vec::<&str>::new());
 }
 
 #[test]
-fn the_command_builds_without_s3_and_kubernetes() {
-    let packages = slim_command();
+fn cli_builds_without_s3_and_kubernetes() {
+    let packages = slim_cli_packages();
     assert!(packages.contains("pyramid-writer"), "{packages:?}");
-    for name in OPTIONAL {
-        assert!(!packages.contains(name), "the command needs {name} without its default features");
+    for name in OPTIONAL_IN_CLI {
+        assert!(!packages.contains(name), "the CLI needs {name} without its default features");
     }
+}
+
+#[test]
+fn dependencies_have_allowed_licences() {
+    let metadata = metadata();
+    let problems: Vec<String> = resolved_packages(&metadata)
+        .filter(|package| !package["license"].as_str().is_some_and(is_licence_allowed))
+        .map(|package| format!("{} has the licence {}", package["name"], package["license"]))
+        .collect();
+    nothing_wrong(&problems);
+}
+
+#[test]
+fn licence_expressions_are_evaluated() {
+    for allowed in ["MIT", "GPL-3.0 OR MIT", "MIT / GPL-3.0", "(GPL-3.0 OR MIT) AND ISC"] {
+        assert!(is_licence_allowed(allowed), "{allowed}");
+    }
+    for denied in
+        ["", "GPL-3.0", "MIT AND GPL-3.0", "(MIT OR ISC) AND GPL-3.0", "(GPL-3.0) AND MIT"]
+    {
+        assert!(!is_licence_allowed(denied), "{denied}");
+    }
+}
+
+#[test]
+fn only_listed_packages_have_several_versions() {
+    let metadata = metadata();
+    let mut names = BTreeSet::new();
+    let duplicates: BTreeSet<&str> = resolved_packages(&metadata)
+        .map(|package| package["name"].as_str().unwrap())
+        .filter(|name| !names.insert(*name))
+        .collect();
+    assert_eq!(duplicates, DUPLICATES.into());
 }
 
 #[test]
@@ -349,7 +431,7 @@ fn manifests(of: &[(&str, &[&str])]) -> Manifests {
 }
 
 #[test]
-fn a_wrong_direction_is_found() {
+fn wrong_direction_is_detected() {
     let of = manifests(&[
         ("pyramid-protocol", &["prost"]),
         ("pyramid-storage", &["pyramid-protocol", "pyramid-client"]),
@@ -367,48 +449,48 @@ fn a_wrong_direction_is_found() {
 }
 
 #[test]
-fn suites_in_a_program_are_found() {
+fn regular_dependency_on_e2e_is_detected() {
     let with = |kind: Value| {
         let dependencies = json!([{"name": "pyramid-e2e", "kind": kind}]);
         json!({"packages": [{"name": "pyramid-operator", "dependencies": dependencies}]})
     };
-    assert_eq!(suites_in_programs(&with("dev".into())), Vec::<String>::new());
+    assert_eq!(e2e_crate_dependents(&with("dev".into())), Vec::<String>::new());
     for kind in [Value::Null, "build".into()] {
-        assert_eq!(suites_in_programs(&with(kind)), ["pyramid-operator"]);
+        assert_eq!(e2e_crate_dependents(&with(kind)), ["pyramid-operator"]);
     }
 }
 
 #[test]
-fn a_special_feature_in_a_usual_build_is_found() {
+fn enabled_test_only_feature_is_detected() {
     let with = |features: Value| {
         let node = json!({"id": "pyramid-protocol", "features": features});
         json!({"resolve": {"nodes": [node]}})
     };
-    assert_eq!(with_special_features(&with(json!(["default"]))), Vec::<&str>::new());
-    for special in SPECIAL {
+    assert_eq!(with_test_only_features(&with(json!(["default"]))), Vec::<&str>::new());
+    for special in TEST_ONLY_FEATURES {
         let metadata = with(json!([special, "default"]));
-        assert_eq!(with_special_features(&metadata), ["pyramid-protocol"]);
+        assert_eq!(with_test_only_features(&metadata), ["pyramid-protocol"]);
     }
 }
 
 #[test]
-fn a_second_owner_is_found() {
+fn second_owner_is_detected() {
     let of =
         manifests(&[("pyramid-writer", &["openraft", "zstd"]), ("pyramid-storage", &["zstd"])]);
     assert_eq!(
-        foreign_owners(&of),
+        ownership_violations(&of),
         ["pyramid-writer must not use zstd, it belongs to [\"pyramid-storage\"]"]
     );
 }
 
 #[test]
-fn a_second_crypto_provider_is_found() {
+fn second_crypto_provider_is_detected() {
     let resolved = ["ring", "aws-lc-sys"].map(str::to_owned).into();
-    assert_eq!(never_built(&resolved), ["aws-lc-sys"]);
+    assert_eq!(banned_packages(&resolved), ["aws-lc-sys"]);
 }
 
 #[test]
-fn openraft_elsewhere_is_found() {
+fn openraft_outside_its_module_is_detected() {
     let with = |path: &str| [File::new(path, &["use openraft", "::Raft;"].concat())];
     assert_eq!(
         openraft_elsewhere(&with("dataplane/writer/src/state.rs")),
