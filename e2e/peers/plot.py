@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Draws how a figure grows, as a small SVG with logarithmic axes.
+"""Plots benchmark results as a small SVG with logarithmic axes.
 
     plot.py X Y TITLE < LINES > FILE.svg
 
-LINES are objects of JSON, each with the numbers X and Y; other lines are left out. Several Y, split by
-commas, are lines of one picture.
+LINES are JSON objects with the numeric fields X and Y; other lines are ignored. Y may list several
+fields, separated by commas, which are drawn in one plot.
 """
 
 import json
@@ -16,7 +16,7 @@ COLOURS = ("#1f6feb", "#d1542c", "#2c8f4f")
 
 
 def short(number):
-    """10000 as 10k."""
+    """Formats 10000 as 10k."""
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if number >= size:
             return f"{number / size:g}{letter}"
@@ -24,7 +24,7 @@ def short(number):
 
 
 def axis(numbers):
-    """The powers of ten around them."""
+    """Returns the exponents of the powers of ten that enclose the numbers."""
     low, high = math.floor(math.log10(min(numbers))), math.ceil(math.log10(max(numbers)))
     return range(low, max(high, low + 1) + 1)
 

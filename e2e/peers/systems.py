@@ -1,6 +1,6 @@
-"""The systems that are measured: how each is started, and how it is loaded.
+"""The benchmarked systems: how to start each one and how to put load on it.
 
-All listen on loopback and keep what they store in a folder that goes when they end.
+All of them listen on loopback and store their data in a temporary directory.
 """
 
 import json
@@ -15,43 +15,42 @@ import time
 import urllib.request
 from pathlib import Path
 
-# So long a server may take to start. Unit: seconds.
-START = 60
-# So long a workload may take. Unit: seconds.
-WORKLOAD = 300
+# Both timeouts are in seconds.
+START_TIMEOUT = 60
+WORKLOAD_TIMEOUT = 300
 
 
 class Program:
-    """A server that runs while this is open. It is ended by its process id."""
+    """A server process."""
 
-    def __init__(self, arguments, ready, folder, environment=None):
-        self.arguments, self.ready, self.folder = arguments, ready, Path(folder)
+    def __init__(self, arguments, ready, directory, environment=None):
+        self.arguments, self.ready, self.directory = arguments, ready, Path(directory)
         self.environment = {**os.environ, **(environment or {})}
 
     def start(self):
-        log = self.folder / "log"
+        log = self.directory / "log"
         with log.open("wb") as output:
             self.process = subprocess.Popen(
                 list(map(str, self.arguments)), stdout=output, stderr=subprocess.STDOUT,
-                cwd=self.folder, env=self.environment)
-        end = time.monotonic() + START
+                cwd=self.directory, env=self.environment)
+        deadline = time.monotonic() + START_TIMEOUT
         while not re.search(self.ready, log.read_text(errors="replace")):
-            if self.process.poll() is not None or time.monotonic() > end:
-                self.end()
-                sys.exit(f"{self.arguments[0]} does not start:\n{log.read_text(errors='replace')}")
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                self.stop()
+                sys.exit(f"{self.arguments[0]} did not start:\n{log.read_text(errors='replace')}")
             time.sleep(0.005)
 
-    def end(self, how=signal.SIGTERM):
+    def stop(self, how=signal.SIGTERM):
         if self.process.poll() is None:
             self.process.send_signal(how)
             self.process.wait()
 
 
 class System:
-    """A log with its server, new and empty. Open it with `with`."""
+    """A server with an empty log. Use it as a context manager."""
 
     name = ""
-    # Flags of `append` that count until all of it is in the object store.
+    # The flags that make `append` wait until all records are in the object store.
     until_shipped = ()
 
     def __init__(self, tools):
@@ -59,19 +58,19 @@ class System:
 
     def __enter__(self):
         self.scratch = tempfile.TemporaryDirectory(dir=self.tools.scratch)
-        self.folder = Path(self.scratch.name)
+        self.directory = Path(self.scratch.name)
         self.server = self.program()
         self.server.start()
         return self
 
     def __exit__(self, *_):
-        self.server.end()
+        self.server.stop()
         self.scratch.cleanup()
 
     def run(self, *arguments):
-        """What the client says of a workload."""
+        """Runs a workload and returns the report of the client."""
         command = list(map(str, [*self.client(), *arguments]))
-        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, timeout=WORKLOAD)
+        done = subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=WORKLOAD_TIMEOUT)
         if done.returncode != 0:
             raise RuntimeError(f"{' '.join(command)}: {done.returncode}\n{done.stdout}{done.stderr}")
         return json.loads(done.stdout)
@@ -88,25 +87,25 @@ class System:
         self.run("create", "--streams", streams)
 
     def processor_seconds(self):
-        """What the server has used since it was started."""
+        """Returns the CPU time of the server since it started."""
         fields = Path(f"/proc/{self.server.process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def resident_bytes(self):
-        """What the server has in memory now."""
+        """Returns the resident set size of the server."""
         status = Path(f"/proc/{self.server.process.pid}/status").read_text()
         return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
 
 
 class Pyramid(System):
-    """As users get it: with TLS, and chunks are built and stored meanwhile."""
+    """Pyramid with its defaults: TLS is on, and chunks are built and stored during the load."""
 
     name = "Pyramid"
     options = ()
     until_shipped = ("--shipped",)
 
     def program(self):
-        return Program([self.tools.pyramid, "dev", *self.options], r"(?m)^ready|pyramid stream", self.folder)
+        return Program([self.tools.pyramid, "dev", *self.options], r"(?m)^ready|pyramid stream", self.directory)
 
     def client(self):
         return [self.tools.pyramid, "bench", "--output", "json"]
@@ -125,19 +124,19 @@ class Pyramid(System):
 
     def start_stream(self, *arguments):
         """Starts `pyramid stream` and returns its process."""
-        return subprocess.Popen([self.tools.pyramid, "stream", *map(str, arguments)], cwd=self.folder,
+        return subprocess.Popen([self.tools.pyramid, "stream", *map(str, arguments)], cwd=self.directory,
                                 stdout=subprocess.DEVNULL)
 
 
 class PyramidWithSmallLog(Pyramid):
-    """With a write-ahead log that a load of seconds fills, unless chunks are made as fast as records come."""
+    """Pyramid with a WAL that fills within seconds unless chunks are built as fast as records arrive."""
 
     name = "Pyramid with a small log"
     options = ("--wal-bytes-max", 512 << 20)
 
 
 class Nats(System):
-    """JetStream that answers when a record is on the disk."""
+    """JetStream that acknowledges a record after it is synced to disk."""
 
     name = "NATS, synced"
     sync = "sync_interval: always"
@@ -146,52 +145,52 @@ class Nats(System):
     def program(self):
         port = free_port()
         self.address = f"127.0.0.1:{port}"
-        (self.folder / "nats.conf").write_text(
+        (self.directory / "nats.conf").write_text(
             f'listen: "{self.address}"\njetstream {{ store_dir: "data", {self.sync} }}\n')
-        return Program([self.tools.nats, "-c", "nats.conf"], "Server is ready", self.folder)
+        return Program([self.tools.nats, "-c", "nats.conf"], "Server is ready", self.directory)
 
     def client(self):
         return [self.tools.peers, self.kind, self.address]
 
 
 class NatsAtomic(Nats):
-    """The same, with each append as one atomic batch."""
+    """Synced JetStream with each append as one atomic batch."""
 
     name = "NATS, synced, atomic batches"
     kind = "nats-atomic"
 
 
 class NatsDefault(Nats):
-    """As it is installed: it syncs every two minutes."""
+    """JetStream with its defaults, which syncs every two minutes."""
 
     name = "NATS, not synced"
     sync = ""
 
 
 class S2(System):
-    """s2-lite on a local folder."""
+    """s2-lite on a local directory."""
 
     name = "s2-lite"
     environment = {}
 
     def store(self):
-        (self.folder / "data").mkdir()
+        (self.directory / "data").mkdir()
         return ["--local-root", "data"]
 
     def program(self):
         port = free_port()
         self.address = f"127.0.0.1:{port}"
         arguments = [self.tools.s2, *self.store(), "--port", port, "--no-dashboard"]
-        return Program(arguments, "starting plain http server", self.folder, self.environment)
+        return Program(arguments, "starting plain http server", self.directory, self.environment)
 
     def client(self):
         return [self.tools.peers, "s2", self.address]
 
 
 class Store(Program):
-    """SeaweedFS as an S3 server, for those that keep something there. Everybody may do everything."""
+    """SeaweedFS as an S3 server without authentication."""
 
-    def __init__(self, weed, folder):
+    def __init__(self, weed, directory):
         master, volume, filer, self.port = (free_port() for _ in range(4))
         ports = {"master": master, "volume": volume, "filer": filer, "s3": self.port}
         options = ["ip=127.0.0.1", "ip.bind=127.0.0.1", "dir=.", "volume.max=1000",
@@ -199,13 +198,13 @@ class Store(Program):
                    "s3.port.lance=0", *(f"{part}.port={port}" for part, port in ports.items()),
                    *(f"{part}.port.grpc={free_port()}" for part in ports)]
         arguments = [weed, "server", "-filer", "-s3", *(f"-{option}" for option in options)]
-        super().__init__(arguments, "Start Seaweed S3 API Server", folder)
+        super().__init__(arguments, "Start Seaweed S3 API Server", directory)
         self.url, self.buckets = f"http://127.0.0.1:{self.port}", 0
 
     def new_bucket(self):
-        """The name of one that takes objects: buckets are there sooner than room for content."""
+        """Creates a bucket and waits until it accepts objects, which takes longer than creating it."""
         self.buckets += 1
-        name, end = f"bench-{self.buckets}", time.monotonic() + START
+        name, deadline = f"bench-{self.buckets}", time.monotonic() + START_TIMEOUT
         for path in (name, f"{name}/first"):
             while True:
                 request = urllib.request.Request(f"{self.url}/{path}", b"", method="PUT")
@@ -213,37 +212,37 @@ class Store(Program):
                     urllib.request.urlopen(request).close()
                     break
                 except OSError:
-                    if time.monotonic() > end:
+                    if time.monotonic() > deadline:
                         raise
                     time.sleep(0.1)
         return name
 
 
 class PyramidOnS3(Pyramid):
-    """With its chunks in a bucket. It answers before they are there; s2-lite does not."""
+    """Pyramid with its chunks in a bucket. Unlike s2-lite, it acknowledges before the upload."""
 
     name = "Pyramid on S3"
 
     def program(self):
         store = self.tools.store()
-        keys = self.folder / "keys"
+        keys = self.directory / "keys"
         keys.mkdir()
         for name in ("accessKeyId", "secretAccessKey"):
-            (keys / name).write_text("nobody-asks")
+            (keys / name).write_text("unused")
         self.options = ["--object-store", f"s3://{store.new_bucket()}", "--s3-endpoint", store.url,
                         "--s3-region", "us-east-1", "--s3-credentials", keys]
         return super().program()
 
 
 class S2OnS3(S2):
-    """With all that it has in a bucket."""
+    """s2-lite with all its data in a bucket."""
 
     name = "s2-lite on S3"
 
     def store(self):
         store = self.tools.store()
         self.environment = {"AWS_ENDPOINT_URL_S3": store.url, "AWS_REGION": "us-east-1",
-                            "AWS_ACCESS_KEY_ID": "nobody", "AWS_SECRET_ACCESS_KEY": "asks"}
+                            "AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
         return ["--bucket", store.new_bucket()]
 
 

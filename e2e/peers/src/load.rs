@@ -1,4 +1,4 @@
-//! The workloads, the same for each peer.
+//! The workloads, which are the same for every peer.
 
 use std::thread::park_timeout;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Appends without an answer, of a load at a steady rate.
+/// The maximum number of appends in flight during a fixed-rate load.
 const IN_FLIGHT_MAX: usize = 4096;
-/// So much is appended before the first record comes again, so that compression cannot see it.
+/// Records repeat after this many bytes, which is too far apart for compression to notice.
 const DIFFERENT_BYTES: usize = 4 << 20;
 
-/// A history is read again and again for so long.
+/// The history is read repeatedly for this long.
 const READ: Duration = Duration::from_secs(1);
 
-/// Streams that are being created at once.
+/// The number of streams that are created concurrently.
 const CREATED_AT_ONCE: usize = 128;
 
-/// Ends when the records are as durable as the peer makes them.
+/// Resolves when the records are as durable as the peer makes them.
 pub(crate) type Answer = BoxFuture<'static, anyhow::Result<()>>;
 
 pub(crate) trait Peer {
@@ -34,7 +34,7 @@ pub(crate) trait Peer {
     fn create(&self, stream: &str) -> impl Future<Output = anyhow::Result<()>> + Send;
     fn producer(&self, stream: &str)
     -> impl Future<Output = anyhow::Result<Self::Producer>> + Send;
-    /// From the first record on; each item is as many records as came together.
+    /// Reads from the first record. Each item is the number of records that arrived together.
     fn consume(
         &self,
         stream: &str,
@@ -57,10 +57,10 @@ pub(crate) struct Append {
     records: usize,
     #[arg(long, default_value_t = 1024)]
     record_bytes: usize,
-    /// Appends of one producer that are on their way at once.
+    /// Appends in flight per producer.
     #[arg(long, default_value_t = 1)]
     in_flight: usize,
-    /// 0: each producer appends once.
+    /// Duration of the load. With 0, each producer appends once.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
 }
@@ -116,7 +116,7 @@ async fn produce(
 
 #[derive(clap::Args)]
 pub(crate) struct Push {
-    /// Records a second.
+    /// Records per second.
     #[arg(long, default_value_t = 1000)]
     rate: u32,
     #[arg(long, default_value_t = 1024)]
@@ -163,7 +163,7 @@ impl Push {
     }
 }
 
-/// Tells of each record when it is due, from a thread: the runtime's clock has milliseconds only.
+/// Signals when each record is due. It uses a thread because tokio's timers have a 1 ms resolution.
 fn calls(count: u64, due: impl Fn(u64) -> Instant + Send + 'static) -> mpsc::Receiver<Instant> {
     let (sender, calls) = mpsc::channel(IN_FLIGHT_MAX);
     std::thread::spawn(move || {
@@ -185,7 +185,7 @@ pub(crate) struct Read {
     megabytes: usize,
     #[arg(long, default_value_t = 1024)]
     record_bytes: usize,
-    /// Consumers at once. Each reads all of it, several times.
+    /// Concurrent consumers. Each reads the whole history several times.
     #[arg(long, default_value_t = 1)]
     readers: usize,
 }
@@ -222,7 +222,7 @@ impl Read {
     }
 }
 
-/// Returns how many records came: all of them.
+/// Reads the whole history and returns the number of records.
 async fn read_all(
     mut consumed: BoxStream<'static, anyhow::Result<usize>>,
     records: usize,
@@ -257,8 +257,7 @@ async fn create(peer: &impl Peer) -> anyhow::Result<String> {
     Ok(name)
 }
 
-/// Appends of random letters out of sixteen, which take half of their length when compressed; at most
-/// so many.
+/// Generates appends from an alphabet of 16 letters, so that they compress to half their size.
 fn different(records: usize, record_bytes: usize, most: usize) -> Vec<Vec<Bytes>> {
     let count = (DIFFERENT_BYTES / (records * record_bytes)).clamp(1, 4096).min(most);
     let record = || -> Bytes {

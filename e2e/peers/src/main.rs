@@ -1,7 +1,7 @@
-//! Loads a log that is measured beside Pyramid, in the way `pyramid bench` loads a Writer.
+//! Puts the same load on another log system that `pyramid bench` puts on a Writer.
 //!
-//! Records are the same, a latency begins and ends at the same moments, and the answer is JSON with
-//! the same names. So the difference between two figures is the logs', not the clients'.
+//! The records, the definition of latency and the JSON report are the same, so differences in the
+//! results come from the servers and not from the clients.
 
 mod load;
 mod nats;
@@ -33,11 +33,11 @@ enum Kind {
 
 #[derive(Subcommand)]
 enum Workload {
-    /// Append as fast as it is answered.
+    /// Append as fast as the server acknowledges.
     Append(Append),
-    /// Append at a steady rate, and take the time until a consumer has each record.
+    /// Append at a steady rate, and measure the latency to a consumer.
     Push(Push),
-    /// Append a history, then read it from its begin.
+    /// Append a history, then read it from the start.
     Read(Read),
     /// Create many streams.
     Create(Create),

@@ -25,7 +25,7 @@ impl Nats {
     }
 }
 
-/// Enough answers may be missing for the largest append.
+/// Connects with an in-flight limit that fits the largest append.
 async fn connect(address: &str) -> anyhow::Result<Context> {
     let client = async_nats::connect(address).await.context("connect to NATS")?;
     Ok(ContextBuilder::new().max_ack_inflight(100_000).build(client))
@@ -45,14 +45,14 @@ impl Peer for Nats {
         Ok(())
     }
 
-    /// With a connection of its own.
+    /// Opens a separate connection for the producer.
     async fn producer(&self, stream: &str) -> anyhow::Result<NatsProducer> {
         let context = connect(&self.address).await?;
         Ok(NatsProducer { context, subject: stream.to_owned(), is_atomic: self.is_atomic })
     }
 
-    /// Without acknowledgements: the faster way, and the consumer keeps its place itself. An ordered one
-    /// is slowed down where it cannot follow; another one would lose what it does not take in time.
+    /// Uses an ordered consumer without acknowledgements, which is the fastest mode. It has flow
+    /// control; other consumers would drop messages that are not received in time.
     async fn consume(
         &self,
         stream: &str,

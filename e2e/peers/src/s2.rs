@@ -14,7 +14,7 @@ use s2_sdk::types::{
 
 use crate::load::{Answer, Peer, Producer};
 
-/// What one append may hold at most, with room for what counts beside the values. Unit: bytes.
+/// The maximum size of one append in bytes, less a margin for per-record overhead.
 const APPEND_BYTES_MAX: usize = 1_000_000;
 
 pub(crate) struct S2 {
@@ -62,7 +62,7 @@ pub(crate) struct S2Producer {
 }
 
 impl Producer for S2Producer {
-    /// As several appends if it is too large for one.
+    /// Splits the records into several appends if they are too large for one.
     async fn append(&mut self, records: Vec<Bytes>) -> anyhow::Result<Answer> {
         let record_bytes = records.first().map_or(1, |record| record.len() + 8);
         let mut tickets = Vec::new();
