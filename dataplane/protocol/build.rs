@@ -1,8 +1,8 @@
 //! Compiles the `.proto` files without protoc.
 //!
-//! Each field whose type is `RecordBatch` or `Records` becomes `bytes`: both have the same form on
-//! the wire, so record bytes pass through our programs without being decoded and encoded again.
-//! Everybody else compiles the same files as they are; a test decodes our answers so.
+//! Fields of type `RecordBatch` or `Records` are compiled as `bytes`. The wire encoding is the
+//! same, so records pass through Pyramid without being decoded and re-encoded. Other clients
+//! compile the files unmodified, and a test checks that they can decode the responses.
 
 use std::error::Error;
 
@@ -19,17 +19,17 @@ const FILES: [&str; 8] = [
     "pyramid/stored/v1/stored.proto",
 ];
 
-/// Messages that travel as the bytes of their encoded form.
+/// Messages that are passed around in encoded form.
 const OPAQUE: [&str; 2] = [".pyramid.v1.RecordBatch", ".pyramid.v1.Records"];
 
-/// Messages that hold keys in clear: `src/secret.rs` prints them without.
+/// Messages that contain plaintext keys. `src/pb.rs` gives them a redacting `Debug`.
 const SECRET: [&str; 2] = ["pyramid.v1.ChunkLocation", "pyramid.stored.v1.StreamKey"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let untouched = protox::compile(FILES, ["proto"])?;
+    let unmodified = protox::compile(FILES, ["proto"])?;
 
-    let mut opaque = untouched.clone();
+    let mut opaque = unmodified.clone();
     make_opaque(&mut opaque);
     tonic_prost_build::configure().bytes(".").skip_debug(SECRET).compile_fds(opaque)?;
 
@@ -38,10 +38,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     local.include_imports(true).open_file("pyramid/v1/local.proto")?;
     std::fs::write(out.join("local.bin"), local.encode_file_descriptor_set())?;
 
-    // The view of everybody else, for the test that compares both.
-    let out = out.join("untouched");
+    // Generate the unmodified messages too, for the compatibility tests.
+    let out = out.join("unmodified");
     std::fs::create_dir_all(&out)?;
-    tonic_prost_build::configure().out_dir(out).compile_fds(untouched)?;
+    tonic_prost_build::configure().out_dir(out).compile_fds(unmodified)?;
     Ok(())
 }
 

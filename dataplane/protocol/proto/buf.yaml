@@ -1,15 +1,15 @@
-# `make lint` checks the .proto files with these rules: all that buf calls standard, and a comment at
-# each call. What is left out would rename what is in use.
+# `make lint` checks the .proto files against buf's standard rules and requires a comment on every
+# RPC. The exceptions would force renames of identifiers that are in use.
 version: v2
 lint:
   use: [STANDARD, COMMENT_RPC]
   except:
-    # Logs, documents and metrics name the values as they are: TRIMMED, not REASON_TRIMMED.
+    # Logs, docs and metrics use the values verbatim: TRIMMED, not REASON_TRIMMED.
     - ENUM_VALUE_PREFIX
-    # The pusher answers some calls of the Writer, with the same messages.
+    # The pusher serves some of the Writer's RPCs with the same messages.
     - RPC_REQUEST_RESPONSE_UNIQUE
-    # A vote is asked for twice in the same words; a stream is told of as StreamInfo everywhere.
+    # Vote and PreVote share their messages, and every RPC describes a stream as StreamInfo.
     - RPC_REQUEST_STANDARD_NAME
     - RPC_RESPONSE_STANDARD_NAME
-    # The name is part of each call's path: pyramid.v1.Writer.
+    # The service name is part of every RPC path: pyramid.v1.Writer.
     - SERVICE_SUFFIX

@@ -1,4 +1,4 @@
-//! [`Batch`]: one append with its place, time and checksum.
+//! [`Batch`]: one append with its offset, time and checksum.
 //!
 //! ```text
 //! ┌──────────────────────────── 28 bytes ────────────────────────────┬──────────────────┐
@@ -14,9 +14,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::offset::Offset;
 use crate::pb::v1 as pb;
-use crate::records::{self, Records};
+use crate::records::{Records, self};
 
-/// Length of the fixed fields. Unit: bytes.
+/// The length of the fixed fields in bytes.
 pub const FIXED_LEN: usize = 28;
 
 const BASE_OFFSET_TAG: u8 = 1 << 3 | 1;
@@ -24,46 +24,46 @@ const APPEND_TIME_TAG: u8 = 2 << 3 | 1;
 const RECORD_COUNT_TAG: u8 = 3 << 3 | 5;
 const RECORDS_CRC_TAG: u8 = 4 << 3 | 5;
 
-/// Exactly one append. Readers and applications may get a part of it: see [`Batch::skip_to`] and
-/// [`Batch::keep_before`].
+/// The records of exactly one append. Readers and applications may receive a partial batch; see
+/// [`Batch::skip_to`] and [`Batch::keep_before`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// Offset of the first record.
+    /// The offset of the first record.
     pub base_offset: Offset,
-    /// Log time of the append. Unit: milliseconds since 1970 UTC.
+    /// The log time of the append, in milliseconds since the Unix epoch.
     pub append_time_ms: u64,
-    /// How many records. At least 1.
+    /// The number of records, at least 1.
     pub record_count: u32,
-    /// CRC-32C over `records`.
+    /// The CRC-32C of `records`.
     pub records_crc32c: u32,
     /// The encoded records, tags included.
     pub records: Bytes,
 }
 
-/// Why bytes are not a good batch. They are damaged, or not ours; nothing of them may be used.
+/// A batch is corrupt or was used incorrectly. None of its content may be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The fixed fields are not there, or say that there are no records.
-    #[error("not an encoded batch")]
+    /// The fixed fields are missing, or the record count is zero.
+    #[error("malformed batch")]
     Malformed,
     /// The records do not match their checksum.
-    #[error("the records of the batch at offset {base_offset} do not match their checksum")]
+    #[error("checksum mismatch in the batch at offset {base_offset}")]
     Damaged {
-        /// Where the batch says that it is.
+        /// The base offset that the batch claims.
         base_offset: u64,
     },
-    /// An offset was asked for that the batch does not hold.
+    /// The requested offset is outside the batch.
     #[error("offset {offset} is not within the batch at offset {base_offset}")]
-    NotWithin {
-        /// What was asked for.
+    OutOfRange {
+        /// The requested offset.
         offset: u64,
-        /// Where the batch begins.
+        /// The offset of the batch's first record.
         base_offset: u64,
     },
 }
 
 impl Batch {
-    /// The batch that `records` become at this place.
+    /// Creates a batch of `records` at the given offset and time.
     #[must_use]
     pub fn new(base_offset: Offset, append_time_ms: u64, records: &Records) -> Self {
         Self {
@@ -75,11 +75,11 @@ impl Batch {
         }
     }
 
-    /// Reads the fixed fields. The records are neither checked nor copied.
+    /// Decodes the fixed fields. The records are neither verified nor copied.
     ///
     /// # Errors
     ///
-    /// [`Error::Malformed`].
+    /// Returns [`Error::Malformed`] if the fixed fields are invalid.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Error> {
         let batch = (|| {
             let base_offset = tagged_u64(&mut bytes, BASE_OFFSET_TAG)?;
@@ -98,11 +98,11 @@ impl Batch {
         batch.ok_or(Error::Malformed)
     }
 
-    /// Compares the records with their checksum.
+    /// Verifies the checksum of the records.
     ///
     /// # Errors
     ///
-    /// [`Error::Damaged`].
+    /// Returns [`Error::Damaged`] on a mismatch.
     pub fn verify(&self) -> Result<(), Error> {
         if crc32c::crc32c(&self.records) == self.records_crc32c {
             Ok(())
@@ -111,7 +111,7 @@ impl Batch {
         }
     }
 
-    /// The encoded form. Copies the records.
+    /// Encodes the batch, copying the records.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.encoded_len());
@@ -119,13 +119,13 @@ impl Batch {
         bytes.freeze()
     }
 
-    /// Puts the encoded form behind what `bytes` holds.
+    /// Appends the encoded batch to `bytes`.
     pub fn encode_to(&self, bytes: &mut impl BufMut) {
         bytes.put_slice(&self.encode_fixed());
         bytes.put_slice(&self.records);
     }
 
-    /// The fixed fields alone.
+    /// Encodes only the fixed fields.
     #[must_use]
     pub fn encode_fixed(&self) -> [u8; FIXED_LEN] {
         let mut fixed = [0; FIXED_LEN];
@@ -141,30 +141,31 @@ impl Batch {
         fixed
     }
 
-    /// Length of the encoded form. Unit: bytes.
+    /// Returns the encoded length in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         FIXED_LEN + self.records.len()
     }
 
-    /// The offset after the last record.
+    /// Returns the offset after the last record.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         Offset::new(self.base_offset.get().saturating_add(u64::from(self.record_count)))
     }
 
-    /// Cuts off the records before `offset`.
+    /// Returns the batch without the records before `offset`.
     ///
-    /// The checksum is checked first, a new one is made, the time stays.
+    /// The old checksum is verified before the new one is computed. The append time is preserved.
     ///
     /// # Errors
     ///
-    /// [`Error::NotWithin`] unless `base_offset <= offset < next_offset`; [`Error::Damaged`].
+    /// Returns [`Error::OutOfRange`] unless `base_offset <= offset < next_offset`, and
+    /// [`Error::Damaged`] on a checksum mismatch.
     pub fn skip_to(&self, offset: Offset) -> Result<Self, Error> {
-        let not_within =
-            Error::NotWithin { offset: offset.get(), base_offset: self.base_offset.get() };
+        let out_of_range =
+            Error::OutOfRange { offset: offset.get(), base_offset: self.base_offset.get() };
         if offset < self.base_offset || offset >= self.next_offset() {
-            return Err(not_within);
+            return Err(out_of_range);
         }
         self.verify()?;
         let skipped = offset.get() - self.base_offset.get();
@@ -173,7 +174,7 @@ impl Batch {
             rest.skip_one().ok_or(Error::Malformed)?;
         }
         let records = rest.into_rest();
-        let skipped = u32::try_from(skipped).map_err(|_| not_within)?;
+        let skipped = u32::try_from(skipped).map_err(|_| out_of_range)?;
         Ok(Self {
             base_offset: offset,
             append_time_ms: self.append_time_ms,
@@ -183,18 +184,19 @@ impl Batch {
         })
     }
 
-    /// Cuts off the records from `offset` on, for a push of fewer records than the append has.
+    /// Returns the batch without the records from `offset` on, for pushing part of an append.
     ///
-    /// The checksum is checked first, a new one is made, the time stays.
+    /// The old checksum is verified before the new one is computed. The append time is preserved.
     ///
     /// # Errors
     ///
-    /// [`Error::NotWithin`] unless `base_offset < offset < next_offset`; [`Error::Damaged`].
+    /// Returns [`Error::OutOfRange`] unless `base_offset < offset < next_offset`, and
+    /// [`Error::Damaged`] on a checksum mismatch.
     pub fn keep_before(&self, offset: Offset) -> Result<Self, Error> {
         let rest = self.skip_to(offset)?;
         if rest.record_count == self.record_count {
             let base_offset = self.base_offset.get();
-            return Err(Error::NotWithin { offset: offset.get(), base_offset });
+            return Err(Error::OutOfRange { offset: offset.get(), base_offset });
         }
         let records = self.records.slice(..self.records.len() - rest.records.len());
         Ok(Self {
@@ -206,7 +208,8 @@ impl Batch {
         })
     }
 
-    /// The records with their offsets. For applications and commands; our own path never decodes.
+    /// Decodes the records with their offsets. This is for applications and the CLI; the data path
+    /// never decodes records.
     pub fn iter(&self) -> impl Iterator<Item = Result<(Offset, pb::Record), prost::DecodeError>> {
         let offsets = (self.base_offset.get()..).map(Offset::new);
         records::Iter::new(self.records.clone())
@@ -224,5 +227,149 @@ fn tagged_u32(bytes: &mut Bytes, tag: u8) -> Option<u32> {
 }
 
 #[cfg(test)]
-#[path = "batch/tests.rs"]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+    use prost::Message;
+
+    use super::*;
+
+    /// The messages as other clients compile them, without opaque fields.
+    mod unmodified {
+        #![allow(warnings, clippy::all, clippy::pedantic, reason = "generated")]
+        include!(concat!(env!("OUT_DIR"), "/unmodified/pyramid.v1.rs"));
+    }
+
+    fn records(values: &[&str]) -> Records {
+        let records: Vec<_> = values
+            .iter()
+            .map(|value| pb::Record { value: value.to_string().into(), headers: vec![] })
+            .collect();
+        Records::encode(&records).unwrap()
+    }
+
+    fn batch() -> Batch {
+        Batch::new(Offset::new(7), 1_234, &records(&["a", "bb", "ccc"]))
+    }
+
+    fn values(batch: &Batch) -> Vec<(u64, String)> {
+        batch
+            .iter()
+            .map(Result::unwrap)
+            .map(|(offset, record)| (offset.get(), String::from_utf8(record.value.into()).unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn batch_round_trips() {
+        assert_eq!(Batch::decode(batch().encode()), Ok(batch()));
+        assert_eq!(batch().verify(), Ok(()));
+        assert_eq!(batch().next_offset(), Offset::new(10));
+    }
+
+    #[test]
+    fn zero_fixed_fields_are_encoded() {
+        let first = Batch::new(Offset::START, 0, &records(&["a"]));
+        assert_eq!(first.encode().len(), FIXED_LEN + 5);
+        assert_eq!(Batch::decode(first.encode()), Ok(first));
+    }
+
+    #[test]
+    fn standard_clients_decode_responses() {
+        let ours = pb::ReadResponse {
+            item: Some(pb::read_response::Item::Batches(pb::ReadBatches {
+                batches: vec![batch().encode()],
+            })),
+        };
+        let theirs = unmodified::ReadResponse::decode(&*ours.encode_to_vec()).unwrap();
+        let Some(unmodified::read_response::Item::Batches(batches)) = theirs.item else {
+            panic!("unexpected item: {theirs:?}");
+        };
+        let record = |value: &str| unmodified::Record { value: value.into(), headers: vec![] };
+        assert_eq!(
+            batches.batches,
+            [unmodified::RecordBatch {
+                base_offset: 7,
+                append_time_ms: 1_234,
+                record_count: 3,
+                records_crc32c: batch().records_crc32c,
+                records: vec![record("a"), record("bb"), record("ccc")],
+            }]
+        );
+    }
+
+    #[test]
+    fn standard_client_appends_pass_validation() {
+        let record = |value: &str| unmodified::Record { value: value.into(), headers: vec![] };
+        let theirs = unmodified::AppendRequest {
+            stream: "orders".into(),
+            records: Some(unmodified::Records { records: vec![record("a"), record("bb")] }),
+            ..Default::default()
+        };
+        let ours = pb::AppendRequest::decode(&*theirs.encode_to_vec()).unwrap();
+        let checked = Records::check(ours.records);
+        assert_eq!(checked, Ok(records(&["a", "bb"])));
+    }
+
+    #[test]
+    fn skip_to_drops_leading_records() {
+        let shortened = batch().skip_to(Offset::new(8)).unwrap();
+        assert_eq!(shortened, Batch::new(Offset::new(8), 1_234, &records(&["bb", "ccc"])));
+        assert_eq!(values(&shortened), [(8, "bb".to_owned()), (9, "ccc".to_owned())]);
+        assert_eq!(batch().skip_to(Offset::new(7)), Ok(batch()));
+        for outside in [6, 10, u64::MAX] {
+            assert_eq!(
+                batch().skip_to(Offset::new(outside)),
+                Err(Error::OutOfRange { offset: outside, base_offset: 7 })
+            );
+        }
+    }
+
+    #[test]
+    fn keep_before_drops_trailing_records() {
+        let shortened = batch().keep_before(Offset::new(9)).unwrap();
+        assert_eq!(shortened, Batch::new(Offset::new(7), 1_234, &records(&["a", "bb"])));
+        for outside in [6, 7, 10, u64::MAX] {
+            assert_eq!(
+                batch().keep_before(Offset::new(outside)),
+                Err(Error::OutOfRange { offset: outside, base_offset: 7 })
+            );
+        }
+    }
+
+    #[test]
+    fn corrupt_batch_cannot_be_split() {
+        let mut damaged = batch();
+        damaged.records_crc32c ^= 1;
+        assert_eq!(damaged.skip_to(Offset::new(8)), Err(Error::Damaged { base_offset: 7 }));
+        assert_eq!(damaged.keep_before(Offset::new(8)), Err(Error::Damaged { base_offset: 7 }));
+    }
+
+    #[test]
+    fn empty_or_overflowing_batch_is_malformed() {
+        let empty = Batch { record_count: 0, ..batch() };
+        assert_eq!(Batch::decode(empty.encode()), Err(Error::Malformed));
+        let last = Batch { base_offset: Offset::new(u64::MAX - 3), ..batch() };
+        assert_eq!(Batch::decode(last.encode()), Ok(last.clone()));
+        let past = Batch { base_offset: Offset::new(u64::MAX - 2), ..batch() };
+        assert_eq!(Batch::decode(past.encode()), Err(Error::Malformed));
+    }
+
+    proptest! {
+        #[test]
+        fn truncation_is_detected(cut in any::<prop::sample::Index>()) {
+            let whole = batch().encode();
+            let cut = whole.slice(..cut.index(whole.len()));
+            let good = Batch::decode(cut).is_ok_and(|batch| batch.verify().is_ok());
+            prop_assert!(!good);
+        }
+
+        #[test]
+        fn bit_flip_in_records_is_detected(bit in any::<prop::sample::Index>()) {
+            let mut bytes = batch().encode().to_vec();
+            let bit = FIXED_LEN * 8 + bit.index((bytes.len() - FIXED_LEN) * 8);
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let decoded = Batch::decode(bytes.into()).unwrap();
+            prop_assert_eq!(decoded.verify(), Err(Error::Damaged { base_offset: 7 }));
+        }
+    }
+}

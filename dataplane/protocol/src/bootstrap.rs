@@ -1,55 +1,54 @@
-//! [`Bootstrap`]: what the operator tells the pushers of one namespace, in the ConfigMap
-//! `pyramid-bootstrap`.
+//! [`Bootstrap`]: the configuration that the operator publishes for the pushers of a namespace, in
+//! the ConfigMap `pyramid-bootstrap`.
 //!
-//! Only what a pusher must know before it can talk to a Writer: where the issuer and the Writers
-//! are, and which Writer has what. Everything else it hears from the Writer, live.
+//! It contains only what a pusher needs to reach a Writer: the addresses of the issuer and the
+//! Writers, and which Writer serves which stream or subscription. The Writer provides the rest.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Name of the ConfigMap, one in each namespace that uses Pyramid.
+/// The name of the ConfigMap, which exists in every namespace that uses Pyramid.
 pub const CONFIG_MAP: &str = "pyramid-bootstrap";
-/// Its key with the trust bundle, PEM.
+/// The ConfigMap key that holds the PEM-encoded trust bundle.
 pub const TRUST_BUNDLE_KEY: &str = "ca.crt";
-/// Its key with the [`Bootstrap`], JSON.
+/// The ConfigMap key that holds the [`Bootstrap`] as JSON.
 pub const BOOTSTRAP_KEY: &str = "bootstrap.json";
-/// Audience of the tokens that the issuer takes.
+/// The token audience that the issuer accepts.
 pub const ISSUER_AUDIENCE: &str = "pyramid-issuer";
 
-/// One namespace's view. Names of Writers and streams are `namespace/name`, those of subscriptions
-/// the bare name in this namespace.
+/// The configuration for one namespace. Writers and streams are named `namespace/name`;
+/// subscriptions have their bare name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bootstrap {
-    /// All certificates are of this trust domain.
+    /// The trust domain of all certificates.
     pub trust_domain: String,
-    /// `host:port` of the issuer.
+    /// The issuer's `host:port`.
     pub issuer: String,
-    /// Writers that have something of this namespace.
+    /// The Writers that serve this namespace.
     #[serde(default)]
     pub writers: BTreeMap<String, WriterAddress>,
-    /// Subscriptions of this namespace.
+    /// The subscriptions in this namespace.
     #[serde(default)]
     pub subscriptions: BTreeMap<String, SubscriptionPlace>,
-    /// Streams that service accounts of this namespace may append to or read, and their Writer. The
-    /// entry `shop/*` stands for each stream of the namespace `shop` that has no entry of its own, so
-    /// that the size does not grow with the number of streams.
+    /// Maps the streams that this namespace's service accounts may append to or read to their
+    /// Writers. The entry `shop/*` covers all streams in the namespace `shop` without an entry of
+    /// their own, so the map does not grow with the number of streams.
     #[serde(default)]
     pub streams: BTreeMap<String, String>,
-    /// Number of subscriptions and streams that the ConfigMap has no room for.
+    /// The number of subscriptions and streams that did not fit into the ConfigMap.
     #[serde(default)]
     pub omitted: usize,
 }
 
-/// The entry of [`Bootstrap::streams`] for the streams of a namespace that have no entry of their
-/// own.
+/// Returns the wildcard key for a namespace in [`Bootstrap::streams`].
 #[must_use]
 pub fn other_streams(namespace: &str) -> String {
     format!("{namespace}/*")
 }
 
-/// The value for the stream `namespace/name` in a map with keys as in [`Bootstrap::streams`].
+/// Looks up the stream `namespace/name` in a map that is keyed like [`Bootstrap::streams`].
 #[must_use]
 pub fn find_stream<'a, T>(streams: &'a BTreeMap<String, T>, name: &str) -> Option<&'a T> {
     streams.get(name).or_else(|| {
@@ -58,55 +57,55 @@ pub fn find_stream<'a, T>(streams: &'a BTreeMap<String, T>, name: &str) -> Optio
     })
 }
 
-/// Where one Writer is.
+/// The connection details of a Writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct WriterAddress {
-    /// `host:port` of its replicas, the client port.
+    /// The `host:port` of each replica's client port.
     pub replicas: Vec<String>,
-    /// Authorities of the object store's certificate, PEM; absent: those of the image.
+    /// The PEM-encoded CAs for the object store. If absent, the image's CAs are used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object_store_ca: Option<String>,
-    /// The object store is reached over plain HTTP.
+    /// Whether the object store uses plain HTTP.
     #[serde(default)]
     pub object_store_http: bool,
 }
 
-/// What a pusher needs of a subscription before it attaches.
+/// The routing information that a pusher needs to attach to a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SubscriptionPlace {
-    /// Its Writer, a key of [`Bootstrap::writers`].
+    /// The subscription's Writer, as a key of [`Bootstrap::writers`].
     pub writer: String,
-    /// The port on which the application takes pushes.
+    /// The port on which the application receives pushes.
     pub port: u16,
 }
 
 impl Bootstrap {
-    /// The Writer of the stream `namespace/name`, a key of [`Bootstrap::writers`]. A Writer that is
-    /// named for other streams of the namespace, too, may not have the stream.
+    /// Returns the Writer of the stream `namespace/name`, as a key of [`Bootstrap::writers`]. After
+    /// a wildcard match, the stream may not exist on that Writer.
     #[must_use]
     pub fn writer_of(&self, stream: &str) -> Option<&str> {
         find_stream(&self.streams, stream).map(String::as_str)
     }
 
-    /// Reads what the ConfigMap holds.
+    /// Parses the JSON from the ConfigMap.
     ///
     /// # Errors
     ///
-    /// It is not of this form.
+    /// Fails if the JSON does not match the schema.
     pub fn from_json(text: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(text)
     }
 
-    /// The form of the ConfigMap; the same content gives the same bytes.
+    /// Serializes to JSON for the ConfigMap. Equal values produce equal bytes.
     ///
     /// # Panics
     ///
-    /// Never: names and numbers have a form in JSON.
+    /// Does not panic, because strings and numbers always serialize.
     #[must_use]
     pub fn to_json(&self) -> String {
-        serde_json::to_string_pretty(self).expect("names and numbers have a form in JSON")
+        serde_json::to_string_pretty(self).expect("strings and numbers always serialize")
     }
 }
 
@@ -115,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn json_round_trips() {
         let writer = WriterAddress {
             replicas: vec!["default-writer-0.default-writer-peers.pyramid-system.svc:7400".into()],
             object_store_ca: None,
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_without_an_entry_has_the_writer_of_its_namespace() {
+    fn stream_lookup_falls_back_to_the_wildcard() {
         let streams = [("shop/*", "a/w"), ("shop/returns", "a/v"), ("bank/bills", "a/v")];
         let streams = streams.map(|(stream, writer)| (stream.to_owned(), writer.to_owned())).into();
         let bootstrap = Bootstrap { streams, ..Bootstrap::default() };
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_later_operator_are_no_error() {
+    fn unknown_fields_are_ignored() {
         let text = r#"{"trustDomain": "a", "issuer": "b:1", "later": {}}"#;
         let expected =
             Bootstrap { trust_domain: "a".into(), issuer: "b:1".into(), ..Bootstrap::default() };

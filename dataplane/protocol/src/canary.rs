@@ -1,45 +1,46 @@
-//! [`Canary`]: bugs that are planted on purpose, to see whether the suites notice.
+//! [`Canary`]: deliberately planted bugs that verify that the test suites catch them.
 //!
-//! Each is one condition at the place of the rule that it breaks. Only a build with the feature
-//! `canary` can have one, and only `make canaries` builds so: there `PYRAMID_CANARY` plants one by its
-//! number.
+//! Each canary is one condition, placed next to the rule that it breaks. Canaries exist only in
+//! builds with the `canary` feature, which only `make canaries` enables. The `PYRAMID_CANARY`
+//! environment variable selects one by number.
 
 use std::sync::LazyLock;
 
-/// What `PYRAMID_CANARY` says.
+/// The value of `PYRAMID_CANARY`.
 static PLANTED: LazyLock<Option<u8>> = LazyLock::new(|| {
     let number = std::env::var_os("PYRAMID_CANARY")?;
     let number = number.to_str().and_then(|number| number.parse().ok());
-    Some(number.expect("PYRAMID_CANARY is a number"))
+    Some(number.expect("PYRAMID_CANARY must be a number"))
 });
 
-/// A bug that can be planted; its value is its number.
+/// A bug that can be planted. The discriminant is its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Canary {
-    /// The log says that entries are flushed as soon as they are queued.
+    /// The log reports entries as flushed as soon as they are queued.
     AcknowledgesBeforeFlush = 1,
-    /// A start takes damage for a torn tail, and cuts off what was acknowledged.
+    /// Startup mistakes corruption for a torn tail and truncates acknowledged data.
     CutsDamagedData = 2,
-    /// A snapshot is published, and the log purged, while records are in no chunk yet.
+    /// A snapshot is published and the log is purged before all records are in chunks.
     PurgesBeforeCommit = 3,
-    /// State accepts a chunk although one before it is not committed.
+    /// State accepts a chunk although an earlier one is not committed.
     CommitsOutOfOrder = 4,
-    /// An image of State has no producers, which know what was written already.
+    /// State images omit the producers, which are needed for deduplication.
     ForgetsProducers = 5,
     /// A checkpoint does not wait until the log is flushed up to it.
     CheckpointsBeforeFlush = 6,
-    /// A stored position is compared with whichever stream has the name now.
+    /// A stored position is applied to whichever stream currently has the name.
     IgnoresStreamId = 7,
-    /// An application without a position is told to begin at the end, also if it wants all.
+    /// An application without a position starts at the end, even if it requested all records.
     SkipsAtFirstPush = 8,
 }
 
 impl Canary {
-    /// Whether this bug is planted. Without the feature never, and the compiler leaves the bug out.
+    /// Returns whether this bug is planted. Without the `canary` feature this is always false, and
+    /// the compiler removes the bug.
     ///
     /// # Panics
     ///
-    /// If `PYRAMID_CANARY` is not a number.
+    /// Panics if `PYRAMID_CANARY` is not a number.
     #[inline]
     #[must_use]
     pub fn is_planted(self) -> bool {

@@ -1,25 +1,27 @@
-//! Directories that are still there after a power cut.
+//! Creates directories so that they survive a power failure.
 
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-/// Creates a directory and all that are missing above it, each with `mode` as `mkdir` takes it. The name
-/// of a new directory is durable only once the directory above it is synced, so each of these is. A
-/// directory that exists stays as it is. Blocks.
+/// Creates a directory and its missing parents, each with the `mkdir` mode `mode`. An existing
+/// directory is left unchanged. This function blocks.
+///
+/// A new directory is only durable once its parent is synced, so each parent is synced.
 ///
 /// # Errors
 ///
-/// What the file system said. Some of the directories may exist then; call it again.
+/// Returns the file system's error. Some directories may have been created; retrying is safe.
 pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     for level in levels(path, |level| or_current(level).is_dir()) {
         let created = DirBuilder::new().mode(mode).create(level);
         let synced = level.parent().map_or(Ok(()), sync_directory);
         match created {
             Ok(()) => synced?,
-            // An earlier call may have ended before its sync. An error of this sync is ignored: the
-            // directory may be a mounted volume, below one that this process may not open.
+            // An earlier call may have crashed before its sync. A sync error is ignored here,
+            // because the directory may be a volume mounted under a parent that this process cannot
+            // open.
             Err(_exists) if or_current(level).is_dir() => {}
             Err(error) => return Err(error),
         }
@@ -27,16 +29,16 @@ pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes durable which names a directory holds. Blocks.
+/// Makes the entries of a directory durable. This function blocks.
 ///
 /// # Errors
 ///
-/// What the file system said. The names may be durable or not.
+/// Returns the file system's error. The entries may or may not be durable in that case.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(or_current(path))?.sync_all()
 }
 
-/// The lowest directory that exists, and those below it on the way to `path`, the highest first.
+/// Returns the deepest existing ancestor of `path`, followed by each level down to `path`.
 fn levels(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
     let mut levels = Vec::new();
     for level in path.ancestors() {
@@ -49,7 +51,7 @@ fn levels(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
     levels
 }
 
-/// A relative path of one part has the empty path above it.
+/// Maps the empty path, which is the parent of a single-component relative path, to `.`.
 fn or_current(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_missing_level_is_created_and_the_lowest_that_exists_is_synced_again() {
+    fn levels_start_at_the_deepest_existing_ancestor() {
         let of = |path: &str, existing: &[&str]| {
             let levels =
                 levels(Path::new(path), |level| existing.iter().any(|it| level == Path::new(it)));

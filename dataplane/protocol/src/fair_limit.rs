@@ -1,8 +1,8 @@
-//! [`FairLimit`]: a limit that clients share by the address that they call from.
+//! [`FairLimit`]: a limit that is shared fairly among client IP addresses.
 //!
-//! One client must not keep the others out, whatever it opens and never finishes. So a client that needs
-//! something when nothing is left gets it from the address that holds most, and there from the oldest
-//! [`Permit`]: what is finished in time is rarely the oldest.
+//! One client must not be able to lock out the others by starting work that it never finishes. When
+//! the limit is reached, the address with the most units therefore loses its oldest [`Permit`].
+//! Work that completes promptly is rarely the oldest.
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
@@ -10,12 +10,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// A number of units, such as connections or bytes, for which clients hold permits. Clones share them.
+/// A pool of units, such as connections or bytes, that clients hold permits for. Clones share the
+/// pool.
 #[derive(Clone, Debug)]
 pub struct FairLimit {
     units_max: usize,
@@ -29,29 +31,29 @@ struct State {
     sources: HashMap<IpAddr, Source>,
 }
 
-/// What the clients of one address hold.
+/// The permits held by the clients at one address.
 #[derive(Debug, Default)]
 struct Source {
     units: usize,
-    /// Units of each permit, the oldest first. A permit whose sender is dropped is revoked.
+    /// The units of each permit, oldest first. Dropping the sender revokes the permit.
     permits: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl FairLimit {
-    /// Limits what all permits hold together.
+    /// Creates a limit of `units_max` units across all permits.
     #[must_use]
     pub fn new(units_max: usize) -> Self {
         Self { units_max, state: Arc::default() }
     }
 
-    /// Grants a permit at once. While there are more units than the limit allows, the oldest permit of
-    /// the address that holds most is revoked, which may be the same address.
+    /// Grants a permit immediately. While the limit is exceeded, the address with the most units
+    /// loses its oldest permit. That address may be `source` itself.
     ///
-    /// For short work that others can repeat, such as half of a request.
+    /// Use this for short work that is cheap to repeat, such as receiving a request.
     #[must_use]
     pub fn grant(&self, source: IpAddr, units: usize) -> Permit {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let permit = self.add(&mut state, source, units);
         while state.units > self.units_max
             && let Some((largest, _)) = state.largest()
@@ -61,14 +63,14 @@ impl FairLimit {
         permit
     }
 
-    /// Grants a permit for one unit if one is free, or if another address holds at least two more than
-    /// this one: then its oldest permit is revoked.
+    /// Grants a permit for one unit if a unit is free, or if another address holds at least two
+    /// more units than `source`. In the latter case, that address loses its oldest permit.
     ///
-    /// For work that is expensive to repeat, such as a connection: clients with equal shares do not take
-    /// them from each other.
+    /// Use this for work that is expensive to repeat, such as a connection. Clients with equal
+    /// shares do not evict each other.
     #[must_use]
     pub fn try_grant(&self, source: IpAddr) -> Option<Permit> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.units >= self.units_max {
             let own = state.sources.get(&source).map_or(0, |own| own.units);
             let (largest, _) = state.largest().filter(|(_, units)| *units > own + 1)?;
@@ -89,13 +91,10 @@ impl FairLimit {
         Permit { limit: self.clone(), address, number, revocation, turn }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl State {
-    /// The address that holds most, and how much. Of equal ones the address with the oldest permit.
+    /// Returns the address with the most units, and that number. The oldest permit breaks ties.
     fn largest(&self) -> Option<(IpAddr, usize)> {
         let age = |source: &Source| Reverse(source.permits.keys().next().copied());
         let largest = self.sources.iter().max_by_key(|(_, source)| (source.units, age(source)));
@@ -109,7 +108,7 @@ impl State {
         }
     }
 
-    /// Does nothing if the permit was revoked before.
+    /// Removes a permit, unless it was already revoked.
     fn remove(&mut self, address: IpAddr, number: u64) {
         let Entry::Occupied(mut source) = self.sources.entry(address) else { return };
         let Some((units, _sender)) = source.get_mut().permits.remove(&number) else { return };
@@ -121,7 +120,7 @@ impl State {
     }
 }
 
-/// Units of a [`FairLimit`]. They are free again when the permit is revoked or dropped.
+/// Units of a [`FairLimit`]. They are released when the permit is revoked or dropped.
 #[derive(Debug)]
 pub struct Permit {
     limit: FairLimit,
@@ -132,12 +131,12 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Waits until the permit is revoked. Its holder must then end what it does.
+    /// Waits until the permit is revoked. The holder must then abort its work.
     pub async fn revoked(&mut self) {
         poll_fn(|cx| self.poll_revoked(cx)).await;
     }
 
-    /// Ready once the permit is revoked.
+    /// Polls for the revocation of the permit.
     pub fn poll_revoked(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.revocation.is_terminated() {
             let _revoked = ready!(Pin::new(&mut self.revocation).poll(cx));
@@ -145,8 +144,8 @@ impl Permit {
         Poll::Ready(())
     }
 
-    /// A lock that all permits of one address share. The request that holds it while it waits in a queue has one
-    /// place there, and not one for each permit.
+    /// Returns a lock shared by all permits of this address. If requests hold it while they wait in
+    /// a queue, the address occupies one slot in the queue instead of one per permit.
     #[must_use]
     pub fn turn(&self) -> Arc<tokio::sync::Mutex<()>> {
         Arc::clone(&self.turn)
@@ -155,7 +154,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limit.lock().remove(self.address, self.number);
+        self.limit.state.lock().remove(self.address, self.number);
     }
 }
 
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_loses_its_own_oldest_permits() {
+    fn flooding_address_loses_its_oldest_permits() {
         let limit = FairLimit::new(4);
         let mut victim = limit.grant(address(1), 1);
         let mut flood: Vec<_> = (0..5).map(|_| limit.grant(address(2), 1)).collect();
@@ -189,22 +188,22 @@ mod tests {
     }
 
     #[test]
-    fn a_large_permit_takes_as_many_others_as_it_needs() {
+    fn large_permit_evicts_only_what_it_needs() {
         let limit = FairLimit::new(10);
         let mut small: Vec<_> = (0..10).map(|_| limit.grant(address(2), 1)).collect();
         let mut large = limit.grant(address(1), 3);
         assert_eq!(revoked(&mut small).iter().filter(|is_revoked| **is_revoked).count(), 3);
         assert!(!is_revoked(&mut large));
-        // More than there is at all.
+        // This request exceeds the whole limit.
         assert!(is_revoked(&mut limit.grant(address(3), 11)));
     }
 
     #[test]
-    fn equal_shares_are_not_taken_from_each_other() {
+    fn equal_shares_do_not_evict_each_other() {
         let limit = FairLimit::new(4);
         let mut first: Vec<_> = (0..4).filter_map(|_| limit.try_grant(address(1))).collect();
         assert_eq!(first.len(), 4);
-        assert!(limit.try_grant(address(1)).is_none(), "it has all of them");
+        assert!(limit.try_grant(address(1)).is_none(), "the address already holds every permit");
         let second: Vec<_> = (0..4).filter_map(|_| limit.try_grant(address(2))).collect();
         assert_eq!((revoked(&mut first), second.len()), (vec![true, true, false, false], 2));
         drop(second);
@@ -212,16 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn permits_that_are_dropped_or_revoked_leave_nothing() {
+    fn dropped_and_revoked_permits_leave_no_state() {
         let limit = FairLimit::new(2);
         let permits: Vec<_> = (0..5).map(|last| limit.grant(address(last), 1)).collect();
         drop(permits);
-        let state = limit.lock();
+        let state = limit.state.lock();
         assert_eq!((state.units, state.sources.len()), (0, 0));
     }
 
     #[tokio::test]
-    async fn a_permit_that_was_revoked_stays_revoked() {
+    async fn revoked_permit_stays_revoked() {
         let limit = FairLimit::new(1);
         let mut permit = limit.grant(address(1), 1);
         let _newer = limit.grant(address(1), 1);

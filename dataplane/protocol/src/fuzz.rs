@@ -1,7 +1,7 @@
-//! Decoders that see foreign bytes, as functions that break if the bytes can break them.
+//! Fuzz targets for the decoders that handle untrusted input.
 //!
-//! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
-//! `tests/corpus`, so that what was found stays found.
+//! `make fuzz` searches for inputs that make a target panic. A regression test replays the inputs
+//! saved in `tests/corpus`.
 
 use bytes::Bytes;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
@@ -11,53 +11,52 @@ use crate::offset::Offset;
 use crate::pb::v1::Refusal;
 use crate::{Batch, Grantee, Records, SpiffeId, StreamName, records, refusal};
 
-/// Takes any bytes. Panics if they break something.
+/// A fuzz target. It accepts any bytes and panics if they expose a bug.
 pub type Target = fn(&[u8]);
 
-/// All of this crate, by the names of their folders.
+/// The targets of this crate, named after their corpus directories.
 pub const TARGETS: [(&str, Target); 4] = [
-    ("records", records_at_the_door),
+    ("records", validated_records),
     ("batch", batch),
     ("names", names),
-    ("refusal", refusal_of_a_status),
+    ("refusal", status_refusal),
 ];
 
-/// What the door lets in decodes, to as many records, which would be let in again.
-fn records_at_the_door(bytes: &[u8]) {
+/// Checks that validated records decode to the same count and pass validation again.
+fn validated_records(bytes: &[u8]) {
     let Ok(checked) = Records::check(Bytes::copy_from_slice(bytes)) else { return };
     let decoded: Result<Vec<_>, _> = records::Iter::new(checked.bytes().clone()).collect();
-    let decoded = decoded.expect("what is let in decodes");
+    let decoded = decoded.expect("validated records must decode");
     assert_eq!(u32::try_from(decoded.len()), Ok(checked.count()), "records were miscounted");
-    let again = Records::encode(&decoded).expect("what was let in keeps the limits");
+    let again = Records::encode(&decoded).expect("validated records must stay within the limits");
     assert_eq!(again.count(), checked.count(), "a record was lost");
-    assert!(again.bytes().len() <= checked.bytes().len(), "there is a shorter form than ours");
+    assert!(again.bytes().len() <= checked.bytes().len(), "re-encoding grew the records");
 }
 
-/// A batch with the right checksum, whatever its records are: shortened at any place, it goes on
-/// where it was cut.
+/// Checks that a batch with a valid checksum and arbitrary records splits cleanly at any offset.
 fn batch(bytes: &[u8]) {
     let Ok(batch) = Batch::decode(Bytes::copy_from_slice(bytes)) else { return };
-    assert_eq!(batch.encode(), bytes, "a batch has two forms");
+    assert_eq!(batch.encode(), bytes, "a batch has two encodings");
     let batch = Batch { records_crc32c: crc32c::crc32c(&batch.records), ..batch };
     let (base, next) = (batch.base_offset.get(), batch.next_offset().get());
     for offset in [base, base + 1, base + (next - base) / 2, next - 1, next] {
         let Ok(rest) = batch.skip_to(Offset::new(offset)) else { continue };
         assert_eq!((rest.base_offset.get(), rest.next_offset().get()), (offset, next));
-        rest.verify().expect("a shortened batch has a checksum of its own");
-        let skipped = usize::try_from(offset - base).expect("a batch has fewer records");
-        assert!(rest.iter().eq(batch.iter().skip(skipped)), "a shortened batch has other records");
+        rest.verify().expect("a partial batch must have a valid checksum");
+        let skipped = usize::try_from(offset - base).expect("the record count fits in usize");
+        assert!(rest.iter().eq(batch.iter().skip(skipped)), "skip_to changed the records");
         let Ok(kept) = batch.keep_before(Offset::new(offset)) else { continue };
         assert_eq!((kept.base_offset.get(), kept.next_offset().get()), (base, offset));
-        kept.verify().expect("a shortened batch has a checksum of its own");
+        kept.verify().expect("a partial batch must have a valid checksum");
         assert_eq!(
             [&kept.records[..], &rest.records[..]].concat(),
             batch.records,
-            "bytes are lost"
+            "splitting lost bytes"
         );
     }
 }
 
-/// Names and lists of names, as people and certificates write them: what is read is written again.
+/// Checks that stream names, identities and the bootstrap configuration round-trip.
 fn names(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Ok(name) = text.parse::<StreamName>() {
@@ -65,16 +64,16 @@ fn names(bytes: &[u8]) {
     }
     if let Ok(id) = text.parse::<SpiffeId>() {
         assert_eq!(id.as_str(), text);
-        assert!(!id.trust_domain().is_empty(), "{text} is of no trust domain");
+        assert!(!id.trust_domain().is_empty(), "{text} has no trust domain");
         assert!(Grantee::covers(text, &id), "{text} does not cover itself");
         let every = Grantee::service_accounts_of(&id);
         assert_eq!(every.is_some(), id.service_accounts_prefix().is_some());
         assert!(every.is_none_or(|every| Grantee::covers(&every, &id)), "{text}");
-        assert!(!(id.is_operator() && id.is_writer()), "{text} is two things");
+        assert!(!(id.is_operator() && id.is_writer()), "{text} has two roles");
     }
     if let Ok(Grantee::ServiceAccounts { prefix }) = text.parse() {
         let one: SpiffeId =
-            format!("{prefix}x").parse().expect("any name can take the star's place");
+            format!("{prefix}x").parse().expect("any name can replace the wildcard");
         assert!(Grantee::covers(text, &one), "{text} does not cover {one}");
     }
     if let Ok(bootstrap) = Bootstrap::from_json(text) {
@@ -83,9 +82,9 @@ fn names(bytes: &[u8]) {
     }
 }
 
-/// The status of a call as it comes over the wire: a byte that chooses the code, then a line with the
-/// message, then the refusal in the trailer.
-fn refusal_of_a_status(bytes: &[u8]) {
+/// Checks that a refusal round-trips through a gRPC status. The input is one byte for the code, a
+/// line with the message, and then the trailer value.
+fn status_refusal(bytes: &[u8]) {
     let Some((code, rest)) = bytes.split_first() else { return };
     let line = rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
     let (message, trailer) = rest.split_at(line);
@@ -103,20 +102,4 @@ fn refusal_of_a_status(bytes: &[u8]) {
     assert_eq!(Refusal::from_status(&refusal.clone().into_status()), refusal);
 }
 
-#[cfg(test)]
-mod tests {
-    use std::{fs, panic, path::Path};
-
-    use super::*;
-
-    #[test]
-    fn nothing_that_was_kept_breaks_a_decoder() {
-        for (name, target) in TARGETS {
-            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(name);
-            for file in fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()) {
-                let bytes = fs::read(&file).unwrap();
-                assert!(panic::catch_unwind(|| target(&bytes)).is_ok(), "{}", file.display());
-            }
-        }
-    }
-}
+crate::fuzz_corpus_test!();

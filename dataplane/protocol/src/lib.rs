@@ -1,20 +1,34 @@
-//! The words and the wire of Pyramid.
+//! The core types and wire protocol of Pyramid.
 //!
-//! The glossary as re-exports, in reading order: a [`StreamName`] names a stream, an [`Offset`] a
-//! place in it, a [`Position`] a place in one history of it. A producer appends [`Records`]; the
-//! Writer makes a [`Batch`] of them, which nothing takes apart on its way to the application.
-//! Strings and bytes from outside become these types in one place each; behind it nothing is
-//! checked again. [`limits`] are those that both ends must know.
+//! A [`StreamName`] names a stream, an [`Offset`] is a location in it, and a [`Position`] ties an
+//! offset to a stream id and epoch. A producer appends [`Records`]. The Writer turns them into a
+//! [`Batch`], which reaches the application without being decoded. External input is validated
+//! once, when it is parsed into these types. [`limits`] lists the limits that clients and servers
+//! share.
 //!
-//! [`pb`] holds the messages and services, [`refusal`] what a "no" looks like, [`net`] how programs
-//! connect. What differs between production and a simulation is a trait: [`Clock`], [`Entropy`],
-//! [`net::Connect`], [`net::Accept`]; and whether there are [`Threads`]. A [`Canary`] is a bug for the
-//! suites to notice.
+//! ```
+//! use pyramid_protocol::{Batch, Offset, Records, pb::v1::Record};
 //!
-//! [`create_directory`] is for all that keep files, [`open_files`] and [`fair_limit`] for all that
-//! serve.
+//! let record = |value: &'static str| Record { value: value.into(), headers: vec![] };
+//! let records = Records::encode(&[record("created"), record("paid")])?;
 //!
-//! Absent on purpose: anything that stores, encrypts or decides.
+//! // The Writer assigns the offset and the time.
+//! let encoded = Batch::new(Offset::new(7), 1_700_000_000_000, &records).encode();
+//!
+//! // A reader verifies the checksum and decodes the records.
+//! let batch = Batch::decode(encoded)?;
+//! batch.verify()?;
+//! let decoded = batch.iter().collect::<Result<Vec<_>, _>>()?;
+//! assert_eq!(decoded, [(Offset::new(7), record("created")), (Offset::new(8), record("paid"))]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! [`pb`] contains the generated messages and services, [`refusal`] the error model, and [`net`]
+//! the connection handling. Simulations replace [`Clock`], [`Entropy`], [`net::Connect`],
+//! [`net::Accept`] and [`Threads`]. A [`Canary`] is a planted bug that the test suites must catch.
+//! [`create_directory`], [`open_files`] and [`fair_limit`] are utilities for servers.
+//!
+//! Storage, encryption and state machine logic deliberately live in other crates.
 
 #![warn(missing_docs)]
 
@@ -23,13 +37,11 @@ pub mod batch;
 pub mod bootstrap;
 mod canary;
 pub mod checksum;
-mod clock;
+mod environment;
 mod directory;
-mod entropy;
 pub mod fair_limit;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod grantee;
 pub mod limits;
 pub mod net;
 pub mod offset;
@@ -38,22 +50,42 @@ mod operator_term;
 pub mod pb;
 pub mod records;
 pub mod refusal;
-mod secret;
 mod spiffe_id;
 pub mod stream_name;
 pub mod text;
-mod threads;
 
 pub use backoff::Backoff;
 pub use batch::Batch;
 pub use canary::Canary;
-pub use clock::{Clock, SystemClock, millis};
+pub use environment::{
+    Clock, Entropy, Priority, SeededEntropy, SystemClock, SystemEntropy, Threads, millis,
+};
 pub use directory::{create_directory, sync_directory};
-pub use entropy::{Entropy, SeededEntropy, SystemEntropy};
-pub use grantee::{Grantee, ParseGranteeError};
 pub use offset::{Offset, Position, StreamId};
 pub use operator_term::{NoTerm, OperatorTerm};
 pub use records::Records;
-pub use spiffe_id::{ParseSpiffeIdError, SpiffeId};
+pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
 pub use stream_name::StreamName;
-pub use threads::{Priority, Threads};
+
+
+/// Defines a test that replays the calling crate's `tests/corpus/<name>` directories through the
+/// `TARGETS` of the calling module, a list of `(name, fn(&[u8]))` pairs.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! fuzz_corpus_test {
+    () => {
+        #[cfg(test)]
+        #[test]
+        fn corpus_does_not_break_any_decoder() {
+            let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus");
+            for (name, target) in TARGETS {
+                for file in std::fs::read_dir(corpus.join(name)).unwrap() {
+                    let path = file.unwrap().path();
+                    let bytes = std::fs::read(&path).unwrap();
+                    let outcome = std::panic::catch_unwind(|| target(&bytes));
+                    assert!(outcome.is_ok(), "{}", path.display());
+                }
+            }
+        }
+    };
+}

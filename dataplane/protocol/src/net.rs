@@ -1,6 +1,6 @@
-//! Connections, behind two traits: simulations run over in-memory pipes, production over TLS.
+//! Connection handling, abstracted so that production can use TLS and simulations in-memory pipes.
 //!
-//! A program is given a [`Connect`] and an [`Accept`] and never names a socket itself.
+//! Components receive a [`Connect`] and an [`Accept`] and never open sockets themselves.
 
 use std::fmt;
 use std::io;
@@ -24,56 +24,55 @@ use crate::SpiffeId;
 use crate::fair_limit::{FairLimit, Permit};
 use crate::open_files::{self, Clients};
 
-/// A client's stream window. Large enough that one stream fills a fast local connection.
+/// A client's HTTP/2 stream window, large enough for one stream to saturate a fast local link.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// A client's connection window: several streams at full speed, so that one slow reader does not stop
-/// others.
+/// A client's HTTP/2 connection window. It covers several streams, so one slow reader does not
+/// block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// A server's stream window: what it receives of a call at most while it does not read the call. It is small,
-/// because any client can fill it and leave it full. Unit: bytes.
+/// A server's HTTP/2 stream window, which bounds the unread data of a call. It is small because any
+/// client can fill it and leave it full.
 pub const SERVER_STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// A server's connection window.
+/// A server's HTTP/2 connection window.
 const SERVER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// A connection on which nothing came for so long is asked for a sign of life.
+/// The idle time after which a keep-alive ping is sent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// Without one it is given up: a lost peer is noticed after 10 s. Most of them are for the answer,
-/// because a program that has too much to do, or whose machine stood still, is not lost.
+/// The time to wait for a ping response, so a dead peer is detected after 10 s in total. Most of
+/// that time is allowed for the response, because an overloaded or briefly paused peer is not dead.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(7);
-/// The operating system of the other machine answers, however busy its programs are.
+/// The TCP handshake is handled by the peer's kernel, so it is fast even if the peer is busy.
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// All of connecting: with the handshake of TLS, which has an end of its own.
+/// The deadline for the whole connection setup, including TLS, which also has its own timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Calls that one connection may have at once: a pusher reads each of its streams, at most 1,024 of a
-/// subscription, with a call of its own.
+/// The maximum number of concurrent calls per connection. A pusher needs one call per stream, and a
+/// subscription has up to 1,024 streams.
 const CALLS_PER_CONNECTION_MAX: u32 = 4096;
-/// Names and values of one call's headers. Ours have some hundred bytes; a call with more is
-/// refused, and a connection that goes on and on with them is closed. Unit: bytes.
+/// The maximum size of a call's headers, which normally take a few hundred bytes. A call that
+/// exceeds it is refused, and a connection that keeps sending headers is closed.
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
-/// Calls of one connection that were taken back before they were begun. A connection that has more
-/// only makes work: it is closed.
+/// The maximum number of calls per connection that were reset before they were accepted. A
+/// connection that exceeds it only generates load and is closed.
 const RESETS_PENDING_MAX: usize = 32;
-/// Calls of one connection that break the rules. One more closes it.
+/// The maximum number of calls with protocol errors before the connection is closed.
 const BROKEN_CALLS_MAX: usize = 256;
-/// Connections that one port has at once, unless [`incoming_limited`] says less.
+/// The maximum number of connections per port, unless [`incoming_limited`] sets a lower one.
 const CONNECTIONS_MAX: usize = 4096;
-/// A client of an [`incoming_limited`] port must have sent something by then.
+/// The time within which a client of an [`incoming_limited`] port must send its first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
-/// A listener that cannot take a connection, because the process has no more files, is left alone
-/// for this long.
+/// The delay after a failed accept, for example when the process has run out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long a connection lives, so that no proof of identity is believed for ever and load spreads
-/// over servers that were added.
+/// The lifetime of a connection. Limiting it forces clients to reauthenticate and spreads load to
+/// newly added servers.
 ///
-/// At `max` the client is told to open another (`GOAWAY`): calls under way go on, new ones take the
-/// new connection. At `max + grace` what is still under way, a stream that never ends by itself, is
-/// cut off; clients begin such a stream again where it ended.
+/// At `max`, the server sends `GOAWAY`: calls in flight continue, and new calls use a new
+/// connection. At `max + grace`, remaining calls are aborted. Clients resume long-lived streams
+/// where they left off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Age {
-    /// When the client is told.
+    /// The age at which the server sends `GOAWAY`.
     pub max: Duration,
-    /// How much longer calls have to end by themselves.
+    /// The additional time that calls have to finish.
     pub grace: Duration,
 }
 
@@ -83,33 +82,33 @@ impl Default for Age {
     }
 }
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// An opened connection.
+/// An open connection.
 pub type BoxIo = Box<dyn Io>;
 
 /// Opens connections.
 #[tonic::async_trait]
 pub trait Connect: Send + Sync + 'static {
-    /// Opens one to `address`, a `host:port`.
+    /// Connects to `address`, given as `host:port`.
     ///
     /// # Errors
     ///
-    /// As the network says; the caller tries again.
+    /// Returns the network error. The caller may retry.
     async fn connect(&self, address: &str) -> io::Result<BoxIo>;
 }
 
-/// Takes connections.
+/// Accepts connections.
 #[tonic::async_trait]
 pub trait Accept: Send + Sync + 'static {
-    /// Waits for the next one.
+    /// Waits for the next connection.
     ///
     /// # Errors
     ///
-    /// As the network says; the caller goes on.
+    /// Returns the network error. The caller should keep accepting.
     async fn accept(&self) -> io::Result<Accepted>;
 }
 
@@ -120,42 +119,42 @@ impl Accept for Box<dyn Accept> {
     }
 }
 
-/// A connection, and something that lives exactly as long as it does.
-pub struct Kept<T> {
+/// A connection with an attached value that is dropped when the connection is.
+pub struct Connection<T> {
     io: BoxIo,
-    kept: T,
-    end: Option<End>,
+    attachment: T,
+    limits: Option<Limits>,
     closing: Closing,
 }
 
-/// When a connection is closed, besides its [`End`].
+/// An additional trigger for closing a connection, independent of its [`Limits`].
 enum Closing {
     Never,
-    /// Once the future is ready.
+    /// The connection closes when the future completes.
     When(Pin<Box<dyn Future<Output = ()> + Send>>),
     Now,
 }
 
-/// What ends a connection that was accepted.
-struct End {
-    /// Nothing is read after this.
+/// The limits on an accepted connection.
+struct Limits {
+    /// Reads return EOF after this deadline.
     age: Pin<Box<Sleep>>,
-    /// Nothing is read after this if the client has not sent anything before.
+    /// Reads return EOF after this deadline if the client has sent nothing yet.
     first_bytes: Option<Pin<Box<Sleep>>>,
-    /// Nothing is read or written after it is revoked: a client that takes no answers would otherwise
-    /// keep the connection.
+    /// Both reads and writes fail once the permit is revoked. Otherwise a client that never reads
+    /// its responses could keep the connection open.
     permit: Permit,
 }
 
-impl<T> Kept<T> {
-    /// Keeps `kept` until the connection has ended.
+impl<T> Connection<T> {
+    /// Attaches `attachment` to a connection.
     #[must_use]
-    pub fn new(io: BoxIo, kept: T) -> Self {
-        Self { io, kept, end: None, closing: Closing::Never }
+    pub fn new(io: BoxIo, attachment: T) -> Self {
+        Self { io, attachment, limits: None, closing: Closing::Never }
     }
 
-    /// Closes the connection with an error once `ready` is. The future is dropped with the connection, if
-    /// not before.
+    /// Aborts the connection when `ready` completes. The future is dropped with the connection at
+    /// the latest.
     #[must_use]
     pub fn close_when(self, ready: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { closing: Closing::When(Box::pin(ready)), ..self }
@@ -167,7 +166,7 @@ impl<T> Kept<T> {
         {
             self.closing = Closing::Now;
         }
-        let permit = self.end.as_mut().map(|end| &mut end.permit);
+        let permit = self.limits.as_mut().map(|limits| &mut limits.permit);
         let is_revoked = permit.is_some_and(|permit| permit.poll_revoked(cx).is_ready());
         if is_revoked || matches!(self.closing, Closing::Now) {
             return Err(io::ErrorKind::ConnectionAborted.into());
@@ -176,36 +175,36 @@ impl<T> Kept<T> {
     }
 }
 
-/// A connection taken, and who is at its other end.
-pub type Accepted = Kept<Peer>;
+/// An accepted connection and its peer.
+pub type Accepted = Connection<Peer>;
 
-impl<T: fmt::Debug> fmt::Debug for Kept<T> {
+impl<T: fmt::Debug> fmt::Debug for Connection<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Kept").field("kept", &self.kept).finish_non_exhaustive()
+f.debug_struct("Connection").field("attachment", &self.attachment).finish_non_exhaustive()
     }
 }
 
-/// Who is at the other end of a connection. A request carries it as an extension.
+/// The remote end of a connection. Requests carry it as an extension.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Where it comes from, for logs.
+    /// The remote address, for logging.
     pub address: String,
-    /// The identity that was proved; `None` on connections without TLS.
+    /// The authenticated identity, or `None` without TLS.
     pub identity: Option<SpiffeId>,
-    /// The uid of the Kubernetes namespace of the identity, as its certificate has it. A namespace that was
-    /// deleted and created again has another one, and may have another owner.
+    /// The uid of the identity's Kubernetes namespace, from its certificate. A namespace that is
+    /// deleted and recreated gets a new uid and may have a different owner.
     pub namespace_uid: Option<Arc<str>>,
 }
 
 impl Peer {
-    /// The IP address, for a [`FairLimit`]. Peers without one share `0.0.0.0`.
+    /// Returns the IP address to use with a [`FairLimit`]. Peers without one share `0.0.0.0`.
     #[must_use]
     pub fn source(&self) -> IpAddr {
         let address = self.address.parse().map(|address: SocketAddr| address.ip());
         address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())
     }
 
-    /// The [`Peer::source`] of a request with these extensions.
+    /// Returns the [`Peer::source`] of the request with these extensions.
     #[must_use]
     pub fn source_of(request: &Extensions) -> IpAddr {
         request.get().map_or(Ipv4Addr::UNSPECIFIED.into(), Self::source)
@@ -213,10 +212,10 @@ impl Peer {
 }
 
 impl Accepted {
-    /// Who is at the other end.
+    /// Returns the remote end of the connection.
     #[must_use]
     pub fn peer(&self) -> &Peer {
-        &self.kept
+        &self.attachment
     }
 }
 
@@ -224,26 +223,26 @@ impl Connected for Accepted {
     type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Peer {
-        self.kept.clone()
+        self.attachment.clone()
     }
 }
 
-impl<T: Unpin> AsyncRead for Kept<T> {
+impl<T: Unpin> AsyncRead for Connection<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_open(cx)?;
-        // Reading nothing is the end: what is above says good-bye and closes.
-        if self.end.as_mut().is_some_and(|end| end.age.as_mut().poll(cx).is_ready()) {
+        // Report EOF, so that the layer above shuts down cleanly.
+        if self.limits.as_mut().is_some_and(|limits| limits.age.as_mut().poll(cx).is_ready()) {
             return Poll::Ready(Ok(()));
         }
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
-        if let Some(End { first_bytes, .. }) = &mut self.end {
+        if let Some(Limits { first_bytes, .. }) = &mut self.limits {
             if read.is_ready() {
                 *first_bytes = None;
-            } else if first_bytes.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
+            } else if first_bytes.as_mut().is_some_and(|limits| limits.as_mut().poll(cx).is_ready()) {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -251,7 +250,7 @@ impl<T: Unpin> AsyncRead for Kept<T> {
     }
 }
 
-impl<T: Unpin> AsyncWrite for Kept<T> {
+impl<T: Unpin> AsyncWrite for Connection<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -285,28 +284,28 @@ impl<T: Unpin> AsyncWrite for Kept<T> {
     }
 }
 
-/// Plain TCP.
+/// Opens plain TCP connections.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpConnect;
 
 #[tonic::async_trait]
 impl Connect for TcpConnect {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        let found: Vec<SocketAddr> = lookup_host(address).await?.collect();
-        let connecting = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(&*found));
+        let resolved: Vec<SocketAddr> = lookup_host(address).await?.collect();
+        let connecting = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(&*resolved));
         let stream = connecting.await.map_err(|_elapsed| {
             let text = format!(
-                "no machine answers there within {TCP_CONNECT_TIMEOUT:?}; is the address right?"
+                "connection timed out after {TCP_CONNECT_TIMEOUT:?}; check the address"
             );
             io::Error::new(io::ErrorKind::HostUnreachable, text)
         })??;
-        // Small answers must not wait for the next packet.
+        // Small messages must not wait for more data.
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
 }
 
-/// A plain TCP listener. It refuses connections that would leave the process too few open files.
+/// A plain TCP listener that refuses connections when the process is short of file descriptors.
 #[derive(Debug)]
 pub struct TcpAccept {
     listener: TcpListener,
@@ -314,12 +313,12 @@ pub struct TcpAccept {
 }
 
 impl TcpAccept {
-    /// Listens; port 0 takes a free one. `[::]` stands for all addresses of the machine, with IPv4 and
-    /// without IPv6, too.
+    /// Binds to `address`. Port 0 selects a free port. `[::]` listens on all addresses, including
+    /// IPv4, and also works on hosts without IPv6.
     ///
     /// # Errors
     ///
-    /// The address is in use or not of this machine.
+    /// Fails if the address is in use or is not local.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         let bound = match TcpListener::bind(address).await {
             Err(error)
@@ -333,17 +332,17 @@ impl TcpAccept {
         Ok(Self { listener: bound?, clients: Clients::Any })
     }
 
-    /// The same listener for probes, which are still answered when other connections are refused.
+    /// Reserves extra capacity for this listener, so probes still work when clients are refused.
     #[must_use]
     pub fn for_probes(self) -> Self {
         Self { clients: Clients::Probes, ..self }
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     ///
     /// # Errors
     ///
-    /// As the operating system says.
+    /// Returns the operating system's error.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -358,15 +357,15 @@ impl Accept for TcpAccept {
         });
         let (stream, address) = accepted.inspect_err(open_files::log_refused)?;
         stream.set_nodelay(true)?;
-        // A listener of both families has IPv4 addresses in the form of IPv6.
+        // A dual-stack listener reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let peer = Peer { address: address.to_string(), ..Peer::default() };
         Ok(Accepted::new(Box::new(stream), peer))
     }
 }
 
-/// Whether `address` (`host:port`) surely leads to this machine. A name other than `localhost` is
-/// not believed, whatever it resolves to now.
+/// Returns whether `address` (`host:port`) is guaranteed to be local. Host names other than
+/// `localhost` are not trusted, regardless of what they currently resolve to.
 #[must_use]
 pub fn is_loopback(address: &str) -> bool {
     let Some((host, _port)) = address.rsplit_once(':') else { return false };
@@ -374,11 +373,11 @@ pub fn is_loopback(address: &str) -> bool {
     host == "localhost" || bare.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-/// A channel to `address` (`host:port`) that connects at its first call and again after each loss.
+/// Creates a channel to `address` that connects on first use and reconnects automatically.
 ///
 /// # Errors
 ///
-/// The address is not `host:port`.
+/// Fails if the address is not a valid `host:port`.
 pub fn channel(
     connect: Arc<dyn Connect>,
     address: &str,
@@ -398,18 +397,17 @@ pub fn channel(
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// A server with the settings that all our ports share.
+/// Creates a server with the settings shared by all Pyramid ports.
 #[must_use]
 pub fn server() -> Server {
     server_of_age(Age::default())
 }
 
-/// [`server`], with connections that live as long as `age` says; [`incoming_of_age`] has the other
-/// half.
+/// Like [`server`], but with a custom connection lifetime. Use it with [`incoming_with_age`].
 #[must_use]
 pub fn server_of_age(age: Age) -> Server {
     Server::builder()
-        // With a grace here it would cut connections off without telling the client before.
+        // Setting tonic's grace period would abort connections without sending GOAWAY first.
         .max_connection_age(age.max)
         .initial_stream_window_size(SERVER_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(SERVER_CONNECTION_WINDOW_BYTES)
@@ -421,36 +419,36 @@ pub fn server_of_age(age: Age) -> Server {
         .http2_max_local_error_reset_streams(Some(BROKEN_CALLS_MAX))
 }
 
-/// The connections of `accept`, for `serve_with_incoming`. Ends never; errors are for one
-/// connection each.
+/// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one
+/// connection.
 pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<Accepted>> {
     incoming_of_age(accept, Age::default())
 }
 
-/// [`incoming`], with connections that are cut off as `age` says.
+/// Like [`incoming`], but with a custom connection lifetime.
 pub fn incoming_of_age(accept: impl Accept, age: Age) -> impl Stream<Item = io::Result<Accepted>> {
-    AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, Admission::Shares)
+    AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, Admission::FairShare)
 }
 
-/// [`incoming_of_age`] for clients that send a request now and then, with at most so many connections at
-/// once. A new client always gets one, however many addresses have the others. A client that sends nothing for
-/// 5 s loses its connection.
+/// Like [`incoming_with_age`], but with a custom connection limit, for clients that send occasional
+/// requests. A new client is always admitted, no matter how many addresses hold the other
+/// connections. A client that sends nothing within 5 s is disconnected.
 pub fn incoming_limited(
     accept: impl Accept,
     age: Age,
     connections_max: usize,
 ) -> impl Stream<Item = io::Result<Accepted>> {
-    AcceptStream::new(accept, FairLimit::new(connections_max), age, Admission::Newest)
+    AcceptStream::new(accept, FairLimit::new(connections_max), age, Admission::AlwaysAdmit)
 }
 
-/// Which connection a port gives up when it has no room for another one.
+/// Selects the connection to drop when a port is at its limit.
 #[derive(Clone, Copy, Debug)]
 enum Admission {
-    /// The oldest of the address that has most. The new one is refused if its address has as many. For
-    /// connections that are expensive to open again.
-    Shares,
-    /// The oldest of the address that has most, always.
-    Newest,
+    /// Evicts the oldest connection of the address with the most, but refuses the new connection if
+    /// its address has as many. This suits connections that are expensive to reopen.
+    FairShare,
+    /// Always evicts the oldest connection of the address with the most.
+    AlwaysAdmit,
 }
 
 async fn next(
@@ -460,21 +458,21 @@ async fn next(
     admission: Admission,
 ) -> io::Result<Accepted> {
     match accept.accept().await {
-        Ok(Kept { io, kept: peer, closing, .. }) => {
+        Ok(Connection { io, attachment: peer, closing, .. }) => {
             let (permit, first_bytes) = match admission {
-                Admission::Shares => (limit.try_grant(peer.source()), None),
-                Admission::Newest => {
+                Admission::FairShare => (limit.try_grant(peer.source()), None),
+                Admission::AlwaysAdmit => {
                     let first_bytes = Box::pin(sleep(FIRST_BYTES_TIMEOUT));
                     (Some(limit.grant(peer.source(), 1)), Some(first_bytes))
                 }
             };
             let Some(permit) = permit else {
-                let text = "the port has no room for more connections of this address";
+                let text = "too many connections from this address";
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, text));
             };
             let age = Box::pin(sleep(age.max + age.grace));
-            let end = Some(End { age, first_bytes, permit });
-            Ok(Kept { io, kept: peer, end, closing })
+            let limits = Some(Limits { age, first_bytes, permit });
+            Ok(Connection { io, attachment: peer, limits, closing })
         }
         Err(error) => {
             sleep(ACCEPT_BACKOFF).await;
@@ -512,25 +510,26 @@ impl<A: Accept> Stream for AcceptStream<A> {
 
 #[cfg(test)]
 mod tests {
+use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_stream::StreamExt;
 
     use super::*;
 
-    /// Always has another connection, of the address that stands in it.
-    struct Crowd(Arc<std::sync::Mutex<&'static str>>);
+    /// Always yields another connection from the configured address.
+    struct EndlessAccept(Arc<Mutex<&'static str>>);
 
     #[tonic::async_trait]
-    impl Accept for Crowd {
+    impl Accept for EndlessAccept {
         async fn accept(&self) -> io::Result<Accepted> {
-            let address = (*self.0.lock().expect("no test panics with it")).to_owned();
-            let (here, _there) = tokio::io::duplex(1);
-            Ok(Accepted::new(Box::new(here), Peer { address, ..Peer::default() }))
+            let address = (*self.0.lock()).to_owned();
+            let (local, _remote) = tokio::io::duplex(1);
+            Ok(Accepted::new(Box::new(local), Peer { address, ..Peer::default() }))
         }
     }
 
     #[tokio::test]
-    async fn a_listener_for_all_addresses_takes_ipv4_and_names_the_peer_so() {
+    async fn dual_stack_listener_reports_ipv4_peers() {
         let listener = TcpAccept::bind("[::]:0".parse().unwrap()).await.unwrap();
         let port = listener.local_address().unwrap().port();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
@@ -540,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_cannot_leave_this_machine_is_loopback() {
+    fn only_guaranteed_local_addresses_are_loopback() {
         for address in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "localhost:7400"] {
             assert!(is_loopback(address), "{address}");
         }
@@ -551,33 +550,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_with_all_connections_loses_one_to_another_client() {
-        let address = Arc::new(std::sync::Mutex::new("10.0.0.1:1"));
-        let mut incoming = std::pin::pin!(incoming(Crowd(Arc::clone(&address))));
+    async fn new_address_evicts_a_connection_of_the_largest() {
+        let address = Arc::new(Mutex::new("10.0.0.1:1"));
+        let mut incoming = std::pin::pin!(incoming(EndlessAccept(Arc::clone(&address))));
         let mut flood = Vec::new();
         for _ in 0..CONNECTIONS_MAX {
             flood.push(incoming.next().await.unwrap().unwrap());
         }
-        assert!(incoming.next().await.unwrap().is_err(), "one too many");
-        *address.lock().unwrap() = "10.0.0.2:1";
+        assert!(incoming.next().await.unwrap().is_err(), "the limit is reached");
+        *address.lock() = "10.0.0.2:1";
         let mut other = incoming.next().await.unwrap().unwrap();
         assert_eq!(other.peer().address, "10.0.0.2:1");
         let error = flood[0].read(&mut [0]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         assert!(flood[0].write(&[0]).await.is_err());
-        // These two stay: their other ends are closed, which is no error.
+        // These two connections survive. Their remote ends are closed, which reads as EOF.
         assert_eq!(flood[1].read(&mut [0]).await.unwrap(), 0);
         assert_eq!(other.read(&mut [0]).await.unwrap(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_clients_with_one_connection_each_keep_no_other_out() {
-        let address = Arc::new(std::sync::Mutex::new(""));
-        let crowd = Crowd(Arc::clone(&address));
-        let mut incoming = std::pin::pin!(incoming_limited(crowd, Age::default(), 3));
+    async fn limited_port_always_admits_a_new_client() {
+        let address = Arc::new(Mutex::new(""));
+        let accept = EndlessAccept(Arc::clone(&address));
+        let mut incoming = std::pin::pin!(incoming_limited(accept, Age::default(), 3));
         let mut clients = Vec::new();
         for client in ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1", "10.0.0.4:1"] {
-            *address.lock().unwrap() = client;
+            *address.lock() = client;
             clients.push(incoming.next().await.unwrap().unwrap());
         }
         let error = clients[0].read(&mut [0]).await.unwrap_err();
@@ -586,28 +585,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_sends_nothing_loses_its_connection() {
+    async fn silent_client_is_disconnected() {
         let Age { max, grace } = Age::default();
         for (sends, expected) in [(false, FIRST_BYTES_TIMEOUT), (true, max + grace)] {
-            let (pipe, mut there) = tokio::io::duplex(64);
-            let pipes = Once(std::sync::Mutex::new(Some(pipe)));
+            let (pipe, mut remote) = tokio::io::duplex(64);
+            let pipes = SingleAccept(Mutex::new(Some(pipe)));
             let mut incoming = std::pin::pin!(incoming_limited(pipes, Age::default(), 1));
-            let mut here = incoming.next().await.unwrap().unwrap();
+            let mut local = incoming.next().await.unwrap().unwrap();
             let start = tokio::time::Instant::now();
             if sends {
-                there.write_all(b"a").await.unwrap();
-                assert_eq!(here.read(&mut [0]).await.unwrap(), 1);
+                remote.write_all(b"a").await.unwrap();
+                assert_eq!(local.read(&mut [0]).await.unwrap(), 1);
             }
-            assert_eq!(here.read(&mut [0]).await.unwrap(), 0);
+            assert_eq!(local.read(&mut [0]).await.unwrap(), 0);
             assert_eq!(start.elapsed(), expected);
         }
     }
 
     #[tokio::test]
-    async fn a_connection_is_closed_when_its_future_is_ready() {
-        let (here, _there) = tokio::io::duplex(1);
+    async fn close_when_aborts_the_connection() {
+        let (local, _remote) = tokio::io::duplex(1);
         let (close, closed) = tokio::sync::oneshot::channel::<()>();
-        let accepted = Accepted::new(Box::new(here), Peer::default());
+        let accepted = Accepted::new(Box::new(local), Peer::default());
         let mut accepted = accepted.close_when(async { drop(closed.await) });
         assert_eq!(accepted.write(&[0]).await.unwrap(), 1);
         let mut bytes = [0];
@@ -617,38 +616,38 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_reads_its_end_when_its_age_and_the_grace_are_over() {
+    async fn reads_return_eof_after_max_age_and_grace() {
         let age = Age { max: Duration::from_secs(60), grace: Duration::from_secs(5) };
-        let (pipe, mut there) = tokio::io::duplex(64);
-        let pipes = Once(std::sync::Mutex::new(Some(pipe)));
+        let (pipe, mut remote) = tokio::io::duplex(64);
+        let pipes = SingleAccept(Mutex::new(Some(pipe)));
         let mut incoming = std::pin::pin!(incoming_of_age(pipes, age));
-        let mut here = incoming.next().await.unwrap().unwrap();
+        let mut local = incoming.next().await.unwrap().unwrap();
         let start = tokio::time::Instant::now();
-        there.write_all(b"a").await.unwrap();
+        remote.write_all(b"a").await.unwrap();
         let mut bytes = [0; 2];
-        assert_eq!(here.read(&mut bytes).await.unwrap(), 1);
-        // Bytes that come later are not read any more.
-        let late = timeout(Duration::from_secs(64), here.read(&mut bytes)).await;
+        assert_eq!(local.read(&mut bytes).await.unwrap(), 1);
+        // The read blocks until the deadline, and later bytes are not delivered.
+        let late = timeout(Duration::from_secs(64), local.read(&mut bytes)).await;
         assert!(late.is_err(), "{late:?}");
-        assert_eq!(here.read(&mut bytes).await.unwrap(), 0);
+        assert_eq!(local.read(&mut bytes).await.unwrap(), 0);
         assert_eq!(start.elapsed(), Duration::from_secs(65));
-        there.write_all(b"b").await.unwrap();
-        assert_eq!(here.read(&mut bytes).await.unwrap(), 0);
-        // What is left to say is said.
-        here.write_all(b"bye").await.unwrap();
-        drop(here);
-        let mut heard = Vec::new();
-        there.read_to_end(&mut heard).await.unwrap();
-        assert_eq!(heard, b"bye");
+        remote.write_all(b"b").await.unwrap();
+        assert_eq!(local.read(&mut bytes).await.unwrap(), 0);
+        // Writes still succeed.
+        local.write_all(b"bye").await.unwrap();
+        drop(local);
+        let mut received = Vec::new();
+        remote.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"bye");
     }
 
-    /// Has one connection, and then waits.
-    struct Once(std::sync::Mutex<Option<tokio::io::DuplexStream>>);
+    /// Yields one connection and then blocks.
+    struct SingleAccept(Mutex<Option<tokio::io::DuplexStream>>);
 
     #[tonic::async_trait]
-    impl Accept for Once {
+    impl Accept for SingleAccept {
         async fn accept(&self) -> io::Result<Accepted> {
-            let pipe = self.0.lock().expect("no test panics with it").take();
+            let pipe = self.0.lock().take();
             match pipe {
                 Some(pipe) => Ok(Accepted::new(Box::new(pipe), Peer::default())),
                 None => std::future::pending().await,

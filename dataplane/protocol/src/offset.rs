@@ -1,37 +1,37 @@
-//! [`Offset`], [`StreamId`] and [`Position`]: places in a history. The unit is defined here.
+//! [`Offset`], [`StreamId`] and [`Position`]: the types that address records.
 
 use std::fmt;
 
 use crate::limits::ID_MAX;
 use crate::pb::v1 as pb;
 
-/// A position between two records of one stream.
+/// A position between two records of one stream, counted in records from the start.
 ///
-/// Unit: records, counted from the start of the stream. `Offset(0)` is before the first record;
-/// the offset after `n` records is `Offset(n)`. An offset names a gap and not a record, so an empty
-/// stream has one valid offset and "from `a` to `b`" always holds `b - a` records.
+/// `Offset(0)` is before the first record, and `Offset(n)` is after `n` records. An offset
+/// identifies a gap rather than a record, so an empty stream has one valid offset, and the range
+/// from `a` to `b` always contains `b - a` records.
 ///
-/// Offsets of different streams must not be compared; nothing checks that.
+/// Offsets of different streams must not be compared. The type does not enforce this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Offset(u64);
 
 impl Offset {
-    /// Before the first record.
+    /// The offset before the first record.
     pub const START: Self = Self(0);
 
-    /// The offset after `records` records.
+    /// Returns the offset after `records` records.
     #[must_use]
     pub const fn new(records: u64) -> Self {
         Self(records)
     }
 
-    /// Records before this offset.
+    /// Returns the number of records before this offset.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// The offset `records` further on, or `None` past `u64::MAX`.
+    /// Advances by `records`, or returns `None` on overflow.
     #[must_use]
     pub fn advance(self, records: u64) -> Option<Self> {
         self.0.checked_add(records).map(Self)
@@ -44,18 +44,18 @@ impl fmt::Display for Offset {
     }
 }
 
-/// Names one incarnation of a stream: random, 1 to 2^53 - 1, never used again.
+/// Identifies one incarnation of a stream. Ids are random, from 1 to 2^53 - 1, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 
 impl StreamId {
-    /// The id, or `None` outside of 1 to 2^53 - 1.
+    /// Returns `None` unless `id` is between 1 and 2^53 - 1.
     #[must_use]
     pub fn new(id: u64) -> Option<Self> {
         (1..=ID_MAX).contains(&id).then_some(Self(id))
     }
 
-    /// The number.
+    /// Returns the id as a number.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -68,25 +68,25 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// A place in one history of one stream: what an application stores.
+/// An offset qualified by stream id and epoch. This is what an application stores.
 ///
-/// Positions are compared as a whole. An offset alone says nothing when the stream was created anew
-/// or its Writer recovered with loss.
+/// Positions are compared as a whole, because an offset alone is meaningless after the stream was
+/// recreated or its Writer was recovered with data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
-    /// Which stream.
+    /// The id of the stream.
     pub stream_id: StreamId,
-    /// Which history of it.
+    /// The epoch of the stream's history.
     pub epoch: u32,
-    /// Where in it.
+    /// The offset within that history.
     pub offset: Offset,
 }
 
-/// A message does not hold a stream id.
+/// A message contains a stream id that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{stream_id} is no stream id; ids are 1 to 2^53 - 1")]
+#[error("invalid stream id {stream_id}: must be between 1 and 2^53 - 1")]
 pub struct NotAStreamId {
-    /// What stood there.
+    /// The invalid value.
     pub stream_id: u64,
 }
 
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_survive_the_wire() {
+    fn position_round_trips() {
         let position =
             Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(9) };
         assert_eq!(Position::try_from(pb::Position::from(position)), Ok(position));

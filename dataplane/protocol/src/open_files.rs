@@ -1,62 +1,62 @@
-//! The limit of open files, which connections must not use up.
+//! Prevents client connections from exhausting the open file limit.
 //!
-//! Each connection is an open file of the process. A part of the limit is reserved for the process's own
-//! files, for its connections to others and for probes: a connection of a client that would need it is
+//! Each connection uses a file descriptor. Part of the limit is reserved for the process's own
+//! files, outgoing connections and probes. A client connection that would use the reserve is
 //! refused.
 //!
-//! The operating system gives a new file the lowest number that is free. So the number of a connection
-//! says how many files are open at least, and nothing has to be counted.
+//! The operating system always allocates the lowest free descriptor. A connection's descriptor is
+//! therefore a lower bound on the number of open files, and no counter is needed.
 
 use std::io;
 use std::os::fd::RawFd;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The part of the limit that is reserved, up to [`RESERVED_MAX`].
-const RESERVED_PART: u64 = 4;
+/// The reserve is the limit divided by this number, up to [`RESERVED_MAX`].
+const RESERVED_DIVISOR: u64 = 4;
 
-/// Files that are reserved at most.
+/// The maximum number of reserved descriptors.
 const RESERVED_MAX: u64 = 1024;
 
-/// Between two log lines about the same limit.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+/// The minimum interval between log messages about the limit.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Who connects to a port.
+/// The kind of clients that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Clients {
-    /// Anyone: the connections leave all that is reserved.
+    /// Ordinary clients, which may not use the reserve.
     Any,
-    /// Probes and Prometheus: the connections may use half of what is reserved.
+    /// Probes and Prometheus, which may use half of the reserve.
     Probes,
 }
 
-/// Raises the soft limit of open files to the hard one. Every program that serves does this at its start:
-/// the soft limit is often 1,024, for programs that cannot handle more.
+/// Raises the soft open file limit to the hard limit. Every server calls this at startup, because
+/// the soft limit often defaults to 1,024 for the sake of legacy programs.
 pub fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
         if soft < hard { setrlimit(Resource::RLIMIT_NOFILE, hard, hard) } else { Ok(()) }
     });
     if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files was not raised");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
 }
 
-/// Whether a connection that was just accepted may stay.
+/// Checks whether a newly accepted connection may be kept.
 ///
 /// # Errors
 ///
-/// `EMFILE`: it would leave too few files to the process.
+/// Returns `EMFILE` if it would leave the process too few file descriptors.
 pub(crate) fn check(connection: RawFd, clients: Clients) -> io::Result<()> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open = u64::try_from(connection).unwrap_or_default();
     if open < usable(limit, clients) { Ok(()) } else { Err(Errno::EMFILE.into()) }
 }
 
-/// Logs that files run out, if that is why a connection was not accepted.
+/// Logs an accept error if it was caused by the open file limit. The message is rate-limited.
 pub(crate) fn log_refused(error: &io::Error) {
     static LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
     let errno = error.raw_os_error().map(Errno::from_raw);
@@ -64,22 +64,22 @@ pub(crate) fn log_refused(error: &io::Error) {
         return;
     }
     let now = Instant::now();
-    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
-    if logged.is_none_or(|at| now.saturating_duration_since(at) >= LOG_EVERY) {
+    let mut logged = LOGGED.lock();
+    if logged.is_none_or(|at| now.saturating_duration_since(at) >= LOG_INTERVAL) {
         *logged = Some(now);
         let limit = getrlimit(Resource::RLIMIT_NOFILE).map(|(soft, _)| soft).unwrap_or_default();
         tracing::error!(
             %error,
             limit,
-            "connections are refused: the limit of open files is reached; raise the hard limit \
-             (ulimit -Hn), or connect fewer clients"
+            "open file limit reached, refusing connections; raise the hard limit (ulimit -Hn) \
+             or reduce the number of clients"
         );
     }
 }
 
-/// Files that may be open when another connection comes.
+/// Returns the number of open files at which new connections are refused.
 fn usable(limit: u64, clients: Clients) -> u64 {
-    let reserved = (limit / RESERVED_PART).min(RESERVED_MAX);
+    let reserved = (limit / RESERVED_DIVISOR).min(RESERVED_MAX);
     match clients {
         Clients::Any => limit - reserved,
         Clients::Probes => limit - reserved / 2,

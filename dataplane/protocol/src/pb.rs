@@ -1,25 +1,77 @@
-//! Messages and services, generated from `proto/`.
+//! Messages and services generated from `proto/`.
 //!
-//! Fields of the types `RecordBatch` and `Records` are [`bytes::Bytes`] here: the encoded message.
+//! Fields of type `RecordBatch` and `Records` are [`bytes::Bytes`] that hold the encoded message.
+//! Messages with plaintext keys have a redacting `Debug`, so logs can never be used to decrypt
+//! data.
 
-/// The encoded descriptors of `local.proto` and of what it imports, for gRPC reflection.
+use std::fmt;
+
+use stored::v1::StreamKey;
+use v1::ChunkLocation;
+
+/// The encoded descriptors of `local.proto` and its imports, for gRPC reflection.
 pub const LOCAL_DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("local");
 
-/// The uid of the object that has declared a recovered stream, while that object is unknown or gone. Whatever
-/// declares the stream next takes its place.
+/// The placeholder uid for a recovered stream whose declaring object is unknown or gone. The next
+/// declaration of the stream replaces it.
 pub const RECOVERED_UID: &str = "recovered";
 
-/// The wire.
+/// The wire protocol.
 pub mod v1 {
     #![allow(warnings, clippy::all, clippy::pedantic, reason = "generated")]
     tonic::include_proto!("pyramid.v1");
 }
 
-/// What is stored.
+/// The stored formats.
 pub mod stored {
     /// Version 1 of all stored messages.
     pub mod v1 {
         #![allow(warnings, clippy::all, clippy::pedantic, reason = "generated")]
         tonic::include_proto!("pyramid.stored.v1");
+    }
+}
+
+impl fmt::Debug for ChunkLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The URL may be presigned, so it is a secret too.
+        f.debug_struct("ChunkLocation")
+            .field("stream_id", &self.stream_id)
+            .field("base_offset", &self.base_offset)
+            .field("next_offset", &self.next_offset)
+            .field("generation", &self.generation)
+            .field("total_len", &self.total_len)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for StreamKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamKey")
+            .field("stream_id", &self.stream_id)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_urls_are_not_printed() {
+        let location = ChunkLocation {
+            url: "https://secret-url".into(),
+            encryption_key: vec![231; 32].into(),
+            mac_key: vec![232; 32].into(),
+            base_offset: 7,
+            ..Default::default()
+        };
+        let key =
+            StreamKey { key: vec![233; 32].into(), name: "orders".into(), ..Default::default() };
+        let printed = format!("{location:?} {key:?}");
+        assert!(printed.contains("base_offset: 7") && printed.contains("orders"), "{printed}");
+        for secret in ["secret-url", "231", "232", "233", "\\xe7", "\\xe8", "\\xe9"] {
+            assert!(!printed.contains(secret), "{secret} in {printed}");
+        }
     }
 }

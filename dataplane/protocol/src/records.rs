@@ -1,27 +1,24 @@
-//! [`Records`]: the records of one append, walked once at the door.
+//! [`Records`]: the records of one append, validated once on admission.
 //!
-//! Behind the door the bytes are carried as they are, to the log, the chunks and the application.
+//! After validation, the bytes are passed unchanged to the log, the chunks and the application.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use crate::limits::{
-    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
-    RESERVED_HEADER_PREFIX,
-};
+use crate::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADERS_MAX, HEADER_BYTES_MAX, RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX};
 use crate::pb::v1 as pb;
 
-/// Tag of `records` in `Records` and `RecordBatch`: field 5, length-delimited.
+/// The tag of `records` in `Records` and `RecordBatch`: field 5, length-delimited.
 const RECORDS_TAG: u8 = 5 << 3 | 2;
-/// Tags of `value` and `headers` in `Record`, and of `name` and `value` in `Header`.
+/// The tags of `value` and `headers` in `Record`, and of `name` and `value` in `Header`.
 const FIRST_TAG: u8 = 1 << 3 | 2;
 const SECOND_TAG: u8 = 2 << 3 | 2;
 
-/// Longest length in front of a value. Unit: bytes. Five say all that can be said; of more the decoders
-/// of some languages want to know nothing, and their applications would never get past such a record.
+/// The maximum size of a length varint. Five bytes cover every valid length. The decoders of some
+/// languages reject longer varints, so their applications would be stuck at such a record.
 const LEN_BYTES_MAX: usize = 5;
 
-/// At least one record, encoded as `Records`, within all limits.
+/// One or more records, encoded as a `Records` message and within all limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Records {
     bytes: Bytes,
@@ -29,64 +26,66 @@ pub struct Records {
     crc32c: u32,
 }
 
-/// Why bytes are not the records of an append. Only the producer can change that.
+/// The records of an append are invalid. The producer must correct them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// There is no record.
+    /// The append has no records.
     #[error("an append needs at least one record")]
     Empty,
-    /// It is over [`APPEND_BYTES_MAX`].
-    #[error("an append has at most {APPEND_BYTES_MAX} bytes, this one has {len_bytes}; split it")]
+    /// The append exceeds [`APPEND_BYTES_MAX`].
+    #[error("append is {len_bytes} bytes, but the limit is {APPEND_BYTES_MAX} bytes; split it")]
     TooLong {
-        /// Length of all records with their tags.
+        /// The length of all records, including tags.
         len_bytes: usize,
     },
-    /// It is over [`APPEND_RECORDS_MAX`].
-    #[error("an append has at most {APPEND_RECORDS_MAX} records; split it")]
+    /// The append exceeds [`APPEND_RECORDS_MAX`].
+    #[error("append has more than {APPEND_RECORDS_MAX} records; split it")]
     TooMany,
-    /// One record is over [`RECORD_BYTES_MAX`].
+    /// A record exceeds [`RECORD_BYTES_MAX`].
     #[error(
-        "a record has at most {RECORD_BYTES_MAX} bytes, record {record} has {len_bytes}; split it, or \
-         store its content elsewhere and append where it is"
+        "record {record} is {len_bytes} bytes, but the limit is {RECORD_BYTES_MAX} bytes; \
+         split it, or store its content elsewhere and append a reference"
     )]
     RecordTooLong {
-        /// Which record, from 0.
+        /// The zero-based index of the record.
         record: u32,
-        /// Its length, headers included.
+        /// The length of the record, including headers.
         len_bytes: usize,
     },
-    /// One record is over [`HEADERS_MAX`] or [`HEADER_BYTES_MAX`].
+    /// A record exceeds [`HEADERS_MAX`] or [`HEADER_BYTES_MAX`].
     #[error(
-        "a record has at most {HEADERS_MAX} headers with {HEADER_BYTES_MAX} bytes; record {record} has more"
+        "record {record} has more than {HEADERS_MAX} headers or {HEADER_BYTES_MAX} bytes of \
+         headers"
     )]
     TooManyHeaders {
-        /// Which record, from 0.
+        /// The zero-based index of the record.
         record: u32,
     },
     /// A header's name is empty, not UTF-8 or reserved.
     #[error(
-        "header names are UTF-8, not empty and do not begin with \"{RESERVED_HEADER_PREFIX}\"; see record {record}"
+        "record {record} has an invalid header name: names must be non-empty UTF-8 and must \
+         not start with \"{RESERVED_HEADER_PREFIX}\""
     )]
     HeaderName {
-        /// Which record, from 0.
+        /// The zero-based index of the record.
         record: u32,
     },
-    /// The bytes are not what `Records` encodes to.
+    /// The bytes are not a valid encoding of `Records`.
     #[error(
-        "record {record} is not an encoded Record; encode it with what is generated from types.proto"
+        "record {record} is malformed; encode it with code generated from types.proto"
     )]
     Malformed {
-        /// Which record, from 0.
+        /// The zero-based index of the record.
         record: u32,
     },
 }
 
 impl Records {
-    /// Walks the bytes of an encoded `Records` message.
+    /// Validates an encoded `Records` message.
     ///
     /// # Errors
     ///
-    /// What is wrong with them; nothing is kept.
+    /// Returns the first violation found.
     pub fn check(bytes: Bytes) -> Result<Self, Error> {
         if bytes.len() > APPEND_BYTES_MAX {
             return Err(Error::TooLong { len_bytes: bytes.len() });
@@ -108,11 +107,11 @@ impl Records {
         Ok(Self { bytes, count, crc32c })
     }
 
-    /// Encodes records and checks them.
+    /// Encodes and validates records.
     ///
     /// # Errors
     ///
-    /// As [`Records::check`].
+    /// Fails like [`Records::check`].
     pub fn encode(records: &[pb::Record]) -> Result<Self, Error> {
         let mut bytes = Vec::new();
         for record in records {
@@ -122,19 +121,19 @@ impl Records {
         Self::check(bytes.into())
     }
 
-    /// The encoded form: the `records` field of a `RecordBatch`, tags included.
+    /// Returns the encoded `records` field of a `RecordBatch`, including tags.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// How many. At least 1, at most [`APPEND_RECORDS_MAX`].
+    /// Returns the number of records, from 1 to [`APPEND_RECORDS_MAX`].
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// CRC-32C over [`Records::bytes`].
+    /// Returns the CRC-32C of [`Records::bytes`].
     #[must_use]
     pub fn crc32c(&self) -> u32 {
         self.crc32c
@@ -166,7 +165,7 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Length of name and value.
+/// Validates a header and returns the combined length of its name and value.
 fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
     let malformed = Error::Malformed { record };
     let mut name: Option<&[u8]> = None;
@@ -190,7 +189,7 @@ fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
     Ok(name.len() + value.unwrap_or_default().len())
 }
 
-/// Takes one length-delimited field with this one-byte tag off the front.
+/// Consumes one length-delimited field with the given one-byte tag.
 fn field<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&first, mut after) = rest.split_first()?;
     if first != tag {
@@ -206,22 +205,20 @@ fn field<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     Some(content)
 }
 
-/// Decodes the records of a batch, one by one.
-///
-/// Ends after the first one that is malformed.
+/// Decodes the records of a batch one at a time, stopping after the first malformed one.
 #[derive(Clone, Debug)]
 pub struct Iter {
     rest: Bytes,
 }
 
 impl Iter {
-    /// Over bytes in the form of [`Records::bytes`].
+    /// Creates an iterator over bytes in the format of [`Records::bytes`].
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         Self { rest: bytes }
     }
 
-    /// Takes the next record off without decoding it; `None` at the end or at malformed bytes.
+    /// Skips the next record without decoding it. Returns `None` at the end or on malformed input.
     pub(crate) fn skip_one(&mut self) -> Option<()> {
         let mut rest: &[u8] = &self.rest;
         field(&mut rest, RECORDS_TAG)?;
@@ -230,7 +227,7 @@ impl Iter {
         Some(())
     }
 
-    /// What is not taken yet.
+    /// Returns the unconsumed bytes.
     pub(crate) fn into_rest(self) -> Bytes {
         self.rest
     }
@@ -246,7 +243,7 @@ impl Iterator for Iter {
         let before = self.rest.clone();
         if self.skip_one().is_none() {
             self.rest.clear();
-            // The bytes do not decode, so this is the library's own description of why.
+            // The bytes are malformed. Decode them anyway to get prost's error.
             return Some(pb::Record::decode_length_delimited(before.slice(1..)));
         }
         let used = before.len() - self.rest.len();
@@ -255,5 +252,141 @@ impl Iterator for Iter {
 }
 
 #[cfg(test)]
-#[path = "records/tests.rs"]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn record(value: &[u8], headers: &[(&str, &[u8])]) -> pb::Record {
+        pb::Record {
+            value: Bytes::copy_from_slice(value),
+            headers: headers
+                .iter()
+                .map(|(name, value)| pb::Header {
+                    name: (*name).to_owned(),
+                    value: Bytes::copy_from_slice(value),
+                })
+                .collect(),
+        }
+    }
+
+    /// Returns a record with exactly this encoded length.
+    fn record_of_len(len_bytes: usize) -> pb::Record {
+        (0..8)
+            .map(|overhead| record(&vec![b'x'; len_bytes - overhead], &[]))
+            .find(|record| record.encoded_len() == len_bytes)
+            .expect("one overhead fits")
+    }
+
+    #[test]
+    fn records_are_counted_and_decoded_again() {
+        let sent = [record(b"a", &[]), record(b"", &[("k", b"v")]), record(b"ccc", &[])];
+        let records = Records::encode(&sent).unwrap();
+        assert_eq!(records.count(), 3);
+        let decoded: Vec<_> = Iter::new(records.bytes().clone()).map(Result::unwrap).collect();
+        assert_eq!(decoded, sent);
+        assert_eq!(Records::check(records.bytes().clone()), Ok(records));
+    }
+
+    #[test]
+    fn an_append_holds_4096_records_and_no_more() {
+        let most = vec![record(b"x", &[]); 4096];
+        assert_eq!(Records::encode(&most).unwrap().count(), 4096);
+        assert_eq!(Records::encode(&vec![record(b"x", &[]); 4097]), Err(Error::TooMany));
+        assert_eq!(Records::encode(&[]), Err(Error::Empty));
+    }
+
+    #[test]
+    fn a_record_holds_1_mib_and_no_more() {
+        assert!(Records::encode(&[record_of_len(RECORD_BYTES_MAX)]).is_ok());
+        assert_eq!(
+            Records::encode(&[record(b"x", &[]), record_of_len(RECORD_BYTES_MAX + 1)]),
+            Err(Error::RecordTooLong { record: 1, len_bytes: RECORD_BYTES_MAX + 1 })
+        );
+    }
+
+    #[test]
+    fn an_append_holds_2_mib_and_no_more() {
+        // Each record is preceded by a tag and a three-byte length.
+        let half = record_of_len(APPEND_BYTES_MAX / 2 - 4);
+        assert!(Records::encode(&[half.clone(), half.clone()]).is_ok());
+        let more = record_of_len(APPEND_BYTES_MAX / 2 - 3);
+        assert_eq!(
+            Records::encode(&[half, more]),
+            Err(Error::TooLong { len_bytes: APPEND_BYTES_MAX + 1 })
+        );
+    }
+
+    #[test]
+    fn headers_are_limited_to_64_and_32_kib() {
+        let headers: Vec<(&str, &[u8])> = vec![("k", b""); 65];
+        assert!(Records::encode(&[record(b"", &headers[..64])]).is_ok());
+        assert_eq!(Records::encode(&[record(b"", &headers)]), Err(Error::TooManyHeaders { record: 0 }));
+        let longest = vec![0; HEADER_BYTES_MAX - 1];
+        assert!(Records::encode(&[record(b"", &[("k", &longest)])]).is_ok());
+        assert_eq!(
+            Records::encode(&[record(b"", &[("kk", &longest)])]),
+            Err(Error::TooManyHeaders { record: 0 })
+        );
+    }
+
+    #[test]
+    fn header_names_are_checked() {
+        for name in ["", "pyramid.", "pyramid.time"] {
+            assert_eq!(
+                Records::encode(&[record(b"", &[(name, b"v")])]),
+                Err(Error::HeaderName { record: 0 }),
+                "{name:?}"
+            );
+        }
+        for name in ["pyramid", "Pyramid.x", "é"] {
+            assert!(Records::encode(&[record(b"", &[(name, b"v")])]).is_ok(), "{name:?}");
+        }
+        // records { headers { name: "\xff" } }
+        let not_utf8 = Bytes::from_static(&[0x2a, 5, 0x12, 3, 0x0a, 1, 0xff]);
+        assert_eq!(Records::check(not_utf8), Err(Error::HeaderName { record: 0 }));
+    }
+
+    #[test]
+    fn invalid_encodings_are_malformed() {
+        for bytes in [
+            &[0x08, 1][..],               // another field
+            &[0x2a, 5, 0x0a],             // truncated
+            &[0x2a, 2, 0x18, 1],          // an unknown field in the record
+            &[0x2a, 4, 0x0a, 0, 0x0a, 0], // two values
+            &[0x2a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1],
+        ] {
+            assert_eq!(
+                Records::check(Bytes::copy_from_slice(bytes)),
+                Err(Error::Malformed { record: 0 }),
+                "{bytes:?}"
+            );
+        }
+    }
+
+    /// The Python and C++ decoders reject longer varints.
+    #[test]
+    fn length_varint_is_limited_to_five_bytes() {
+        for (len, is_read) in
+            [(&[0x81, 0x80, 0x80, 0x80, 0][..], true), (&[0x81, 0x80, 0x80, 0x80, 0x80, 0], false)]
+        {
+            let value = [&[0x0a][..], len, b"x"].concat();
+            let record = [&[0x2a, u8::try_from(value.len()).unwrap()][..], &value].concat();
+            assert_eq!(Records::check(record.into()).is_ok(), is_read, "{len:?}");
+            let records = [&[0x2a][..], &[len[0] + 2], &len[1..], &[0x0a, 1, b'x']].concat();
+            assert_eq!(Records::check(records.into()).is_ok(), is_read, "{len:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn validated_records_always_decode(bytes in prop::collection::vec(
+            prop_oneof![Just(0x2au8), Just(0x0a), Just(0x12), 0u8..8, any::<u8>()], 0..40)
+        ) {
+            if let Ok(records) = Records::check(bytes.into()) {
+                let decoded: Result<Vec<_>, _> = Iter::new(records.bytes().clone()).collect();
+                prop_assert_eq!(decoded.unwrap().len(), usize::try_from(records.count()).unwrap());
+            }
+        }
+    }
+}

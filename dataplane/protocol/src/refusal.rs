@@ -1,7 +1,7 @@
-//! Refusals: one shape everywhere. This file alone picks gRPC codes.
+//! The error model shared by all services. This is the only module that chooses gRPC codes.
 //!
-//! On streams a [`Refusal`] is an answer; on unary calls it travels in the trailer
-//! `pyramid-refusal-bin` of the status.
+//! Streaming calls send a [`Refusal`] as a response message. Unary calls return it in the status
+//! trailer `pyramid-refusal-bin`.
 
 use prost::Message;
 use tonic::metadata::MetadataValue;
@@ -10,11 +10,11 @@ use tonic::{Code, Status};
 use crate::pb::v1::refusal::Detail;
 use crate::pb::v1::{Effect, Reason, Refusal};
 
-/// Name of the trailer that carries the encoded refusal of a unary call.
+/// The name of the trailer that carries the encoded refusal of a unary call.
 pub const TRAILER: &str = "pyramid-refusal-bin";
 
 impl Refusal {
-    /// Nothing was written; whether to retry follows from the reason.
+    /// Creates a refusal for a request that had no effect. The reason determines `retry`.
     #[must_use]
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self {
@@ -27,33 +27,33 @@ impl Refusal {
         }
     }
 
-    /// It may have been written, or may still be.
+    /// Creates a refusal for a request that may have been written, or may still be.
     #[must_use]
     pub fn unknown(reason: Reason, message: impl Into<String>) -> Self {
         Self { effect: Effect::Unknown.into(), ..Self::new(reason, message) }
     }
 
-    /// The same as the answer to an append. One without a producer that may have been written is not
-    /// sent again: the Writer would write it twice.
+    /// Adapts the refusal to an append. An append without a producer is not retried if it may have
+    /// been written, because the Writer would write it twice.
     #[must_use]
     pub fn for_append(self, has_producer: bool) -> Self {
         let is_safe = has_producer || self.effect() == Effect::NoEffect;
         Self { retry: self.retry && is_safe, ..self }
     }
 
-    /// The same with a number that the caller can act on.
+    /// Adds a detail that the caller can act on.
     #[must_use]
     pub fn with_detail(self, detail: Detail) -> Self {
         Self { detail: Some(detail), ..self }
     }
 
-    /// The same with advice how long to wait.
+    /// Marks the request as retryable after the given delay.
     #[must_use]
     pub fn with_retry_after_ms(self, retry_after_ms: u32) -> Self {
         Self { retry: true, retry_after_ms, ..self }
     }
 
-    /// The status of a unary call.
+    /// Converts the refusal into the status of a unary call.
     #[must_use]
     pub fn into_status(self) -> Status {
         let mut status = Status::new(code(self.reason()), self.message.clone());
@@ -61,18 +61,19 @@ impl Refusal {
         status
     }
 
-    /// The refusal that a status carries. `None`: the status is not from a service of Pyramid, or the
-    /// connection was lost.
+    /// Extracts the refusal from a status trailer. Returns `None` if the status is not from a
+    /// Pyramid service or the connection was lost.
     #[must_use]
-    pub fn carried(status: &Status) -> Option<Self> {
+    pub fn from_trailer(status: &Status) -> Option<Self> {
         let value = status.metadata().get_bin(TRAILER)?;
         Self::decode(value.to_bytes().ok()?).ok()
     }
 
-    /// What a status carries, or what its code alone says about a call that has effects.
+    /// Extracts the refusal from a status, or infers one from its code, assuming that the call has
+    /// side effects.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
-        Self::carried(status).unwrap_or_else(|| match status.code() {
+        Self::from_trailer(status).unwrap_or_else(|| match status.code() {
             Code::InvalidArgument | Code::OutOfRange => {
                 Self::new(Reason::Invalid, status.message())
             }
@@ -80,14 +81,15 @@ impl Refusal {
                 Self::new(Reason::Denied, status.message())
             }
             Code::NotFound => Self::new(Reason::NotFound, status.message()),
-            // Another service of ours, or none, answers so without a message.
+            // gRPC servers respond without a message when they do not know the service.
             Code::Unimplemented if status.message().is_empty() => Self::new(
                 Reason::Unimplemented,
-                "what answers at this address does not serve this call; is it the Writer's port?",
+                "the server at this address does not implement this call; is it the Writer's \
+                 port?",
             ),
             Code::Unimplemented => Self::new(Reason::Unimplemented, status.message()),
             Code::ResourceExhausted => Self::new(Reason::ResourceExhausted, status.message()),
-            // The connection may have broken after the request was taken.
+            // The connection may have broken after the server received the request.
             Code::Ok
             | Code::Cancelled
             | Code::Unknown
@@ -108,10 +110,10 @@ impl From<Refusal> for Status {
     }
 }
 
-/// Whether the program should send the same request again: see `Refusal.retry` in `types.proto`.
+/// Returns whether the same request should be resent. See `Refusal.retry` in `types.proto`.
 fn may_succeed_later(reason: Reason) -> bool {
     match reason {
-        // An append is sent again in a new session, after those that were refused before it.
+        // The append is resent in a new session, after those that were refused before it.
         Reason::StaleRevision | Reason::SessionBroken => true,
         Reason::ResourceExhausted
         | Reason::WalFull
@@ -140,9 +142,9 @@ fn may_succeed_later(reason: Reason) -> bool {
     }
 }
 
-/// The code tells the client what to do next: `INVALID_ARGUMENT` never to retry, `ABORTED` to read
-/// the stream's state and decide again, `UNAVAILABLE` to try again or elsewhere,
-/// `RESOURCE_EXHAUSTED` to wait, `INTERNAL` to report a bug.
+/// Maps a reason to the gRPC code that indicates what the client should do: never retry
+/// (`INVALID_ARGUMENT`), reread the stream's state (`ABORTED`), retry here or elsewhere
+/// (`UNAVAILABLE`), wait (`RESOURCE_EXHAUSTED`), or report a bug (`INTERNAL`).
 fn code(reason: Reason) -> Code {
     match reason {
         Reason::Invalid => Code::InvalidArgument,
@@ -171,10 +173,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_is_set_for_reasons_that_need_no_change_of_the_request() {
-        let reasons = (0..).map_while(|number| Reason::try_from(number).ok());
-        let (retried, others): (Vec<Reason>, Vec<Reason>) =
-            reasons.partition(|reason| Refusal::new(*reason, "made up").retry);
+    fn only_transient_reasons_are_retried() {
+let reasons = (0..).map_while(|number| Reason::try_from(number).ok());
+let retried: Vec<_> = reasons.filter(|reason| Refusal::new(*reason, "test").retry).collect();
         let expected = [
             Reason::StaleRevision,
             Reason::SessionBroken,
@@ -185,35 +186,13 @@ mod tests {
             Reason::Dropped,
         ];
         assert_eq!(retried, expected);
-        let expected = [
-            Reason::Unspecified,
-            Reason::Invalid,
-            Reason::NotFound,
-            Reason::Closed,
-            Reason::StreamRecreated,
-            Reason::WrongOffset,
-            Reason::EpochChanged,
-            Reason::Fenced,
-            Reason::OutOfOrder,
-            Reason::UnknownProducer,
-            Reason::TooManyProducers,
-            Reason::Trimmed,
-            Reason::BeyondNext,
-            Reason::AlreadyExists,
-            Reason::Foreign,
-            Reason::Damaged,
-            Reason::Internal,
-            Reason::Unimplemented,
-            Reason::Denied,
-        ];
-        assert_eq!(others, expected);
     }
 
     #[test]
-    fn an_append_that_may_be_written_is_sent_again_only_with_a_producer() {
-        let refused = Refusal::new(Reason::Unavailable, "made up");
-        let unknown = Refusal::unknown(Reason::Unavailable, "made up");
-        let fenced = Refusal::unknown(Reason::Fenced, "made up");
+    fn unknown_effect_is_retried_only_with_a_producer() {
+        let refused = Refusal::new(Reason::Unavailable, "test");
+        let unknown = Refusal::unknown(Reason::Unavailable, "test");
+        let fenced = Refusal::unknown(Reason::Fenced, "test");
         let retry =
             |refusal: &Refusal| [false, true].map(|has| refusal.clone().for_append(has).retry);
         assert_eq!(
@@ -241,15 +220,15 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_another_service_is_named_as_the_likely_cause() {
+    fn unknown_service_hints_at_a_wrong_port() {
         let refusal = Refusal::from_status(&Status::unimplemented(""));
         assert!(refusal.message.contains("is it the Writer's port?"), "{}", refusal.message);
-        let told = Refusal::from_status(&Status::unimplemented("not built"));
-        assert_eq!(told, Refusal::new(Reason::Unimplemented, "not built"));
+        let with_message = Refusal::from_status(&Status::unimplemented("not built"));
+        assert_eq!(with_message, Refusal::new(Reason::Unimplemented, "not built"));
     }
 
     #[test]
-    fn a_foreign_status_that_refuses_has_no_effect() {
+    fn plain_invalid_argument_status_has_no_effect() {
         let refusal = Refusal::from_status(&Status::invalid_argument("no"));
         assert_eq!(
             (refusal.effect(), refusal.retry, refusal.reason()),

@@ -1,4 +1,4 @@
-//! [`SpiffeId`]: who somebody is, as a certificate proves it.
+//! [`SpiffeId`], the identity in a certificate, and [`Grantee`], the subject of a permission.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,99 +6,99 @@ use std::sync::Arc;
 
 use crate::limits::IDENTITY_BYTES_MAX;
 
-/// Longest trust domain. Unit: bytes.
+/// The maximum length of a trust domain.
 const TRUST_DOMAIN_BYTES_MAX: usize = 255;
 
 const SCHEME: &str = "spiffe://";
 const OPERATOR: &str = "/operator";
 
-/// An identity: `spiffe://<trust domain>/<path>`.
+/// An identity of the form `spiffe://<trust domain>/<path>`.
 ///
-/// Letters, digits, `.`, `-`, `_` in both parts (the trust domain without capitals), segments of
-/// the path not empty and neither `.` nor `..`, as the SPIFFE ID standard, section 2, has it. So two
-/// identities are the same if and only if their bytes are.
+/// As in section 2 of the SPIFFE ID standard, both parts consist of letters, digits, `.`, `-` and
+/// `_`, the trust domain is lower case, and path segments are not empty, `.` or `..`. Two
+/// identities are therefore equal if and only if their bytes are.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SpiffeId(Arc<str>);
 
-/// The text is not an identity.
+/// The text is not a valid [`SpiffeId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "an identity is spiffe://<trust domain>/<path> of letters, digits, '.', '-' and '_', at most \
-     {IDENTITY_BYTES_MAX} bytes"
+    "an identity must have the form spiffe://<trust domain>/<path>, contain only letters, \
+     digits, '.', '-' and '_', and be at most {IDENTITY_BYTES_MAX} bytes"
 )]
 pub struct ParseSpiffeIdError;
 
 impl SpiffeId {
-    /// The operator of a trust domain: may call `Admin`.
+    /// Returns the identity of a trust domain's operator, which may call `Admin`.
     ///
     /// # Errors
     ///
-    /// It is no trust domain.
+    /// Fails if the trust domain is invalid.
     pub fn operator(trust_domain: &str) -> Result<Self, ParseSpiffeIdError> {
-        Self::of([trust_domain], &format!("{SCHEME}{trust_domain}{OPERATOR}"))
+        Self::from_parts([trust_domain], &format!("{SCHEME}{trust_domain}{OPERATOR}"))
     }
 
-    /// All replicas of one Writer.
+    /// Returns the identity shared by all replicas of a Writer.
     ///
     /// # Errors
     ///
-    /// A part has characters that none may have.
+    /// Fails if a part contains invalid characters.
     pub fn writer(
         trust_domain: &str,
         namespace: &str,
         name: &str,
     ) -> Result<Self, ParseSpiffeIdError> {
         let parts = [trust_domain, namespace, name];
-        Self::of(parts, &format!("{SCHEME}{trust_domain}/ns/{namespace}/writer/{name}"))
+        Self::from_parts(parts, &format!("{SCHEME}{trust_domain}/ns/{namespace}/writer/{name}"))
     }
 
-    /// Whatever runs under a service account.
+    /// Returns the identity of a service account.
     ///
     /// # Errors
     ///
-    /// A part has characters that none may have.
+    /// Fails if a part contains invalid characters.
     pub fn service_account(
         trust_domain: &str,
         namespace: &str,
         name: &str,
     ) -> Result<Self, ParseSpiffeIdError> {
         let parts = [trust_domain, namespace, name];
-        Self::of(parts, &format!("{SCHEME}{trust_domain}/ns/{namespace}/sa/{name}"))
+        Self::from_parts(parts, &format!("{SCHEME}{trust_domain}/ns/{namespace}/sa/{name}"))
     }
 
-    /// The identity with this text, if no part of it brings a slash along.
-    fn of<const N: usize>(parts: [&str; N], text: &str) -> Result<Self, ParseSpiffeIdError> {
-        let is_one_each = parts.iter().all(|part| !part.contains('/'));
-        if is_one_each { text.parse() } else { Err(ParseSpiffeIdError) }
+    /// Parses `text` after checking that none of the `parts` it was built from contains a slash.
+    fn from_parts<const N: usize>(parts: [&str; N], text: &str) -> Result<Self, ParseSpiffeIdError> {
+        let has_no_slash = parts.iter().all(|part| !part.contains('/'));
+        if has_no_slash { text.parse() } else { Err(ParseSpiffeIdError) }
     }
 
-    /// The whole text.
+    /// Returns the full URI.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Who vouches for it.
+    /// Returns the trust domain.
     #[must_use]
     pub fn trust_domain(&self) -> &str {
         self.parts().0
     }
 
-    /// Whether it is the operator of its trust domain.
+    /// Returns whether this is the operator of its trust domain.
     #[must_use]
     pub fn is_operator(&self) -> bool {
         self.parts().1 == OPERATOR
     }
 
-    /// Whether it is a Writer: `/ns/<namespace>/writer/<name>`.
+    /// Returns whether the path is `/ns/<namespace>/writer/<name>`.
     #[must_use]
     pub fn is_writer(&self) -> bool {
         let path: Vec<&str> = self.parts().1.split('/').collect();
         matches!(*path, ["", "ns", _, "writer", _])
     }
 
-    /// What the names of all service accounts of its namespace begin with, up to the last slash, if
-    /// it is one of them: `/ns/<namespace>/sa/<name>`.
+    /// For a service account (`/ns/<namespace>/sa/<name>`), returns the URI up to and including the
+    /// last slash. All service accounts of the namespace share this prefix.
     #[must_use]
     pub fn service_accounts_prefix(&self) -> Option<&str> {
         let path: Vec<&str> = self.parts().1.split('/').collect();
@@ -106,7 +106,7 @@ impl SpiffeId {
         self.0.strip_suffix(name)
     }
 
-    /// The namespace of a service account.
+    /// Returns the namespace, if this is a service account.
     #[must_use]
     pub fn service_account_namespace(&self) -> Option<&str> {
         let path: Vec<&str> = self.parts().1.split('/').collect();
@@ -114,7 +114,7 @@ impl SpiffeId {
         Some(namespace)
     }
 
-    /// Trust domain, and path with its slash.
+    /// Returns the trust domain and the path, including its leading slash.
     fn parts(&self) -> (&str, &str) {
         split(&self.0).unwrap_or_default()
     }
@@ -154,6 +154,65 @@ impl fmt::Debug for SpiffeId {
     }
 }
 
+/// The wildcard for any service account name. It is only valid as the whole last segment.
+const WILDCARD: &str = "*";
+
+/// An entry in a permission list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Grantee {
+    /// A single identity.
+    One(SpiffeId),
+    /// Every service account of one namespace: `spiffe://<trust domain>/ns/<namespace>/sa/*`.
+    ServiceAccounts {
+        /// The entry without its `*`, which is the common prefix of the identities.
+        prefix: String,
+    },
+}
+
+/// The text is not a valid [`Grantee`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{}; use spiffe://<trust domain>/ns/<namespace>/sa/* for all service accounts of a \
+     namespace ('*' is not allowed elsewhere)",
+    crate::ParseSpiffeIdError
+)]
+pub struct ParseGranteeError;
+
+impl Grantee {
+    /// Returns the wildcard entry for the identity's namespace, if it is a service account.
+    #[must_use]
+    pub fn service_accounts_of(identity: &SpiffeId) -> Option<String> {
+        identity.service_accounts_prefix().map(|prefix| format!("{prefix}{WILDCARD}"))
+    }
+
+    /// Returns whether an entry of a permission list matches `identity`. An invalid entry matches
+    /// nothing.
+    #[must_use]
+    pub fn covers(text: &str, identity: &SpiffeId) -> bool {
+        text == identity.as_str()
+            || text
+                .strip_suffix(WILDCARD)
+                .is_some_and(|prefix| identity.service_accounts_prefix() == Some(prefix))
+    }
+}
+
+impl FromStr for Grantee {
+    type Err = ParseGranteeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseGranteeError> {
+        let Some(prefix) = text.strip_suffix(WILDCARD) else {
+            return text.parse().map(Self::One).map_err(|_| ParseGranteeError);
+        };
+        // Replacing the wildcard with any name must yield a service account with the same prefix.
+        let one: SpiffeId = format!("{prefix}x").parse().map_err(|_| ParseGranteeError)?;
+        if one.service_accounts_prefix() == Some(prefix) {
+            Ok(Self::ServiceAccounts { prefix: prefix.to_owned() })
+        } else {
+            Err(ParseGranteeError)
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -170,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_is_known_by_its_whole_path() {
+    fn is_writer_matches_the_whole_path() {
         let is_writer = |text: &str| text.parse::<SpiffeId>().unwrap().is_writer();
         assert!(is_writer("spiffe://td/ns/a/writer/b"));
         for other in [
@@ -187,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_account_is_known_by_its_whole_path() {
+    fn service_account_matches_the_whole_path() {
         let prefix = |text: &str| {
             let id: SpiffeId = text.parse().unwrap();
             let namespace = id.service_account_namespace();
@@ -209,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_read_in_two_ways_is_no_identity() {
+    fn ambiguous_identities_are_invalid() {
         for text in [
             "",
             "spiffe://",
@@ -238,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_an_identity_has_no_slash() {
+    fn identity_parts_must_not_contain_slashes() {
         assert!(SpiffeId::operator("td").is_ok());
         assert!(SpiffeId::operator("td/a").is_err());
         for [domain, namespace, name] in
@@ -252,12 +311,88 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_has_at_most_2048_bytes_and_its_trust_domain_255() {
+    fn identity_and_trust_domain_lengths_are_limited() {
         let path = |len: usize| format!("spiffe://td/{}", "a".repeat(len - 12));
         assert!(path(IDENTITY_BYTES_MAX).parse::<SpiffeId>().is_ok());
         assert!(path(IDENTITY_BYTES_MAX + 1).parse::<SpiffeId>().is_err());
         let domain = |len: usize| format!("spiffe://{}/a", "a".repeat(len));
         assert!(domain(TRUST_DOMAIN_BYTES_MAX).parse::<SpiffeId>().is_ok());
         assert!(domain(TRUST_DOMAIN_BYTES_MAX + 1).parse::<SpiffeId>().is_err());
+    }
+
+    const EVERY: &str = "spiffe://td/ns/a/sa/*";
+
+    fn id(text: &str) -> SpiffeId {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn wildcard_must_be_the_whole_service_account_name() {
+        let every = Grantee::ServiceAccounts { prefix: "spiffe://td/ns/a/sa/".into() };
+        assert_eq!(EVERY.parse(), Ok(every));
+        let one = "spiffe://td/ns/a/sa/x";
+        assert_eq!(one.parse(), Ok(Grantee::One(id(one))));
+        for invalid in [
+            "",
+            "*",
+            "spiffe://*",
+            "spiffe://td/*",
+            "spiffe://td/ns/*",
+            "spiffe://*/ns/a/sa/x",
+            "spiffe://td/ns/*/sa/x",
+            "spiffe://td/ns/*/sa/*",
+            "spiffe://td/ns/a/*/x",
+            "spiffe://td/ns/a/sa/x*",
+            "spiffe://td/ns/a/sa/*x",
+            "spiffe://td/ns/a/sa/**",
+            "spiffe://td/ns/a/sa/*/*",
+            "spiffe://td/ns/a/sa/x/*",
+            "spiffe://td/ns/a/sa//*",
+            "spiffe://td/ns/a/sa/../*",
+            "spiffe://td/ns//sa/*",
+            "spiffe://td/ns/a/sa*",
+            "spiffe://td/ns/a/writer/*",
+            "spiffe://td/ns/a/SA/*",
+            "spiffe://td/x/ns/a/sa/*",
+            "spiffe://td/operator*",
+            "spiffe://TD/ns/a/sa/*",
+            "ns/a/sa/*",
+        ] {
+            assert_eq!(invalid.parse::<Grantee>(), Err(ParseGranteeError), "{invalid:?}");
+        }
+    }
+
+    #[test]
+    fn wildcard_counts_towards_the_length_limit() {
+        let path = |len: usize| {
+            let namespace = "a".repeat(len - "spiffe://td/ns//sa/*".len());
+            format!("spiffe://td/ns/{namespace}/sa/*")
+        };
+        assert!(path(IDENTITY_BYTES_MAX).parse::<Grantee>().is_ok());
+        assert_eq!(path(IDENTITY_BYTES_MAX + 1).parse::<Grantee>(), Err(ParseGranteeError));
+    }
+
+    #[test]
+    fn wildcard_covers_only_its_namespace() {
+        for inside in ["spiffe://td/ns/a/sa/x", "spiffe://td/ns/a/sa/sa"] {
+            assert!(Grantee::covers(EVERY, &id(inside)), "{inside}");
+            assert!(Grantee::covers(inside, &id(inside)), "{inside}");
+            assert_eq!(Grantee::service_accounts_of(&id(inside)).as_deref(), Some(EVERY));
+        }
+        for outside in [
+            "spiffe://td/ns/b/sa/x",
+            "spiffe://te/ns/a/sa/x",
+            "spiffe://td/ns/a/sa/x/y",
+            "spiffe://td/ns/a/sa",
+            "spiffe://td/ns/a/writer/x",
+            "spiffe://td/operator",
+        ] {
+            assert!(!Grantee::covers(EVERY, &id(outside)), "{outside}");
+            assert_ne!(Grantee::service_accounts_of(&id(outside)).as_deref(), Some(EVERY));
+        }
+        let x = id("spiffe://td/ns/a/sa/x");
+        for other in ["*", "spiffe://td/*", "spiffe://td/ns/a/sa/x*", "spiffe://td/ns/a/sa/"] {
+            assert!(!Grantee::covers(other, &x), "{other}");
+        }
     }
 }

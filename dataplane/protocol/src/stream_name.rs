@@ -1,4 +1,4 @@
-//! [`StreamName`]: valid by construction.
+//! [`StreamName`]: a validated stream name.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,32 +8,32 @@ use crate::limits::STREAM_NAME_BYTES_MAX;
 
 /// The name of a stream: 1 to 512 bytes of UTF-8 without control characters.
 ///
-/// Cheap to clone. The order is that of the bytes.
+/// Names are cheap to clone and are ordered bytewise.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamName(Arc<str>);
 
-/// Why a text is not a [`StreamName`]. The user must choose another name.
+/// The text is not a valid [`StreamName`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// There is no text.
+    /// The name is empty.
     #[error("a stream name must not be empty")]
     Empty,
-    /// It is over [`STREAM_NAME_BYTES_MAX`].
+    /// The name exceeds [`STREAM_NAME_BYTES_MAX`].
     #[error(
-        "a stream name has at most {STREAM_NAME_BYTES_MAX} bytes, this one has {len_bytes}; choose a \
-         shorter one"
+        "stream name is {len_bytes} bytes, but the limit is {STREAM_NAME_BYTES_MAX} bytes; \
+         choose a shorter one"
     )]
     TooLong {
-        /// Length of the text.
+        /// The length of the name.
         len_bytes: usize,
     },
-    /// Terminals and logs would be confused.
+    /// The name contains a control character, which could garble terminals and logs.
     #[error("a stream name must not contain control characters")]
     ControlCharacter,
 }
 
 impl StreamName {
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_end_at_512_bytes() {
+    fn names_are_limited_to_512_bytes() {
         let longest = "é".repeat(256);
         assert_eq!(longest.parse::<StreamName>().unwrap().as_str(), longest);
         assert_eq!(

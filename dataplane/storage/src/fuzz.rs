@@ -101,20 +101,4 @@ fn urls(bytes: &[u8]) {
     assert!(matches!(opened, Poll::Ready(_)), "{text} leads out of memory");
 }
 
-#[cfg(test)]
-mod tests {
-    use std::{fs, panic, path::Path};
-
-    use super::*;
-
-    #[test]
-    fn nothing_that_was_kept_breaks_a_decoder() {
-        for (name, target) in TARGETS {
-            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(name);
-            for file in fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()) {
-                let bytes = fs::read(&file).unwrap();
-                assert!(panic::catch_unwind(|| target(&bytes)).is_ok(), "{}", file.display());
-            }
-        }
-    }
-}
+pyramid_protocol::fuzz_corpus_test!();

@@ -1,5 +1,4 @@
-//! The limit of open files is one for the whole process: this test changes it, and has a process of its
-//! own.
+//! This test changes the process-wide open file limit, so it runs in its own process.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -10,17 +9,17 @@ use pyramid_protocol::net::{Accept, Accepted, TcpAccept};
 use pyramid_protocol::open_files;
 use tokio::net::TcpStream;
 
-/// Of which 32 are reserved, 16 of these for probes.
+/// With this limit, 32 descriptors are reserved, 16 of them for probes.
 const LIMIT: u64 = 128;
 
-/// Both ends of a connection: two open files of this process.
+/// Opens both ends of a connection, which uses two descriptors of this process.
 async fn connect(accept: &TcpAccept) -> std::io::Result<(TcpStream, Accepted)> {
     let client = TcpStream::connect(accept.local_address()?).await?;
     Ok((client, accept.accept().await?))
 }
 
 #[tokio::test]
-async fn connections_leave_open_files_to_the_process_and_to_probes() {
+async fn file_descriptors_are_reserved_for_process_and_probes() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, LIMIT, hard).unwrap();
     let listen = || TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into());
@@ -33,11 +32,11 @@ async fn connections_leave_open_files_to_the_process_and_to_probes() {
         }
     };
     assert_eq!(refusal.raw_os_error(), Some(Errno::EMFILE as i32));
-    connections.push(connect(&probes).await.expect("a probe is answered"));
+    connections.push(connect(&probes).await.expect("probes are still accepted"));
     let own: Result<Vec<File>, _> = (0..16).map(|_| File::open("/dev/null")).collect();
-    own.expect("the process opens its own files");
+    own.expect("the process can still open files");
 
     open_files::raise_limit();
     assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard, hard));
-    connect(&clients).await.expect("there is room for more clients");
+    connect(&clients).await.expect("the raised limit admits more clients");
 }
