@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::offset::Offset;
 use crate::pb::v1 as pb;
-use crate::records::{Records, self};
+use crate::records::{self, Records};
 
 /// The length of the fixed fields in bytes.
 pub const FIXED_LEN: usize = 28;

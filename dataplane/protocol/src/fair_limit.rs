@@ -90,7 +90,6 @@ impl FairLimit {
         let turn = Arc::clone(&source.turn);
         Permit { limit: self.clone(), address, number, revocation, turn }
     }
-
 }
 
 impl State {

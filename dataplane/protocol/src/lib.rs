@@ -37,8 +37,8 @@ pub mod batch;
 pub mod bootstrap;
 mod canary;
 pub mod checksum;
-mod environment;
 mod directory;
+mod environment;
 pub mod fair_limit;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -57,16 +57,15 @@ pub mod text;
 pub use backoff::Backoff;
 pub use batch::Batch;
 pub use canary::Canary;
+pub use directory::{create_directory, sync_directory};
 pub use environment::{
     Clock, Entropy, Priority, SeededEntropy, SystemClock, SystemEntropy, Threads, millis,
 };
-pub use directory::{create_directory, sync_directory};
 pub use offset::{Offset, Position, StreamId};
 pub use operator_term::{NoTerm, OperatorTerm};
 pub use records::Records;
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
 pub use stream_name::StreamName;
-
 
 /// Defines a test that replays the calling crate's `tests/corpus/<name>` directories through the
 /// `TARGETS` of the calling module, a list of `(name, fn(&[u8]))` pairs.

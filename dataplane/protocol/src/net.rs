@@ -180,7 +180,7 @@ pub type Accepted = Connection<Peer>;
 
 impl<T: fmt::Debug> fmt::Debug for Connection<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-f.debug_struct("Connection").field("attachment", &self.attachment).finish_non_exhaustive()
+        f.debug_struct("Connection").field("attachment", &self.attachment).finish_non_exhaustive()
     }
 }
 
@@ -242,7 +242,8 @@ impl<T: Unpin> AsyncRead for Connection<T> {
         if let Some(Limits { first_bytes, .. }) = &mut self.limits {
             if read.is_ready() {
                 *first_bytes = None;
-            } else if first_bytes.as_mut().is_some_and(|limits| limits.as_mut().poll(cx).is_ready()) {
+            } else if first_bytes.as_mut().is_some_and(|limits| limits.as_mut().poll(cx).is_ready())
+            {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -294,9 +295,8 @@ impl Connect for TcpConnect {
         let resolved: Vec<SocketAddr> = lookup_host(address).await?.collect();
         let connecting = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(&*resolved));
         let stream = connecting.await.map_err(|_elapsed| {
-            let text = format!(
-                "connection timed out after {TCP_CONNECT_TIMEOUT:?}; check the address"
-            );
+            let text =
+                format!("connection timed out after {TCP_CONNECT_TIMEOUT:?}; check the address");
             io::Error::new(io::ErrorKind::HostUnreachable, text)
         })??;
         // Small messages must not wait for more data.
@@ -510,7 +510,7 @@ impl<A: Accept> Stream for AcceptStream<A> {
 
 #[cfg(test)]
 mod tests {
-use parking_lot::Mutex;
+    use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_stream::StreamExt;
 

@@ -5,7 +5,10 @@
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use crate::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADERS_MAX, HEADER_BYTES_MAX, RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX};
+use crate::limits::{
+    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
+    RESERVED_HEADER_PREFIX,
+};
 use crate::pb::v1 as pb;
 
 /// The tag of `records` in `Records` and `RecordBatch`: field 5, length-delimited.
@@ -71,9 +74,7 @@ pub enum Error {
         record: u32,
     },
     /// The bytes are not a valid encoding of `Records`.
-    #[error(
-        "record {record} is malformed; encode it with code generated from types.proto"
-    )]
+    #[error("record {record} is malformed; encode it with code generated from types.proto")]
     Malformed {
         /// The zero-based index of the record.
         record: u32,
@@ -321,7 +322,10 @@ mod tests {
     fn headers_are_limited_to_64_and_32_kib() {
         let headers: Vec<(&str, &[u8])> = vec![("k", b""); 65];
         assert!(Records::encode(&[record(b"", &headers[..64])]).is_ok());
-        assert_eq!(Records::encode(&[record(b"", &headers)]), Err(Error::TooManyHeaders { record: 0 }));
+        assert_eq!(
+            Records::encode(&[record(b"", &headers)]),
+            Err(Error::TooManyHeaders { record: 0 })
+        );
         let longest = vec![0; HEADER_BYTES_MAX - 1];
         assert!(Records::encode(&[record(b"", &[("k", &longest)])]).is_ok());
         assert_eq!(

@@ -174,8 +174,9 @@ mod tests {
 
     #[test]
     fn only_transient_reasons_are_retried() {
-let reasons = (0..).map_while(|number| Reason::try_from(number).ok());
-let retried: Vec<_> = reasons.filter(|reason| Refusal::new(*reason, "test").retry).collect();
+        let reasons = (0..).map_while(|number| Reason::try_from(number).ok());
+        let retried: Vec<_> =
+            reasons.filter(|reason| Refusal::new(*reason, "test").retry).collect();
         let expected = [
             Reason::StaleRevision,
             Reason::SessionBroken,

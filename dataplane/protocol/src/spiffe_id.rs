@@ -67,7 +67,10 @@ impl SpiffeId {
     }
 
     /// Parses `text` after checking that none of the `parts` it was built from contains a slash.
-    fn from_parts<const N: usize>(parts: [&str; N], text: &str) -> Result<Self, ParseSpiffeIdError> {
+    fn from_parts<const N: usize>(
+        parts: [&str; N],
+        text: &str,
+    ) -> Result<Self, ParseSpiffeIdError> {
         let has_no_slash = parts.iter().all(|part| !part.contains('/'));
         if has_no_slash { text.parse() } else { Err(ParseSpiffeIdError) }
     }
