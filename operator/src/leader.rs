@@ -176,7 +176,7 @@ impl Leadership {
     pub fn term(&self) -> OperatorTerm {
         let created = self.held.metadata.creation_timestamp.as_ref();
         let created_s = created.map_or(0, |time| time.0.as_second());
-        OperatorTerm::of_lease(u32::try_from(created_s).unwrap_or(0), self.transitions())
+        OperatorTerm::from_lease(u32::try_from(created_s).unwrap_or(0), self.transitions())
     }
 
     /// Renews until the lease is lost. Dropped to stop.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
-use pyramid_protocol::net::{Connect, Kept};
+use pyramid_protocol::net::{Connect, Connection};
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_protocol::pb::v1::{self as pb};
 use tokio::sync::watch;
@@ -85,7 +85,7 @@ impl Application {
                 (Arc::clone(&connect), Arc::clone(&to), Arc::clone(&counter));
             async move {
                 let io = connect.connect(&to).await?;
-                Ok::<_, io::Error>(TokioIo::new(Kept::new(io, Loss(losses))))
+                Ok::<_, io::Error>(TokioIo::new(Connection::new(io, Loss(losses))))
             }
         });
         let calls = ConsumerClient::new(endpoint.connect_with_connector_lazy(connector))

@@ -313,7 +313,7 @@ pub struct Stream {
 }
 
 impl TryFrom<&pb::StreamInfo> for Stream {
-    type Error = pyramid_protocol::offset::NotAStreamId;
+    type Error = pyramid_protocol::offset::InvalidStreamId;
 
     fn try_from(info: &pb::StreamInfo) -> Result<Self, Self::Error> {
         let pb::StreamInfo { stream_id, epoch, first_offset, next_offset, .. } = *info;

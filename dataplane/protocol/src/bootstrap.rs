@@ -31,7 +31,7 @@ pub struct Bootstrap {
     pub writers: BTreeMap<String, WriterAddress>,
     /// The subscriptions in this namespace.
     #[serde(default)]
-    pub subscriptions: BTreeMap<String, SubscriptionPlace>,
+    pub subscriptions: BTreeMap<String, SubscriptionRoute>,
     /// Maps the streams that this namespace's service accounts may append to or read to their
     /// Writers. The entry `shop/*` covers all streams in the namespace `shop` without an entry of
     /// their own, so the map does not grow with the number of streams.
@@ -74,7 +74,7 @@ pub struct WriterAddress {
 /// The routing information that a pusher needs to attach to a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct SubscriptionPlace {
+pub struct SubscriptionRoute {
     /// The subscription's Writer, as a key of [`Bootstrap::writers`].
     pub writer: String,
     /// The port on which the application receives pushes.
@@ -120,7 +120,7 @@ mod tests {
             object_store_ca: None,
             object_store_http: false,
         };
-        let place = SubscriptionPlace { writer: "pyramid-system/default".into(), port: 50051 };
+        let place = SubscriptionRoute { writer: "pyramid-system/default".into(), port: 50051 };
         let bootstrap = Bootstrap {
             trust_domain: "cluster.local".into(),
             issuer: "pyramid-operator.pyramid-system.svc:8443".into(),

@@ -62,7 +62,7 @@ pub use environment::{
     Clock, Entropy, Priority, SeededEntropy, SystemClock, SystemEntropy, Threads, millis,
 };
 pub use offset::{Offset, Position, StreamId};
-pub use operator_term::{NoTerm, OperatorTerm};
+pub use operator_term::{OperatorTerm, ParseOperatorTermError};
 pub use records::Records;
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
 pub use stream_name::StreamName;

@@ -400,12 +400,12 @@ pub fn channel(
 /// Creates a server with the settings shared by all Pyramid ports.
 #[must_use]
 pub fn server() -> Server {
-    server_of_age(Age::default())
+    server_with_age(Age::default())
 }
 
 /// Like [`server`], but with a custom connection lifetime. Use it with [`incoming_with_age`].
 #[must_use]
-pub fn server_of_age(age: Age) -> Server {
+pub fn server_with_age(age: Age) -> Server {
     Server::builder()
         // Setting tonic's grace period would abort connections without sending GOAWAY first.
         .max_connection_age(age.max)
@@ -422,11 +422,14 @@ pub fn server_of_age(age: Age) -> Server {
 /// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one
 /// connection.
 pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<Accepted>> {
-    incoming_of_age(accept, Age::default())
+    incoming_with_age(accept, Age::default())
 }
 
 /// Like [`incoming`], but with a custom connection lifetime.
-pub fn incoming_of_age(accept: impl Accept, age: Age) -> impl Stream<Item = io::Result<Accepted>> {
+pub fn incoming_with_age(
+    accept: impl Accept,
+    age: Age,
+) -> impl Stream<Item = io::Result<Accepted>> {
     AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, Admission::FairShare)
 }
 
@@ -620,7 +623,7 @@ mod tests {
         let age = Age { max: Duration::from_secs(60), grace: Duration::from_secs(5) };
         let (pipe, mut remote) = tokio::io::duplex(64);
         let pipes = SingleAccept(Mutex::new(Some(pipe)));
-        let mut incoming = std::pin::pin!(incoming_of_age(pipes, age));
+        let mut incoming = std::pin::pin!(incoming_with_age(pipes, age));
         let mut local = incoming.next().await.unwrap().unwrap();
         let start = tokio::time::Instant::now();
         remote.write_all(b"a").await.unwrap();

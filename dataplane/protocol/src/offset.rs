@@ -85,17 +85,17 @@ pub struct Position {
 /// A message contains a stream id that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid stream id {stream_id}: must be between 1 and 2^53 - 1")]
-pub struct NotAStreamId {
+pub struct InvalidStreamId {
     /// The invalid value.
     pub stream_id: u64,
 }
 
 impl TryFrom<pb::Position> for Position {
-    type Error = NotAStreamId;
+    type Error = InvalidStreamId;
 
-    fn try_from(message: pb::Position) -> Result<Self, NotAStreamId> {
+    fn try_from(message: pb::Position) -> Result<Self, InvalidStreamId> {
         let pb::Position { stream_id, epoch, offset } = message;
-        let stream_id = StreamId::new(stream_id).ok_or(NotAStreamId { stream_id })?;
+        let stream_id = StreamId::new(stream_id).ok_or(InvalidStreamId { stream_id })?;
         Ok(Self { stream_id, epoch, offset: Offset::new(offset) })
     }
 }
@@ -136,6 +136,9 @@ mod tests {
         let position =
             Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(9) };
         assert_eq!(Position::try_from(pb::Position::from(position)), Ok(position));
-        assert_eq!(Position::try_from(pb::Position::default()), Err(NotAStreamId { stream_id: 0 }));
+        assert_eq!(
+            Position::try_from(pb::Position::default()),
+            Err(InvalidStreamId { stream_id: 0 })
+        );
     }
 }

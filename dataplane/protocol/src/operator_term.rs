@@ -17,13 +17,13 @@ pub struct OperatorTerm(u64);
 /// The metadata of a call contains a malformed term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {KEY} metadata: must be a decimal number below 2^64; omit or correct it")]
-pub struct NoTerm;
+pub struct ParseOperatorTermError;
 
 impl OperatorTerm {
     /// Derives the term from a Lease's creation time (in Unix seconds) and transition count. A
     /// recreated Lease restarts its count, but has a later creation time.
     #[must_use]
-    pub fn of_lease(created_s: u32, transitions: u32) -> Self {
+    pub fn from_lease(created_s: u32, transitions: u32) -> Self {
         Self(u64::from(created_s) << TRANSITION_BITS | u64::from(transitions))
     }
 
@@ -49,10 +49,10 @@ impl OperatorTerm {
     /// # Errors
     ///
     /// Fails if the value is not a decimal `u64`.
-    pub fn find(metadata: &MetadataMap) -> Result<Option<Self>, NoTerm> {
+    pub fn find(metadata: &MetadataMap) -> Result<Option<Self>, ParseOperatorTermError> {
         let Some(value) = metadata.get(KEY) else { return Ok(None) };
         let number = value.to_str().ok().and_then(|text| text.parse().ok());
-        number.map(|number| Some(Self(number))).ok_or(NoTerm)
+        number.map(|number| Some(Self(number))).ok_or(ParseOperatorTermError)
     }
 }
 
@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn newer_lease_outranks_any_transition_count() {
         let all = [(0, 0), (0, 1), (1, 0), (1, u32::MAX), (2, 0), (u32::MAX, u32::MAX)];
-        let terms = all.map(|(created, transitions)| OperatorTerm::of_lease(created, transitions));
+        let terms =
+            all.map(|(created, transitions)| OperatorTerm::from_lease(created, transitions));
         assert!(terms.is_sorted_by(|a, b| a < b), "{terms:?}");
     }
 
@@ -83,7 +84,7 @@ mod tests {
         }
         for invalid in ["", "-1", "x", "18446744073709551616"] {
             metadata.insert(KEY, invalid.parse().unwrap());
-            assert_eq!(OperatorTerm::find(&metadata), Err(NoTerm), "{invalid:?}");
+            assert_eq!(OperatorTerm::find(&metadata), Err(ParseOperatorTermError), "{invalid:?}");
         }
     }
 }

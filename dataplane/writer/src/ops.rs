@@ -6,7 +6,7 @@ pub(crate) mod observed;
 use std::fmt;
 use std::sync::Arc;
 
-use pyramid_protocol::net::{Accept, Accepted, Kept};
+use pyramid_protocol::net::{Accept, Accepted, Connection};
 use pyramid_storage::ObjectStore;
 use pyramid_telemetry::metrics::{
     Certificate, Collector, Gauges, Scrape, register, register_certificate,
@@ -127,7 +127,7 @@ impl Accept for CountedAccept {
     async fn accept(&self) -> std::io::Result<Accepted> {
         let accepted = self.accept.accept().await?;
         let peer = accepted.connect_info();
-        let counted = Kept::new(Box::new(accepted), self.open.hold(self.port));
+        let counted = Connection::new(Box::new(accepted), self.open.hold(self.port));
         Ok(Accepted::new(Box::new(counted), peer))
     }
 }

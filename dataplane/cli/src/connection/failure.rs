@@ -128,7 +128,7 @@ mod tests {
             let mut greeting = [0; GREETING.len()];
             let mut tasks = tokio::task::JoinSet::new();
             tasks.spawn(async move { there.read_exact(&mut greeting).await.map(|_| ()) });
-            Ok(Box::new(net::Kept::new(Box::new(here), tasks)))
+            Ok(Box::new(net::Connection::new(Box::new(here), tasks)))
         }
     }
 

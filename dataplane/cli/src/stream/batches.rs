@@ -172,7 +172,7 @@ impl Batches {
     fn skip(&mut self, line: &Line) -> anyhow::Result<()> {
         let record = Records::encode(&[self.headers.record(line.value.clone())])?;
         let len = u32::try_from(record.bytes().len())?;
-        self.skipped_crc32c = checksum::joined(self.skipped_crc32c, record.crc32c(), len);
+        self.skipped_crc32c = checksum::combine(self.skipped_crc32c, record.crc32c(), len);
         self.skipped += 1;
         let Written { records, crc32c } = self.written;
         let is_other = crc32c.is_some_and(|written| written != self.skipped_crc32c);

@@ -55,7 +55,7 @@ fn rights_are_given_and_taken() {
     let error = dev.run(["stream", "grant", "orders"]).failed(1);
     assert!(error.contains("--append, --read or --manage"), "{error}");
     let error = dev.run(["stream", "grant", "orders", "--read", "https://a"]).failed(1);
-    assert!(error.contains("an identity is spiffe://"), "{error}");
+    assert!(error.contains("an identity must have the form spiffe://"), "{error}");
     let error = dev.run(["stream", "grant", "missing", "--read", "a"]).failed(1);
     assert!(error.contains("there is no stream missing"), "{error}");
 }

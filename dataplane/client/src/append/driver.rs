@@ -140,7 +140,7 @@ impl Driver {
                     Some(Ok(pb::AppendResponse { answer: None })) => {
                         return End::Lost(broken("the Writer gave an empty answer"));
                     }
-                    Some(Err(status)) => return match Refusal::carried(&status) {
+                    Some(Err(status)) => return match Refusal::from_trailer(&status) {
                         // The Writer has answered all that it wrote before it ended the call.
                         Some(end) if end.effect() == Effect::NoEffect => {
                             End::Refused(refused.unwrap_or(end))

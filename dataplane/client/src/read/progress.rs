@@ -17,7 +17,7 @@ pub(crate) enum Broken {
     #[error("the read brought what is not a batch: {0}")]
     Batch(#[from] pyramid_protocol::batch::Error),
     #[error("the read says where it is with {0}")]
-    Position(#[from] pyramid_protocol::offset::NotAStreamId),
+    Position(#[from] pyramid_protocol::offset::InvalidStreamId),
     #[error("the read brought an empty item")]
     Empty,
 }

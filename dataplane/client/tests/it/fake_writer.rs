@@ -205,9 +205,9 @@ impl FakeWriter {
             writer.create(stream);
         }
         writer.server.spawn(async move {
-            net::server_of_age(age)
+            net::server_with_age(age)
                 .add_service(service)
-                .serve_with_incoming(net::incoming_of_age(accept, age))
+                .serve_with_incoming(net::incoming_with_age(accept, age))
                 .await
                 .unwrap();
         });

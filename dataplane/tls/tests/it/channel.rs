@@ -32,10 +32,10 @@ impl Consumer for Mirror {
 async fn serve(tls: &Tls, age: Age) -> (SocketAddr, JoinSet<()>) {
     let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = tcp.local_address().unwrap();
-    let incoming = net::incoming_of_age(tls.accept(tcp), age);
+    let incoming = net::incoming_with_age(tls.accept(tcp), age);
     let mut serving = JoinSet::new();
     serving.spawn(async move {
-        net::server_of_age(age)
+        net::server_with_age(age)
             .add_service(ConsumerServer::new(Mirror))
             .serve_with_incoming(incoming)
             .await

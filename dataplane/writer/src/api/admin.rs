@@ -530,7 +530,8 @@ mod tests {
             let list = ["spiffe://td/ns/a/sa/*".to_owned(), odd.to_owned()];
             let refusal = check_identities("readers", &list).unwrap_err();
             assert_eq!(refusal.reason(), Reason::Invalid);
-            let begin = format!("readers: {odd:?} is none: an identity is spiffe://");
+            let begin =
+                format!("readers: {odd:?} is none: an identity must have the form spiffe://");
             assert!(refusal.message.starts_with(&begin), "{}", refusal.message);
             assert_eq!(check_identities("readers", &list[..1]), Ok(()));
         }

@@ -250,7 +250,7 @@ async fn a_message_that_is_too_large_ends_the_session_after_the_answers_before_i
 /// The Writer has ended the session, and has written nothing that it has not answered.
 async fn ends_without_effect(session: &mut Session) {
     let end = timeout(DEADLINE, session.answers.message()).await.unwrap().unwrap_err();
-    let end = Refusal::carried(&end).unwrap();
+    let end = Refusal::from_trailer(&end).unwrap();
     assert_eq!((end.effect(), end.retry), (Effect::NoEffect, true));
 }
 

@@ -45,14 +45,18 @@ async fn each_refusal_of_an_append_says_what_to_do() {
         (
             with_records(encoded(1, 1 << 20)),
             Reason::Invalid,
-            "record 0 has 1048580; split it, or store",
+            "record 0 is 1048580 bytes, but the limit is 1048576 bytes; split it, or store",
         ),
-        (with_records(encoded(3, 1_000_000)), Reason::Invalid, "this one has 3000024; split it"),
-        (with_records(encoded(4097, 1)), Reason::Invalid, "at most 4096 records; split it"),
+        (
+            with_records(encoded(3, 1_000_000)),
+            Reason::Invalid,
+            "3000024 bytes, but the limit is 2097152 bytes; split it",
+        ),
+        (with_records(encoded(4097, 1)), Reason::Invalid, "more than 4096 records; split it"),
         (
             with_records(Bytes::from_static(b"tea")),
             Reason::Invalid,
-            "encode it with what is generated",
+            "encode it with code generated",
         ),
         (of(first.id, first.epoch, 0), Reason::Fenced, "took over with epoch 2; stop"),
         (of(second.id, second.epoch, 5), Reason::OutOfOrder, "this producer is 0; send from there"),

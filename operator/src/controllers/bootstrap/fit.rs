@@ -114,7 +114,7 @@ fn entry_len(name: &str, value: &impl Serialize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::bootstrap::SubscriptionPlace;
+    use pyramid_protocol::bootstrap::SubscriptionRoute;
 
     use super::*;
 
@@ -173,7 +173,7 @@ mod tests {
         let room = 4 * SHARE_BYTES_MAX;
         let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
         let mut all = bootstrap(others.chain([one("zoo/bills"), one("shop/orders")]));
-        let place = SubscriptionPlace { writer: "a/w".to_owned(), port: 1 };
+        let place = SubscriptionRoute { writer: "a/w".to_owned(), port: 1 };
         all.subscriptions.insert("projector".to_owned(), place.clone());
         let fitted = fit(all, "shop", room);
         assert_eq!(fitted.subscriptions, [("projector".to_owned(), place)].into());

@@ -39,7 +39,7 @@ pub(super) fn keep(now: &mut Bootstrap, before: &Bootstrap, doubts: &Doubts) {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::bootstrap::{SubscriptionPlace, WriterAddress};
+    use pyramid_protocol::bootstrap::{SubscriptionRoute, WriterAddress};
 
     use super::*;
 
@@ -51,8 +51,8 @@ mod tests {
         }
     }
 
-    fn place(port: u16) -> SubscriptionPlace {
-        SubscriptionPlace { writer: "a/w".to_owned(), port }
+    fn place(port: u16) -> SubscriptionRoute {
+        SubscriptionRoute { writer: "a/w".to_owned(), port }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
 use pyramid_crds::{Stream, Subscription, Writer};
-use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionPlace, WriterAddress};
+use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionRoute, WriterAddress};
 
 use crate::controllers::kinds::writers::{WriterName, allows};
 use crate::pki::identity::SERVICE;
@@ -67,9 +67,9 @@ pub(crate) fn render(
 }
 
 /// What a pusher needs of the Subscription. `None`: its port is none.
-pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionPlace> {
+pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
     let port = u16::try_from(subscription.spec.target.port).ok()?;
-    Some(SubscriptionPlace { writer: writer.to_string(), port })
+    Some(SubscriptionRoute { writer: writer.to_string(), port })
 }
 
 /// The namespaces of which a service account may use the Stream: those of its lists, and its own,
@@ -166,7 +166,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             object_store_ca: Some("PEM".into()),
             object_store_http: false,
         };
-        let place = SubscriptionPlace { writer: "pyramid-system/b".into(), port: 6000 };
+        let place = SubscriptionRoute { writer: "pyramid-system/b".into(), port: 6000 };
         let expected = Bootstrap {
             trust_domain: "td".into(),
             issuer: "pyramid-operator.pyramid-system.svc.k8s.test:8443".into(),

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyramid_protocol::bootstrap::{
-    BOOTSTRAP_KEY, Bootstrap, SubscriptionPlace, TRUST_BUNDLE_KEY, WriterAddress,
+    BOOTSTRAP_KEY, Bootstrap, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress,
 };
 use pyramid_protocol::net::{self, Accept, Accepted, Age, Peer, TcpAccept};
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
@@ -130,7 +130,7 @@ impl World {
     /// A Subscription in the bootstrap configuration.
     pub(crate) fn subscription(&mut self, name: &str, writer: &str, application: SocketAddr) {
         let writer = format!("system/{writer}");
-        let place = SubscriptionPlace { writer, port: application.port() };
+        let place = SubscriptionRoute { writer, port: application.port() };
         self.bootstrap.subscriptions.insert(name.to_owned(), place);
     }
 

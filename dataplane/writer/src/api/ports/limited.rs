@@ -398,7 +398,7 @@ mod tests {
 
     async fn refusal(memory: &Arc<ClientMemory>, is_session: bool, bytes: &[u8]) -> Refusal {
         let status = sent(memory, is_session, bytes, 16_000).next().await.unwrap().err().unwrap();
-        Refusal::carried(&status).unwrap()
+        Refusal::from_trailer(&status).unwrap()
     }
 
     #[tokio::test]

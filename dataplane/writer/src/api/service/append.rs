@@ -195,7 +195,7 @@ impl Session {
     /// Ends the session at a request that cannot be read: it is too large, it did not arrive in time, the
     /// memory for requests is used up, or the connection is gone.
     fn end_at(&mut self, status: Status) {
-        let Some(refusal) = Refusal::carried(&status) else {
+        let Some(refusal) = Refusal::from_trailer(&status) else {
             self.requests_end = true;
             self.failed = Some(status);
             return;
