@@ -77,7 +77,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { connection, command } = args;
     let connection = connection.of_a_writer(
         "the keys of a Writer are in a Secret, and `kubectl patch` adds one; see \"Rotating keys\" in \
-         docs/operating.md",
+         docs/configuration.md",
     )?;
     match command {
         Command::Status(StatusArgs {}) => status(connection, output).await,
@@ -224,7 +224,7 @@ fn add_key(path: &Path) -> anyhow::Result<String> {
     if path.is_dir() {
         bail!(
             "{} is a directory, as Kubernetes mounts a Secret; add the key to the Secret, see \
-             docs/operating.md",
+             docs/configuration.md",
             path.display()
         );
     }

@@ -3,7 +3,7 @@
 use crate::{NOT_SOURCE, checkout, nothing_wrong, root};
 
 /// Everything that may lie at the root.
-const TOP_LEVEL: [&str; 23] = [
+const TOP_LEVEL: [&str; 24] = [
     // What Pyramid is made of.
     "crds",
     "dataplane",
@@ -25,6 +25,7 @@ const TOP_LEVEL: [&str; 23] = [
     "LICENSE",
     "Makefile",
     "README.md",
+    "SECURITY.md",
     "clippy.toml",
     "rust-toolchain.toml",
     "rustfmt.toml",
@@ -32,7 +33,7 @@ const TOP_LEVEL: [&str; 23] = [
 ];
 
 /// What a checkout must have.
-const NEEDED: [&str; 12] = [
+const NEEDED: [&str; 14] = [
     ".ci/run",
     ".gitignore",
     "CONTRIBUTING.md",
@@ -40,10 +41,12 @@ const NEEDED: [&str; 12] = [
     "LICENSE",
     "Makefile",
     "README.md",
+    "SECURITY.md",
     "docs/architecture.md",
     "docs/changelog.md",
     "docs/formats.md",
     "docs/glossary.md",
+    "docs/guarantees.md",
     "docs/testing.md",
 ];
 

@@ -8,7 +8,7 @@ use crate::{File, checkout, nothing_wrong};
 /// Lists attacks and the tests that try them.
 const SECURITY: &str = "docs/security.md";
 /// Explains reasons and events.
-const OPERATIONS: &str = "docs/operations.md";
+const OPERATIONS: &str = "docs/kubernetes.md";
 /// Has the reasons.
 const CONDITION: &str = "crds/src/condition.rs";
 /// Sends the events.
