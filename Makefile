@@ -35,7 +35,7 @@ PROGRAMS := pyramid-operator pyramid-writer pyramid-pusher pyramid orders pyrami
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build programs images test-images demo examples examples-all generate check test torture bench tools api-tools \
+.PHONY: help build programs images test-images demo examples examples-all generate check test torture bench bench-recovery tools api-tools \
 	kubernetes cluster-tools cluster-packages cluster-up cluster-down cluster-test cluster-test-ipv6 cluster-figures \
 	monitoring-test lint metrics fmt docs sim canaries fuzz
 
@@ -112,6 +112,9 @@ else
 	$(CARGO) build --release --locked --manifest-path e2e/peers/Cargo.toml --target-dir $(TARGET)/peers
 	$(MEASURE) --peers $(TARGET)/peers/release/pyramid-peers --nats $(NATS_SERVER) --s2 $(S2_LITE) $(ROWS)
 endif
+
+bench-recovery: programs tools ## measure the recovery of 10,000 chunks and of 10 GB from S3
+	e2e/peers/recovery.py $(TARGET)/$(PLATFORM)/dist $(WEED)
 
 # With SEEDS=1 the logs of all components are printed, and the long idle simulations are skipped.
 sim: ## simulate the whole system with SEEDS seeds, starting at FROM

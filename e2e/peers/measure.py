@@ -205,10 +205,9 @@ ROWS = [
 class Tools:
     """The paths of the programs, and an S3 server that starts on first use."""
 
-    def __init__(self, arguments, scratch):
-        self.pyramid = arguments.programs / "pyramid"
-        self.nats, self.s2, self.peers = arguments.nats, arguments.s2, arguments.peers
-        self.weed, self.scratch = arguments.weed, scratch
+    def __init__(self, programs, weed, scratch, nats=None, s2=None, peers=None):
+        self.pyramid, self.weed, self.scratch = programs / "pyramid", weed, scratch
+        self.nats, self.s2, self.peers = nats, s2, peers
         # A list, so that the copies from `with_programs` share one server.
         self.stores = []
 
@@ -299,7 +298,7 @@ def main():
     arguments = parse_arguments()
     baselines = arguments.baseline
     with tempfile.TemporaryDirectory() as scratch:
-        tools = Tools(arguments, scratch)
+        tools = Tools(arguments.programs, arguments.weed, scratch, arguments.nats, arguments.s2, arguments.peers)
         machine = subprocess.run([tools.pyramid, "bench", "machine", "--dir", scratch], check=True,
                                  capture_output=True, text=True).stdout
         print(machine)

@@ -229,7 +229,8 @@ class PyramidOnS3(Pyramid):
         keys.mkdir()
         for name in ("accessKeyId", "secretAccessKey"):
             (keys / name).write_text("unused")
-        self.options = ["--object-store", f"s3://{store.new_bucket()}", "--s3-endpoint", store.url,
+        self.bucket = store.new_bucket()
+        self.options = ["--object-store", f"s3://{self.bucket}", "--s3-endpoint", store.url,
                         "--s3-region", "us-east-1", "--s3-credentials", keys]
         return super().program()
 
