@@ -13,11 +13,10 @@ pub mod leader;
 pub mod settings;
 
 mod admin;
-mod client;
 mod context;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod lean;
+mod kubernetes;
 mod metrics;
 pub mod pki;
 mod run;

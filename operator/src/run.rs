@@ -5,9 +5,6 @@
 //! the caches are read and the API server is told whom to believe is this replica ready. Then it
 //! waits for the lease, and its holder runs the controllers.
 
-mod health;
-mod lead;
-
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,32 +12,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Client;
+use kube::core::DeserializeGuard;
 use kube::runtime::events::{Recorder, Reporter};
+use kube::runtime::reflector::Store;
+use pyramid_crds::Subscription;
 use pyramid_protocol::net::TcpAccept;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy as _, SystemClock, SystemEntropy};
+use pyramid_telemetry::health::{Answer, Health, Monitor, Pulse, moves};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use pyramid_tls::{Protocols, Tls};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::health::{Starting, Vitals};
-use self::lead::Audit;
 use crate::admin::Writers;
-use crate::checks::audit::AuditMetrics;
+use crate::checks::audit::{self, AuditMetrics};
 use crate::context::{Context, MANAGER, Trust};
-use crate::leader::Candidate;
+use crate::controllers::{kinds, writer};
+use crate::kubernetes;
+use crate::leader::{Candidate, Leadership};
 use crate::metrics::Metrics;
-use crate::pki::issuer::{Access, Issuer};
-use crate::pki::{authority, identity, issuer};
+use crate::pki::issuer::{self, Access, Issuer};
+use crate::pki::{authority, identity};
 use crate::settings::{self, Settings};
-use crate::webhook::inject;
-use crate::webhook::inject::{InjectionMetrics, Template};
-use crate::webhook::webhook_bundle::{self, Filled};
-use crate::{client, webhook};
+use crate::webhook;
+use crate::webhook::ca_bundle::{self, Filled};
+use crate::webhook::inject::{self, InjectionMetrics, Template};
 
 /// At a stop, webhook and issuer go on for this long: the API server and pods hear only then that
 /// this replica is not to be asked any more.
@@ -126,7 +126,7 @@ type Outcome = Result<&'static str, Error>;
 /// As [`Error`] says.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
-    let client = client::connect().await.map_err(Error::Client)?;
+    let client = kubernetes::connect().await.map_err(Error::Client)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let trust = Box::pin(trust(&client, &config, &settings, &*clock, &shutdown));
     let Some(trust) = answering_probes(&config, trust).await? else {
@@ -160,7 +160,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
         clock,
     };
-    tasks.spawn(lead::lead(candidate, context, audit, stop.all.clone()));
+    tasks.spawn(lead(candidate, context, audit, stop.all.clone()));
     supervise(tasks, &stop).await
 }
 
@@ -300,7 +300,7 @@ async fn serve(
     let others = (&injections, &audit.metrics);
     let registry = metrics.registry(others, tls, context.trust.clone());
     let bundle = Filled::default();
-    let filling = webhook_bundle::fill(Arc::clone(context), bundle.clone(), stop.all.clone());
+    let filling = ca_bundle::fill(Arc::clone(context), bundle.clone(), stop.all.clone());
     tasks.spawn(async move {
         filling.await;
         Ok("first trust bundle")
@@ -369,6 +369,182 @@ fn keep_fresh(
     });
 }
 
+// Answers to probes.
+
+/// What probes are answered from. It is made when webhook and issuer listen with a certificate.
+struct Vitals {
+    access: Access,
+    bundle: Filled,
+    shutdown: CancellationToken,
+    pulse: Pulse,
+    monitor: Monitor,
+}
+
+impl Vitals {
+    fn new(access: Access, bundle: Filled, shutdown: CancellationToken) -> Self {
+        let pulse = Pulse::default();
+        let monitor = Monitor::new(pulse.beats());
+        Self { access, bundle, shutdown, pulse, monitor }
+    }
+
+    fn pulse(&self) -> Pulse {
+        self.pulse.clone()
+    }
+}
+
+impl Health for Vitals {
+    fn started(&self) -> Answer {
+        Ok(())
+    }
+
+    fn alive(&self) -> Answer {
+        moves("the runtime", self.monitor.still_for(self.pulse.beats()))
+    }
+
+    fn ready(&self) -> Answer {
+        if self.shutdown.is_cancelled() {
+            return Err("it stops".to_owned());
+        }
+        if !self.access.is_ready() {
+            return Err("Streams and Subscriptions are not read yet; are their kinds installed, and may the operator list them?".to_owned());
+        }
+        if !self.bundle.is_so() {
+            return Err("the API server is not told yet whom it has to believe; may the operator watch and patch MutatingWebhookConfiguration pyramid-sidecar-injector?".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// Answers before there is a certificate.
+struct Starting;
+
+impl Health for Starting {
+    fn started(&self) -> Answer {
+        Ok(())
+    }
+
+    fn alive(&self) -> Answer {
+        Ok(())
+    }
+
+    fn ready(&self) -> Answer {
+        Err("the authority is not read yet; does the API server answer?".to_owned())
+    }
+}
+
+// What the leader does, and how it stops.
+
+/// Controllers have this long to end what they do.
+const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the pod audit needs besides the context. Clones share it.
+#[derive(Clone)]
+struct Audit {
+    subscriptions: Store<DeserializeGuard<Subscription>>,
+    metrics: AuditMetrics,
+}
+
+impl Audit {
+    /// Runs until `shutdown`, once the cache is full.
+    async fn run(self, context: Arc<Context>, shutdown: CancellationToken) {
+        let Self { subscriptions, metrics } = self;
+        if !context.settings.pod_audit {
+            shutdown.cancelled().await;
+            return;
+        }
+        // The cache is filled for as long as the process runs; if that ended, its task tells it.
+        let filled = shutdown.run_until_cancelled(subscriptions.wait_until_ready()).await;
+        if matches!(filled, Some(Ok(()))) {
+            // Two watches and what they are told make it large.
+            Box::pin(audit::run(context, Arc::new(subscriptions), metrics, shutdown)).await;
+        }
+    }
+}
+
+/// Waits for the lease, then runs the controllers. The lease is given back only after they have
+/// stopped; if it is lost they stop at once, with the process.
+async fn lead(
+    candidate: Candidate,
+    context: Arc<Context>,
+    audit: Audit,
+    shutdown: CancellationToken,
+) -> Outcome {
+    let Some(mut leadership) = candidate.acquire(&shutdown).await else {
+        return Ok("leader");
+    };
+    let (term, transitions) = (leadership.term(), leadership.transitions());
+    context.writers.lead(term);
+    context.metrics.leads(true);
+    tracing::info!(transitions, %term, "this replica leads");
+    let stop = CancellationToken::new();
+    let mut controllers = controllers(&context, &stop);
+    let auditing = audit.run(Arc::clone(&context), stop.clone());
+    controllers.spawn(async move {
+        auditing.await;
+        "pod audit"
+    });
+    let ended = tokio::select! {
+        biased;
+        lost = leadership.keep() => Err(Error::Lost { text: error_chain(&lost) }),
+        () = shutdown.cancelled() => Ok("leader"),
+        broken = first_end(&mut controllers) => Err(broken),
+    };
+    context.metrics.leads(false);
+    if ended.is_ok() {
+        stop.cancel();
+        drain(&mut controllers, &mut leadership).await?;
+        leadership.release().await;
+    }
+    ended
+}
+
+/// Waits for the first controller that ends, which none may.
+async fn first_end(controllers: &mut JoinSet<&'static str>) -> Error {
+    match controllers.join_next().await {
+        Some(Ok(task)) => Error::Ended { task },
+        Some(Err(panicked)) => Error::Panicked(panicked),
+        None => Error::Ended { task: "controllers" },
+    }
+}
+
+fn controllers(context: &Arc<Context>, stop: &CancellationToken) -> JoinSet<&'static str> {
+    /// Spawns each and names it.
+    macro_rules! spawn {
+        ($($module:ident => $name:literal),+ $(,)?) => {{
+            let mut controllers = JoinSet::new();
+            $(
+                let running = $module::run(Arc::clone(context), stop.clone());
+                controllers.spawn(async move {
+                    running.await;
+                    $name
+                });
+            )+
+            controllers
+        }};
+    }
+    spawn!(
+        writer => "writers",
+        kinds => "streams and subscriptions",
+        ca_bundle => "webhook bundle",
+    )
+}
+
+/// Waits for the controllers while the lease is renewed on.
+async fn drain(
+    controllers: &mut JoinSet<&'static str>,
+    leadership: &mut Leadership,
+) -> Result<(), Error> {
+    let ended = async { while controllers.join_next().await.is_some() {} };
+    tokio::select! {
+        biased;
+        lost = leadership.keep() => return Err(Error::Lost { text: error_chain(&lost) }),
+        // What does not end in time is stopped between two of its steps.
+        _all_or_not = timeout(CONTROLLERS_TIMEOUT, ended) => {}
+    }
+    controllers.shutdown().await;
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;
@@ -417,5 +593,34 @@ mod tests {
         stop.all.cancel();
         supervise(tasks, &stop).await.unwrap();
         assert!(begun.elapsed() >= LAME_DUCK, "{:?}", begun.elapsed());
+    }
+
+    #[tokio::test]
+    async fn a_replica_is_ready_from_its_caches_and_the_bundle_of_its_webhook_to_its_stop() {
+        let shutdown = CancellationToken::new();
+        let bundle = Filled::default();
+        let empty = Vitals::new(Access::unread(), bundle.clone(), shutdown.clone());
+        assert!(empty.ready().unwrap_err().starts_with("Streams and Subscriptions"));
+        let access = Access::filled(Vec::new(), Vec::new());
+        let filled = Vitals::new(access, bundle.clone(), shutdown.clone());
+        assert!(filled.ready().unwrap_err().starts_with("the API server is not told"));
+        bundle.set();
+        assert_eq!(filled.ready(), Ok(()));
+        shutdown.cancel();
+        assert_eq!(filled.ready(), Err("it stops".to_owned()));
+        assert_eq!((filled.started(), filled.alive()), (Ok(()), Ok(())));
+    }
+
+    #[tokio::test]
+    async fn a_controller_that_ends_or_panics_is_an_error_that_says_so() {
+        let said = async |task: fn() -> &'static str| {
+            let mut controllers = JoinSet::new();
+            controllers.spawn(pending());
+            controllers.spawn(async move { task() });
+            error_chain(&first_end(&mut controllers).await)
+        };
+        assert_eq!(said(|| "writers").await, "the task writers has ended");
+        let text = said(|| panic!("no such place")).await;
+        assert!(text.contains("no such place"), "{text}");
     }
 }

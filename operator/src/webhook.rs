@@ -6,8 +6,8 @@
 //!
 //! [`Protocols::Http`]: pyramid_tls::Protocols::Http
 
+pub(crate) mod ca_bundle;
 pub(crate) mod inject;
-pub(crate) mod webhook_bundle;
 
 use std::convert::Infallible;
 use std::future::pending;

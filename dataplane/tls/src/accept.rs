@@ -16,8 +16,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::leaf;
-use crate::refusals::Reason;
 use crate::tls::{self, Tls};
+use crate::verifier::Reason;
 
 /// What a server speaks with clients that show no certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

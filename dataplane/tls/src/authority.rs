@@ -28,7 +28,7 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::directory::files::{self, DIRECTORY_MODE, Mode};
+use crate::files::{self, DIRECTORY_MODE, Mode};
 use crate::leaf::{self, Moment, NAMES_MAX};
 
 mod pem;

@@ -40,11 +40,11 @@ pub mod authority;
 pub mod bundle;
 mod connect;
 mod directory;
+mod files;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod issuer;
 mod leaf;
-mod refusals;
 mod request;
 mod tls;
 mod verifier;
@@ -57,7 +57,7 @@ pub use issuer::{Error as IssuerError, Issuer};
 pub use leaf::{
     Error as LeafError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, Moment, NAMES_MAX, Validity,
 };
-pub use refusals::Reason;
 pub use request::{CertificateRequest, Error as RequestError};
 pub use tls::{Status, Tls, WATCH_EVERY};
+pub use verifier::Reason;
 pub use verifier::Refused;

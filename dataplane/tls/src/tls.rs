@@ -22,8 +22,8 @@ use crate::bundle;
 use crate::connect::TlsConnect;
 use crate::directory::{Content, Error, Material, Purpose};
 use crate::leaf::{Moment, Validity};
-use crate::refusals::{Reason, Refusals};
 use crate::verifier::{self, Servers, Time};
+use crate::verifier::{Reason, Refusals};
 
 /// How often a program looks for new files, if it has no reason for something else.
 pub const WATCH_EVERY: Duration = Duration::from_secs(5);

@@ -46,7 +46,7 @@ use crate::context::Context;
 use crate::controllers::kinds::bound::Bound;
 use crate::controllers::kinds::retries::{self, Failure};
 use crate::controllers::kinds::writers::WriterName;
-use crate::lean::{PAGE_LEN, make_lean_writer, pages};
+use crate::kubernetes::{PAGE_LEN, make_lean_writer, pages};
 use crate::{admin, metrics, pki};
 
 /// Writers that are worked on at once.

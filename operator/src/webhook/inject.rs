@@ -21,12 +21,9 @@
 mod annotations;
 mod cache;
 mod container;
-mod metrics;
 mod pod;
-mod quantity;
 mod refusal;
 mod review;
-mod unknown;
 
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, Patch, PatchOperation, TestOperation};
@@ -36,8 +33,8 @@ use serde_json::{Value, json};
 
 pub(crate) use self::cache::watch;
 pub(crate) use self::container::{CONTAINER, Template};
-pub(crate) use self::metrics::InjectionMetrics;
 pub(crate) use self::refusal::Refusal;
+pub(crate) use self::review::InjectionMetrics;
 pub(crate) use self::review::{State, router};
 
 use self::annotations::{Asked, Wish};
@@ -111,7 +108,7 @@ pub(crate) fn inject(
         Wish::OptOut => return Ok(Outcome::OptedOut.without_warnings()),
         Wish::Inject(asked) => asked,
     };
-    let mut warnings = asked.unknown.iter().map(|name| unknown::warning(name)).collect();
+    let mut warnings = asked.unknown.iter().map(|name| annotations::warning(name)).collect();
     warn_of_subscriptions(&mut warnings, &asked, &pod, namespace, subscriptions);
     refuse_mounts(&pod)?;
     if let Some(by) = pod.injected_by()

@@ -20,8 +20,8 @@ use tokio::sync::{Barrier, RwLock, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::wire::{Way, Wire};
 use crate::world::{SOON, World, install_kinds};
+use crate::world::{Way, Wire};
 
 /// There is one configuration of the webhook in a cluster. Who makes an authority looks at it.
 pub(crate) static WEBHOOK: RwLock<()> = RwLock::const_new(());

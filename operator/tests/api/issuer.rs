@@ -4,9 +4,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Namespace, Pod, ServiceAccount};
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::DeserializeGuard;
-use kube::runtime::reflector::{self, store::Writer};
+use kube::runtime::reflector;
+use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher;
 use kube::{Api, ResourceExt as _};
 use pyramid_crds::{Stream, Subscription};
@@ -20,7 +23,7 @@ use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
 use pyramid_protocol::{Clock as _, SpiffeId, SystemClock};
 use pyramid_tls::authority::{Recognized, namespace_uid_name};
 use pyramid_tls::{Authority, CertificateRequest};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -28,9 +31,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Response;
 use tonic::transport::Channel;
 
-use crate::tokens::AUDIENCE;
-use crate::wire::{Way, Wire};
 use crate::world::{SOON, World, install_kinds};
+use crate::world::{Way, Wire};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Asks for a pusher.
@@ -395,4 +397,70 @@ async fn an_api_server_that_refuses_is_a_reason_to_try_again() {
     assert_eq!(desk.outcome(&token).await, expected);
     desk.wire.be(Way::Open);
     assert_eq!(desk.outcome(&token).await, (Issue::Pod, None));
+}
+
+// Service accounts, pods and the tokens of both.
+
+/// The audience that the issuer asks for.
+pub(crate) const AUDIENCE: &str = "pyramid-issuer";
+
+impl World {
+    /// Makes the service account `web`.
+    pub(crate) async fn account(&self) -> ServiceAccount {
+        self.create(json!({"metadata": {"name": "web"}})).await
+    }
+
+    /// Makes a pod of that account. There is no kubelet: it stays Pending.
+    pub(crate) async fn pod(&self, name: &str, annotations: &[&str]) -> Pod {
+        let annotations: Value = annotations.iter().map(|name| (*name, "*")).collect();
+        self.create(json!({
+            "metadata": {"name": name, "annotations": annotations},
+            "spec": {
+                "serviceAccountName": "web",
+                "containers": [{"name": "web", "image": "web:1"}],
+            },
+        }))
+        .await
+    }
+
+    /// Tells that the pod is in this phase, as its kubelet would.
+    pub(crate) async fn set_phase(&self, name: &str, phase: &str) {
+        let pods: Api<Pod> = self.api();
+        let change = Patch::Merge(json!({"status": {"phase": phase}}));
+        pods.patch_status(name, &PatchParams::default(), &change).await.unwrap();
+    }
+
+    /// A token of the account, as the API server gives it out; of a pod if one is named.
+    pub(crate) async fn token(&self, audience: &str, pod: Option<&Pod>) -> String {
+        let bound = pod.map(|pod| {
+            let Pod { metadata, .. } = pod;
+            json!({"kind": "Pod", "apiVersion": "v1", "name": metadata.name, "uid": metadata.uid})
+        });
+        let request = json!({
+            "metadata": {},
+            "spec": {"audiences": [audience], "boundObjectRef": bound, "expirationSeconds": 600},
+        });
+        let request: TokenRequest = serde_json::from_value(request).unwrap();
+        let accounts: Api<ServiceAccount> = self.api();
+        let answer = accounts.create_token_request("web", &PostParams::default(), &request).await;
+        answer.unwrap().status.unwrap().token
+    }
+
+    /// A token of the account as it would be if it had been given out at another time. Unit: seconds
+    /// from now on.
+    pub(crate) fn signed_token(&self, account: &ServiceAccount, from: i64, to: i64) -> String {
+        let now = i64::try_from(SystemClock.wall_ms() / 1000).unwrap();
+        let claims = json!({
+            "sub": format!("system:serviceaccount:{}:web", self.namespace),
+            "aud": [AUDIENCE],
+            "iat": now + from,
+            "nbf": now + from,
+            "exp": now + to,
+            "kubernetes.io": {
+                "namespace": self.namespace,
+                "serviceaccount": {"name": "web", "uid": account.metadata.uid},
+            },
+        });
+        self.server.sign_token(&claims).unwrap()
+    }
 }

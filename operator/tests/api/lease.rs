@@ -15,8 +15,8 @@ use tokio::sync::Barrier;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::wire::{Way, Wire};
 use crate::world::{SOON, World};
+use crate::world::{Way, Wire};
 
 /// Longer than any test.
 const DURATION: Duration = Duration::from_secs(3600);

@@ -15,7 +15,4 @@ mod issuer;
 mod lease;
 mod program;
 mod silence;
-mod tokens;
-mod unreadable;
-mod wire;
 mod world;

@@ -5,14 +5,10 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
-mod anybody;
 mod certificates;
-mod chains;
 mod channel;
-mod clocks;
 mod directories;
 mod forge;
+mod handshake;
 mod reload;
-mod side_by_side;
-mod versions;
 mod world;

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Kinds;
 use super::triggers::{StreamTriggers, SubscriptionTriggers, WriterTriggers};
-use crate::lean::{make_bare, make_lean_stream, make_lean_writer, pages};
+use crate::kubernetes::{make_bare, make_lean_stream, make_lean_writer, pages};
 
 pub(super) async fn streams(
     kinds: Arc<Kinds>,

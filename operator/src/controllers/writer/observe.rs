@@ -35,7 +35,7 @@ use super::quantity;
 use crate::admin;
 use crate::context::Context;
 use crate::controllers::kinds::writers::{WriterName, allows};
-use crate::lean::PAGE_LEN;
+use crate::kubernetes::PAGE_LEN;
 
 /// What one pass of the controller has done so far.
 #[derive(Clone, Copy, Debug, Default)]

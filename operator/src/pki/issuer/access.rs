@@ -14,7 +14,7 @@ use pyramid_crds::stream::{ANY_ACCOUNT, Account};
 use pyramid_crds::{Stream, Subscription};
 use tokio_util::sync::CancellationToken;
 
-use crate::lean::pages;
+use crate::kubernetes::pages;
 
 /// What was read, or that it cannot be read: then it names nobody.
 type Guarded<K> = DeserializeGuard<K>;

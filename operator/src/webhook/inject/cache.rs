@@ -11,7 +11,7 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use pyramid_crds::Subscription;
 
 use super::{Standing, Subscriptions};
-use crate::lean::{make_bare, pages};
+use crate::kubernetes::{make_bare, pages};
 
 /// One that cannot be read is there all the same.
 type Guarded = DeserializeGuard<Subscription>;

@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 use crate::settings;
 
 use super::annotations::{Amounts, Asked};
-use super::quantity::Quantity;
 use super::refusal::Refusal;
+use crate::kubernetes::quantity::Quantity;
 
 /// Its name. Nobody else's container may have it.
 pub(crate) const CONTAINER: &str = "pyramid-pusher";

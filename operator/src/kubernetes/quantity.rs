@@ -10,11 +10,11 @@ const NANO: u128 = 1_000_000_000;
 
 /// An amount. Unit: billionths of a CPU or of a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Quantity(u128);
+pub(crate) struct Quantity(u128);
 
 impl Quantity {
     /// Reads what an annotation says; `None`: it is not of this form, or absurdly large.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let number_len = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, suffix) = text.split_at_checked(number_len)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -29,12 +29,12 @@ impl Quantity {
     }
 
     /// Whether it is nothing.
-    pub(super) fn is_zero(self) -> bool {
+    pub(crate) fn is_zero(self) -> bool {
         self.0 == 0
     }
 
     /// Whether it is a whole number of bytes.
-    pub(super) fn is_whole(self) -> bool {
+    pub(crate) fn is_whole(self) -> bool {
         self.0.is_multiple_of(NANO)
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{CA_MANAGER, Context, said};
-use crate::lean::pages;
+use crate::kubernetes::pages;
 use crate::metrics::Controller;
 
 /// Name of the configuration.
