@@ -12,11 +12,9 @@ use pyramid_tls::Tls;
 use pyramid_tls::authority::{Request, Usage};
 use serde_json::json;
 
-use crate::connection::DATA_DIR;
-use crate::dev::certificates::{self, days};
-use crate::identity::Named;
-use crate::log_time;
-use crate::output::Output;
+use crate::dev_dir::DATA_DIR;
+use crate::dev_dir::certificates::{self, Named, days};
+use crate::output::{Output, format_time};
 
 /// How long a certificate lives unless said otherwise.
 const DAYS: u32 = 90;
@@ -92,8 +90,7 @@ pub(crate) fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
         life: days(life_days),
     };
     let not_after_ms = certificates::issue(&authority, &out, &request, &SystemClock)?;
-    let text =
-        format!("{} is now {identity}, until {}", out.display(), log_time::format(not_after_ms));
+    let text = format!("{} is now {identity}, until {}", out.display(), format_time(not_after_ms));
     let json = json!({
         "identity": identity.as_str(),
         "directory": out.display().to_string(),

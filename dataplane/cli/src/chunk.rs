@@ -11,9 +11,8 @@ use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
-use crate::log_time;
-use crate::output::{Format, Output, bytes, counted};
-use crate::stream::print_record;
+use crate::output::{Format, Output, bytes, counted, format_time};
+use crate::stream::read::print_record;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -207,7 +206,7 @@ fn to_text(outline: &Outline) -> String {
 }
 
 fn span(first_ms: u64, last_ms: u64) -> String {
-    format!("{} to {}", log_time::format(first_ms), log_time::format(last_ms))
+    format!("{} to {}", format_time(first_ms), format_time(last_ms))
 }
 
 fn to_json(outline: &Outline, verified: Option<&Verified>) -> Value {

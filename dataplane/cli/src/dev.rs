@@ -6,14 +6,13 @@
 //!
 //! Stop: the pusher, then the Writer. A second signal ends the process at once, which loses nothing
 //! that was acknowledged.
+//!
+//! What a starting `pyramid dev` tells its Writer: who it is, and what is subscribed.
+//!
+//! What a started `pyramid dev` says to people.
 
-mod banner;
-pub(crate) mod certificates;
-mod declare;
-pub(crate) mod folder;
-pub(crate) mod running;
-pub(crate) mod store;
-
+use std::fmt::Write;
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -24,28 +23,27 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use pyramid_protocol::limits::PUSHER_BYTES_MAX;
 use pyramid_protocol::net::TcpConnect;
-use pyramid_protocol::{StreamName, SystemClock};
+use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::{Entropy, StreamName, SystemClock, SystemEntropy};
 use pyramid_sidecar::config::Timing;
 use pyramid_sidecar::health::Readiness;
+use pyramid_storage::ClusterId;
 use pyramid_telemetry::logs::{self, LogFormat};
 use pyramid_tls::Tls;
 use pyramid_writer::config::{ClaimArgs, Config, LimitArgs, ReplicaArgs, WaitArgs};
-use pyramid_writer::log::data_dir;
 use pyramid_writer::log::disk::Volume;
-use pyramid_writer::log::wal;
+use pyramid_writer::log::{data_dir, wal};
 use pyramid_writer::replica::{self, Addresses, Environment};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::certificates::Certificates;
-use self::folder::{Folder, IDENTITY};
-use self::running::Running;
-use self::store::Store;
-use crate::connection::DATA_DIR;
-use crate::connection::admin::{Admin, Caller};
-use crate::output::{Closed, Output, remark};
+use crate::admin::{Admin, Caller, Put, again, new, own_rights, refused};
+use crate::dev_dir::certificates::{self, Certificates};
+use crate::dev_dir::store::{self, Store};
+use crate::dev_dir::{DATA_DIR, Folder, IDENTITY, Running};
+use crate::output::{Closed, Output, remark, shell_word};
 use crate::signals::{INTERRUPTED, Signals};
 
 /// Pushes of different streams that may be on their way at once.
@@ -329,7 +327,7 @@ impl Start<'_> {
         let caller = Caller::Dev { user: certificates::user(&trust_domain)? };
         let connect = Arc::new(operator.connect(Arc::new(TcpConnect)));
         let calls = Admin::open(connect, &admin.to_string(), caller).await?;
-        let declared = declare::declare(calls, folder, &trust_domain, subscribe).await?;
+        let declared = declare(calls, folder, &trust_domain, subscribe).await?;
         let config = pyramid_sidecar::Config {
             writers: vec![writer.to_string()],
             subscriptions: subscribe
@@ -384,7 +382,7 @@ impl Start<'_> {
                 running.tls.display()
             ));
         }
-        match output.say(&banner::text(&running, folder, subscribe, &declared), &running) {
+        match output.say(&banner(&running, folder, subscribe, &declared), &running) {
             // Whoever started it may have closed its output; that is no reason to stop.
             Err(error) if error.is::<Closed>() => Ok(()),
             said => said,
@@ -494,6 +492,150 @@ impl Parts {
         while self.certificates.join_next().await.is_some() {}
         outcome
     }
+}
+
+/// What was found or made.
+struct Declared {
+    cluster_id: ClusterId,
+    /// Streams that did not exist.
+    created: Vec<StreamName>,
+}
+
+/// Founds the cluster of a new directory, gives the user rights on streams that do not know it yet, creates
+/// missing streams, declares the subscriptions.
+async fn declare(
+    mut admin: Admin,
+    folder: &Folder,
+    trust_domain: &str,
+    subscribe: &[Subscribed],
+) -> anyhow::Result<Declared> {
+    if admin.cluster_id.is_empty() {
+        // The identity is written last and whole, so a crash leaves a founded directory or an empty
+        // one, for which any id is as good.
+        let mut cluster_id = [0; ClusterId::LEN];
+        SystemEntropy.fill(&mut cluster_id);
+        admin.cluster_id = cluster_id.to_vec().into();
+        let request = pb::BootstrapRequest { cluster_id: admin.cluster_id.clone() };
+        let founded = admin.calls.bootstrap(request).await.map_err(refused);
+        founded.context("found the cluster of the new data directory")?;
+    }
+    let cluster_id = ClusterId::from_slice(&admin.cluster_id)
+        .context("the Writer has a cluster id that is not 16 bytes")?;
+    if folder.rights_due.exists() {
+        give_rights(&mut admin)
+            .await
+            .context("give the user rights on the streams that are there")?;
+        fs::remove_file(&folder.rights_due)
+            .with_context(|| format!("remove {}", folder.rights_due.display()))?;
+    }
+    let mut created = Vec::new();
+    for Subscribed { stream, .. } in subscribe {
+        if create_if_missing(&mut admin, stream).await? {
+            created.push(stream.clone());
+        }
+    }
+    if subscribe.is_empty() {
+        return Ok(Declared { cluster_id, created });
+    }
+    let pusher = certificates::pusher(trust_domain)?.as_str().to_owned();
+    let subscriptions = subscribe.iter().map(|subscribed| pb::PutSubscription {
+        object: Some(pb::ObjectRef { uid: subscribed.name(), generation: 1, ..Default::default() }),
+        name: subscribed.name(),
+        streams: vec![subscribed.stream.to_string()],
+        start_from: pb::StartFrom::Earliest.into(),
+        paused: false,
+        mode: pb::DeliveryMode::Broadcast.into(),
+        ack_timeout_ms: 0,
+        service_accounts: vec![pusher.clone()],
+    });
+    let request = pb::PutSubscriptionsRequest {
+        cluster_id: admin.cluster_id.clone(),
+        subscriptions: subscriptions.collect(),
+    };
+    let put = admin.calls.put_subscriptions(request).await.map_err(refused)?.into_inner();
+    for (subscribed, result) in subscribe.iter().zip(put.results) {
+        if let Some(refusal) = result.refused {
+            let error = anyhow!(refusal.message);
+            return Err(error.context(format!("--subscribe {}", subscribed.stream)));
+        }
+    }
+    Ok(Declared { cluster_id, created })
+}
+
+/// Whether it was created. Settings and rights of a stream that exists stay as they are.
+async fn create_if_missing(admin: &mut Admin, stream: &StreamName) -> anyhow::Result<bool> {
+    let mut rights = pb::StreamRights::default();
+    own_rights(&mut rights, admin.caller())?;
+    let put = new(format!("dev-{stream}"), stream, pb::StreamSettings::default(), rights);
+    match admin.put_stream(put).await.context("create a subscribed stream")? {
+        Put::Done { created, .. } => Ok(created),
+        Put::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
+        Put::Refused(refusal) => {
+            bail!("create the subscribed stream {stream}: {}", refusal.message)
+        }
+    }
+}
+
+/// Gives the user, as to streams that it creates, rights on every stream. Others keep theirs.
+async fn give_rights(admin: &mut Admin) -> anyhow::Result<()> {
+    for object in admin.configured("stream").await? {
+        let name: StreamName = object.name.parse()?;
+        let Some(config) = admin.stream_config(&name).await? else { continue };
+        let mut rights = config.rights.unwrap_or_default();
+        own_rights(&mut rights, admin.caller())?;
+        let (Some(stream), Some(object)) = (config.stream, config.object) else { continue };
+        let put = again(&name, stream.settings, object, rights);
+        if let Put::Refused(refusal) = admin.put_stream(put).await? {
+            bail!("{name}: {}", refusal.message);
+        }
+    }
+    Ok(())
+}
+
+/// Where everything is, and what to type next.
+fn banner(
+    running: &Running,
+    folder: &Folder,
+    subscribe: &[Subscribed],
+    declared: &Declared,
+) -> String {
+    let mut text = String::from("Pyramid is ready.\n\n");
+    let mut row = |name: &str, value: &str| {
+        writeln!(text, "  {name:<8}{value}").expect("a String takes all that is written");
+    };
+    row("Writer", &running.writer.to_string());
+    row("Admin", &running.admin.to_string());
+    row("Local", &format!("{}  for applications, through the pusher", running.local));
+    for (of, address) in [("Writer", running.ops), ("pusher", running.pusher_ops)] {
+        if let Some(address) = address {
+            row("Metrics", &format!("http://{address}/metrics  of the {of}"));
+        }
+    }
+    let data = folder.path.display();
+    row("Data", &format!("{data}  (the log, the key of chunks in kek, certificates in tls/)"));
+    row("Chunks", &running.object_store);
+    for subscribed in subscribe {
+        let created = if declared.created.contains(&subscribed.stream) { ", created" } else { "" };
+        let value = format!("stream {}{created} → {}", subscribed.stream, subscribed.application());
+        row("Push", &value);
+    }
+    let stream = subscribe.first().map_or("orders", |subscribed| subscribed.stream.as_str());
+    let stream = shell_word(stream);
+    // Commands look into the same directory that this one takes if none is given.
+    if Path::new(DATA_DIR).canonicalize().ok().as_ref() == Some(&folder.path) {
+        text.push_str("\nIn another terminal, in the same folder:\n\n");
+    } else {
+        text.push_str("\nIn another terminal:\n\n");
+        let path = folder.path.display().to_string();
+        text.push_str(&format!("  export PYRAMID_DATA_DIR={}\n", shell_word(&path)));
+    }
+    if subscribe.is_empty() {
+        text.push_str(&format!("  pyramid stream create {stream}\n"));
+    }
+    text.push_str(&format!(
+        "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  pyramid stream read {stream}\n\nCtrl-C stops it."
+    ));
+    text
 }
 
 #[cfg(test)]

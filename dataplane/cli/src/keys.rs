@@ -14,8 +14,8 @@ use pyramid_storage::Keks;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::connection::admin::Admin;
-use crate::connection::{self, refused};
+use crate::admin::{Admin, refused};
+use crate::connection;
 use crate::output::{Format, Output, remark, table};
 
 /// How often the Writer is asked how far it is.

@@ -11,7 +11,11 @@
 //!
 //! Exit codes: 0 done, 1 refused or failed, 2 the command line is wrong, 130 interrupted before it was
 //! done; of [`verify`] and [`recover`] also 74. A reader that closes the pipe has seen enough: that is no failure.
+//!
+//! `pyramid completion`: what makes a shell complete this command.
 
+mod admin;
+mod backend;
 mod bench;
 mod certificate;
 mod chunk;
@@ -20,16 +24,13 @@ mod cluster;
 #[cfg(not(feature = "kubernetes"))]
 #[path = "no_cluster.rs"]
 mod cluster;
-mod completion;
 mod connection;
 mod dev;
-mod identity;
+mod dev_dir;
 #[cfg(feature = "kubernetes")]
 mod install_check;
 mod keys;
-mod log_time;
 mod output;
-mod progress;
 mod recover;
 mod signals;
 mod stream;
@@ -39,7 +40,8 @@ mod verify;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
+use clap_complete::Shell;
 
 use crate::output::{Closed, Format, Output};
 use crate::signals::{INTERRUPTED, Interrupted};
@@ -111,7 +113,7 @@ enum Command {
     /// Measure how fast a Writer is.
     Bench(Box<bench::Args>),
     /// Print what makes a shell complete this command.
-    Completion(completion::Args),
+    Completion(CompletionArgs),
 }
 
 fn main() -> ExitCode {
@@ -135,7 +137,7 @@ fn main() -> ExitCode {
             Command::InstallCheck(args) => Box::pin(install_check::run(args, &mut output)).await,
             Command::Certificate(command) => certificate::run(command, &mut output),
             Command::Chunk(command) => chunk::run(command, &mut output).await,
-            Command::Completion(args) => completion::run(&args, &mut output),
+            Command::Completion(args) => print_completion(&args, &mut output),
         };
         done.map(|()| 0)
     });
@@ -160,4 +162,24 @@ fn fail(error: &anyhow::Error) -> ExitCode {
         of_writer
             .map_or_else(|| verify::exit_code(error), pyramid_writer::replica::Error::exit_code),
     )
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid completion bash > ~/.local/share/bash-completion/completions/pyramid
+  pyramid completion zsh > ~/.zfunc/_pyramid   with ~/.zfunc in fpath
+  pyramid completion fish > ~/.config/fish/completions/pyramid.fish")]
+struct CompletionArgs {
+    /// Which shell.
+    #[arg(value_name = "SHELL")]
+    shell: Shell,
+}
+
+/// Prints the shell's script, in whatever format: it is for the shell.
+fn print_completion(args: &CompletionArgs, output: &mut Output) -> anyhow::Result<()> {
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, &mut Args::command(), "pyramid", &mut script);
+    output.line(script.trim_ascii_end())?;
+    output.flush()
 }

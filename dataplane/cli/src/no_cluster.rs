@@ -7,7 +7,6 @@ use pyramid_protocol::pb::v1 as pb;
 
 use crate::connection::Target;
 use crate::output::Output;
-use crate::sub::Subscription;
 
 /// No flags.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -67,10 +66,6 @@ impl Cluster {
     }
 
     pub(crate) async fn remove_stream(&self, _: &StreamName, _: &mut Output) -> anyhow::Result<()> {
-        match *self {}
-    }
-
-    pub(crate) async fn list_subscriptions(&self) -> anyhow::Result<Vec<Subscription>> {
         match *self {}
     }
 }

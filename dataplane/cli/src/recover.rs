@@ -2,8 +2,8 @@
 //!
 //! What is recovered, and how, is decided in `pyramid_writer::objects::recover`. Here are the files beside it that a
 //! `pyramid dev` needs: its key file, and what it remembers of its object store.
-
-mod print;
+//!
+//! What was recovered, for people and for programs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,14 +16,16 @@ use pyramid_writer::config::ObjectArgs;
 use pyramid_writer::log::data_dir::{self, Contents, DataDir, Identity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::wal;
-use pyramid_writer::objects::recover::{Error, Options, Progress, Recovery, Report, Source};
+use pyramid_writer::objects::recover::{
+    Error, LostStream, Options, Progress, Recovery, Report, Source,
+};
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::connection::DATA_DIR;
-use crate::dev::{folder, store};
-use crate::output::{Output, shell_word, unless_closed};
+use crate::dev_dir::{self, DATA_DIR, store};
+use crate::output::{self, Format, Output, counted, format_time, shell_word, table, unless_closed};
 use crate::signals::{Interrupt, Interrupted};
-use crate::{progress, verify};
+use crate::verify;
 
 /// Something is missing in the object store.
 const INCOMPLETE: u8 = 1;
@@ -109,7 +111,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     }
     let store = settings.open().await.map_err(anyhow::Error::from).context(verify::Unreadable)?;
     let report = bucket.build(store, &args, &prefix).await?;
-    unless_closed(print::report(&report, &bucket.names, Some(&next_command(&args)), output))?;
+    unless_closed(print_report(&report, &bucket.names, Some(&next_command(&args)), output))?;
     Ok(0)
 }
 
@@ -149,7 +151,7 @@ impl Bucket {
             Ok((recovery, report, expected))
         })
         .await?;
-        unless_closed(print::report(&report, &self.names, None, output))?;
+        unless_closed(print_report(&report, &self.names, None, output))?;
         let code = if report.is_whole() { 0 } else { INCOMPLETE };
         if !verifies {
             return Ok(code);
@@ -165,7 +167,7 @@ impl Bucket {
         args: &Args,
         prefix: &str,
     ) -> anyhow::Result<Report> {
-        let locked = folder::lock(&args.data_dir).await?;
+        let locked = dev_dir::lock(&args.data_dir).await?;
         let path = &locked.path;
         let disk = RealDisk::open(path).context("open the data directory")?;
         let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
@@ -180,7 +182,7 @@ impl Bucket {
             }
             store::remember(path, args.object_store.as_deref(), prefix)?;
             // Streams that no snapshot names come back without rights.
-            folder::write(&path.join(folder::RIGHTS_DUE), b"")?;
+            dev_dir::write(&path.join(dev_dir::RIGHTS_DUE), b"")?;
             let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
             let wal = wal::Config::new(bytes_max, 0);
             recovery.run(&mut directory, &wal).await.map_err(explain)
@@ -195,7 +197,7 @@ where
     W: Future<Output = anyhow::Result<T>>,
 {
     let (progress, mut changes) = watch::channel(Progress::default());
-    let (line, interrupt) = (progress::Progress::steps(), Interrupt::listen()?);
+    let (line, interrupt) = (output::Progress::steps(), Interrupt::listen()?);
     let mut work = Box::pin(work(progress));
     let mut step = None;
     loop {
@@ -233,7 +235,7 @@ fn keep_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
         return Ok(());
     }
     let copy = |from: &Path, to: &Path| {
-        let written = fs::read(from).and_then(|key| folder::write(to, &key));
+        let written = fs::read(from).and_then(|key| dev_dir::write(to, &key));
         written.with_context(|| format!("copy {} to {}", from.display(), to.display()))
     };
     if !from.is_dir() {
@@ -272,4 +274,103 @@ fn next_command(args: &Args) -> String {
         value.as_ref().map(|value| format!(" {flag} {}", shell_word(value)))
     });
     format!("pyramid dev{}", given.collect::<String>())
+}
+
+/// Prints it. `next` is the command that starts the Writer; `None`: nothing was changed.
+fn print_report(
+    report: &Report,
+    names: &ObjectNames,
+    next: Option<&str>,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    match output.format() {
+        Format::Json => output.json(&to_json(report, names, next))?,
+        Format::Text => {
+            for line in to_text(report, names, next) {
+                output.line(line)?;
+            }
+        }
+    }
+    output.flush()
+}
+
+fn to_text(report: &Report, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
+    let time = |ms: Option<u64>| ms.map_or_else(|| "-".to_owned(), format_time);
+    let rows: Vec<Vec<String>> = report
+        .streams
+        .iter()
+        .map(|stream| {
+            vec![
+                stream.name.clone(),
+                time(stream.newest_ms),
+                stream.first_offset.to_string(),
+                stream.next_offset.to_string(),
+            ]
+        })
+        .collect();
+    let mut lines = table(2, &["STREAM", "NEWEST RECORD", "FIRST", "NEXT"], &rows);
+    lines.push(String::new());
+    for stream in &report.streams {
+        lines.extend(stream.losses().iter().map(|loss| format!("{}: {loss}", stream.name)));
+    }
+    lines.extend(report.lost_streams.iter().map(lost));
+    for snapshot in &report.unreadable_snapshots {
+        lines.push(format!("an older snapshot was used: {}", snapshot.reason));
+    }
+    let streams = counted(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
+    let cluster_id = names.cluster_id();
+    lines.push(match next {
+        Some(_) => {
+            format!("recovered {streams} of the cluster {cluster_id}, epoch {}", report.epoch)
+        }
+        None => format!("would recover {streams} of the cluster {cluster_id}"),
+    });
+    lines.push(
+        "Records that were appended behind the newest ones and had not been shipped are not in the object \
+         store."
+            .to_owned(),
+    );
+    lines.extend(next.map(|next| format!("Start the Writer: {next}")));
+    lines
+}
+
+fn lost(stream: &LostStream) -> String {
+    let name = stream
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("the stream with the id {}", stream.stream_id));
+    format!("{name} is lost: no key opens it, or it was deleted; its objects stay where they are")
+}
+
+fn to_json(report: &Report, names: &ObjectNames, next: Option<&str>) -> Value {
+    let streams = report.streams.iter().map(|stream| {
+        let missing = stream.missing.iter();
+        let missing =
+            missing.map(|range| json!({"from": range.start.get(), "to": range.end.get()}));
+        json!({
+            "name": stream.name,
+            "stream_id": stream.stream_id.get(),
+            "first_offset": stream.first_offset.get(),
+            "next_offset": stream.next_offset.get(),
+            "newest_time_ms": stream.newest_ms,
+            "missing": missing.collect::<Vec<_>>(),
+            "known_offset": stream.known_offset.get(),
+        })
+    });
+    let lost = report.lost_streams.iter();
+    let lost = lost.map(|lost| json!({"name": lost.name, "stream_id": lost.stream_id.get()}));
+    let unreadable = report.unreadable_snapshots.iter();
+    let unreadable =
+        unreadable.map(|one| json!({"object": one.key.to_string(), "reason": one.reason}));
+    json!({
+        "recovered": next.is_some(),
+        "complete": report.is_whole(),
+        "cluster_id": names.cluster_id().to_string(),
+        "epoch": report.epoch,
+        "snapshot": report.snapshot.as_ref().map(ToString::to_string),
+        "unreadable_snapshots": unreadable.collect::<Vec<_>>(),
+        "streams": streams.collect::<Vec<_>>(),
+        "lost_streams": lost.collect::<Vec<_>>(),
+        "next": next,
+    })
 }

@@ -1,20 +1,14 @@
 //! `pyramid stream`: what can be done with streams.
 
 mod append;
-mod batches;
 pub(crate) mod control;
-mod headers;
-mod info;
 mod input;
-mod read;
-mod retention;
-pub(crate) mod rights;
+pub(crate) mod read;
+mod rights;
 
 use clap::Subcommand;
 
-pub(crate) use self::read::print_record;
-
-use crate::connection::Places;
+use crate::backend::Places;
 use crate::output::Output;
 
 #[derive(Debug, clap::Args)]
@@ -45,9 +39,9 @@ enum Command {
     /// Create a stream.
     Create(control::CreateArgs),
     /// List streams.
-    Ls(info::ListArgs),
+    Ls(control::ListArgs),
     /// Show one stream.
-    Info(info::InfoArgs),
+    Info(control::InfoArgs),
     /// Append records: the arguments, or the lines of a file or of standard input.
     Append(append::Args),
     /// Print records from an offset or a time on.
@@ -59,7 +53,7 @@ enum Command {
     /// Give up the records below an offset: they can no longer be read.
     Trim(control::TrimArgs),
     /// Say how long records are kept.
-    Keep(retention::KeepArgs),
+    Keep(control::KeepArgs),
     /// Show who may append to a stream, read and manage it.
     Rights(rights::RightsArgs),
     /// Give rights on a stream.
@@ -79,14 +73,14 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { places, command } = args;
     match command {
         Command::Create(args) => control::create(args, places, output).await,
-        Command::Ls(args) => info::list(args, places, output).await,
-        Command::Info(args) => info::info(args, places, output).await,
+        Command::Ls(args) => control::list(args, places, output).await,
+        Command::Info(args) => control::info(args, places, output).await,
         Command::Append(args) => append::run(args, places, output).await,
         Command::Read(args) => read::read(args, places, output).await,
         Command::Tail(args) => read::tail(args, places, output).await,
         Command::Seal(args) => control::seal(args, places, output).await,
         Command::Trim(args) => control::trim(args, places, output).await,
-        Command::Keep(args) => retention::keep(args, places, output).await,
+        Command::Keep(args) => control::keep(args, places, output).await,
         Command::Rights(args) => rights::rights(args, places, output).await,
         Command::Grant(args) => rights::grant(args, places, output).await,
         Command::Revoke(args) => rights::revoke(args, places, output).await,

@@ -16,9 +16,7 @@ use pyramid_storage::{Chunk, ClusterId, ObjectNames, StreamKey};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::Measured;
-use super::figures::Latency;
-use super::load::value;
+use super::harness::{Latency, Measured, value};
 
 /// Each thing is done again and again for so long.
 const TIME: Duration = Duration::from_secs(1);

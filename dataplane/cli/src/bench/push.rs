@@ -23,13 +23,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::Measured;
-use super::figures::Latency;
-use super::load::value;
-use super::scratch::Scratch;
+use super::harness::{Latency, Measured, Scratch, value};
 use crate::connection::{ChunkArgs, Target};
-use crate::output::counted;
-use crate::progress::Progress;
+use crate::output::{Progress, counted};
 
 /// Appends without an answer. What is due beyond that waits, and its latency grows.
 const IN_FLIGHT_MAX: usize = 4096;

@@ -6,18 +6,19 @@ use std::time::Duration;
 use anyhow::bail;
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
-use pyramid_crds::condition::{find, types};
+use pyramid_crds::Stream;
+use pyramid_crds::condition::{self, find, types};
 use pyramid_crds::stream::{Retention, StreamSpec};
 use pyramid_crds::writer::Fate;
-use pyramid_crds::{Stream, condition};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{Bootstrap, other_streams};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::right::{Right, explain};
-use super::{Cluster, NotNamed};
+use super::connect::NotNamed;
+use super::{Cluster, Right, explain};
+use crate::connection::Target;
 use crate::output::{Output, remark};
 
 /// How long a new stream may take. The first one of a cluster waits for a Writer and its volume.
@@ -333,6 +334,30 @@ fn to_json(stream: &Stream) -> Value {
         "name": name.join("/"),
         "stream_id": status.stream_id.and_then(|id| id.parse::<u64>().ok()),
     })
+}
+
+impl Cluster {
+    /// The Writer of a stream, as the service account of this namespace reaches it, and the name
+    /// that the stream has there.
+    ///
+    /// # Errors
+    ///
+    /// There is no such stream, or not yet, or not for this caller.
+    pub(crate) async fn target_of(
+        &self,
+        name: &StreamName,
+    ) -> anyhow::Result<(Target, StreamName)> {
+        let (namespace, own) = self.place(name);
+        let full: StreamName = format!("{namespace}/{own}").parse()?;
+        if let Some(known) = self.known().await?
+            && let Some(writer) = known.bootstrap.writer_of(full.as_str())
+            && let Some(address) = known.bootstrap.writers.get(writer)
+            && !is_undeclared(self, namespace, own).await
+        {
+            return Ok((self.target(&known, address).await?, full));
+        }
+        bail!("{}", why_not(self, name).await?)
+    }
 }
 
 #[cfg(test)]

@@ -12,10 +12,9 @@ use pyramid_protocol::{Batch, Offset, StreamName};
 use pyramid_storage::Fetcher;
 use serde_json::{Map, Value};
 
-use crate::connection::{ChunkArgs, Places, Remedy, explain_refusal};
-use crate::log_time;
-use crate::output::{Closed, Format, Output, put_bytes, remark};
-use crate::progress::Progress;
+use crate::backend::Places;
+use crate::connection::{ChunkArgs, Remedy, explain_refusal};
+use crate::output::{Closed, Format, Output, Progress, parse_time, put_bytes, remark};
 use crate::signals::{Interrupt, Interrupted};
 
 /// A read that does not follow gives up after so long without a connection.
@@ -39,7 +38,7 @@ pub(super) struct ReadArgs {
     from: Option<u64>,
 
     /// Begin with what was appended at this time or later: RFC 3339, or milliseconds since 1970.
-    #[arg(long, value_name = "TIME", value_parser = log_time::parse, conflicts_with = "last")]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "last")]
     from_time: Option<u64>,
 
     /// Begin so many records before the end.

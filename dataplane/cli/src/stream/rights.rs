@@ -4,13 +4,14 @@
 //! back one generation higher, if nobody else was faster; else it begins again.
 
 use anyhow::{Context, bail};
+use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use pyramid_protocol::{SpiffeId, StreamName};
 use serde_json::{Value, json};
 
-use crate::connection::admin::{Admin, Put};
-use crate::connection::{Places, explain_missing};
-use crate::identity::Named;
+use crate::admin::{Admin, Put, add, again};
+use crate::backend::Places;
+use crate::connection::explain_missing;
+use crate::dev_dir::certificates::Named;
 use crate::output::{Format, Output};
 
 /// How often a change begins again because somebody else was faster.
@@ -106,24 +107,8 @@ impl Listed {
     }
 }
 
-/// Gives an identity all rights.
-pub(crate) fn give_all(rights: &mut pb::StreamRights, identity: &SpiffeId) {
-    let all = [identity.as_str().to_owned()];
-    let pb::StreamRights { appenders, readers, managers } = rights;
-    [appenders, readers, managers].into_iter().for_each(|list| add(list, &all));
-}
-
 /// What a change does to the rights of a stream.
 type Change = fn(&mut Vec<String>, &[String]);
-
-/// Adds those that are missing.
-pub(crate) fn add(list: &mut Vec<String>, more: &[String]) {
-    for identity in more {
-        if !list.contains(identity) {
-            list.push(identity.clone());
-        }
-    }
-}
 
 fn remove(list: &mut Vec<String>, gone: &[String]) {
     list.retain(|identity| !gone.contains(identity));
@@ -204,23 +189,6 @@ pub(super) async fn redeclare(
     bail!("others change the stream {name} all the time; try again")
 }
 
-/// The declaration of a stream that has these settings and rights from now on.
-pub(crate) fn again(
-    name: &StreamName,
-    settings: Option<pb::StreamSettings>,
-    object: pb::ObjectRef,
-    rights: pb::StreamRights,
-) -> pb::PutStream {
-    let next = pb::ObjectRef { generation: object.generation.saturating_add(1), ..object.clone() };
-    pb::PutStream {
-        object: Some(next),
-        name: name.to_string(),
-        settings,
-        rights: Some(rights),
-        expected: Some(object),
-    }
-}
-
 async fn declared(
     admin: &mut Admin,
     name: &StreamName,
@@ -260,6 +228,7 @@ fn to_json(name: &StreamName, rights: &pb::StreamRights) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::give_all;
 
     fn ids(names: &[&str]) -> Vec<String> {
         names.iter().map(|name| format!("spiffe://td/{name}")).collect()

@@ -1,8 +1,7 @@
 //! Commands against a real API server, which has no controllers: what they ask of it, and what they
 //! say when something is missing. `make api-tools` builds it.
 
-mod kubelet;
-mod way;
+mod data_path;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -21,8 +20,8 @@ use pyramid_e2e::process::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use self::way::Way;
-use crate::running::{Ended, Lines, Running, command, run};
+use self::data_path::Way;
+use crate::harness::{Ended, Lines, Running, command, run};
 
 /// The API server fills itself at its start.
 const SOON: Duration = Duration::from_secs(120);
@@ -303,7 +302,7 @@ async fn records(world: &World) {
 
     let checked = world.run(&["install-check"]);
     assert!(checked.stdout.contains("ok      issuer    it gives certificates\n"), "{checked:?}");
-    let key = way::key(&world.home.path().join(".cache"));
+    let key = data_path::key(&world.home.path().join(".cache"));
     assert_eq!(std::fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
     let error = world.run(&["stream", "info", "orders", "--service-account", "web"]).failed(1);
     assert!(error.contains("no service account web in namespace shop; choose another"), "{error}");

@@ -2,6 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
 mod cluster;
-#[path = "../command/running.rs"]
+#[path = "../command/harness.rs"]
 #[allow(dead_code, reason = "the other suite uses all of it")]
-mod running;
+mod harness;

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::running::{Dev, Running, command, run};
+use crate::harness::{Dev, Running, command, run};
 
 fn measured(dev: &Dev, arguments: &[&str]) -> Value {
     let measured = run(dev.command(["bench", "--output", "json"]).args(arguments)).json().remove(0);

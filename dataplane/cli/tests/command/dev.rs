@@ -1,5 +1,10 @@
 //! `pyramid dev`: starts, stops, crashes, pushes.
+//!
+//! `pyramid dev --object-store`: what is wrong with a store is said at the start.
 
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +18,7 @@ use pyramid_protocol::{Batch, Entropy, SeededEntropy};
 use serde_json::Value;
 use tonic::{Request, Response, Status};
 
-use crate::running::{DEADLINE, Dev, Running, run, text};
+use crate::harness::{DEADLINE, Dev, Lines, Running, command, run, text};
 
 #[test]
 fn what_was_acknowledged_outlives_kill_9() {
@@ -65,14 +70,14 @@ fn what_is_stored_is_read_also_when_the_file_for_other_commands_cannot_be_writte
 #[test]
 fn a_clean_end_says_so() {
     let other = tempfile::tempdir().unwrap();
-    let mut command = crate::running::command();
+    let mut command = command();
     command.arg("dev").arg("--data-dir").arg(other.path());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     for port in ["--listen", "--admin-listen", "--local-listen"] {
         command.args([port, "127.0.0.1:0"]);
     }
     let mut child = command.spawn().unwrap();
-    let lines = crate::running::Lines::new(child.stdout.take().unwrap());
+    let lines = Lines::new(child.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let pid = nix::unistd::Pid::from_raw(child.id().try_into().unwrap());
     nix::sys::signal::kill(pid, Signal::SIGTERM).unwrap();
@@ -87,7 +92,7 @@ fn a_first_start_that_fails_reports_the_cause() {
     std::fs::write(other.path().join("dev.lock"), "").unwrap();
     // The last file of a new directory cannot be written.
     std::fs::create_dir(other.path().join("identity.tmp")).unwrap();
-    let mut dev = crate::running::command();
+    let mut dev = command();
     dev.arg("dev").arg("--data-dir").arg(other.path());
     for port in ["--listen", "--admin-listen", "--local-listen"] {
         dev.args([port, "127.0.0.1:0"]);
@@ -99,7 +104,7 @@ fn a_first_start_that_fails_reports_the_cause() {
 #[test]
 fn the_soft_limit_of_open_files_is_raised_to_the_hard_one() {
     let other = tempfile::tempdir().unwrap();
-    let mut dev = crate::running::command();
+    let mut dev = command();
     dev.arg("dev").arg("--data-dir").arg(other.path());
     for port in ["--listen", "--admin-listen", "--local-listen"] {
         dev.args([port, "127.0.0.1:0"]);
@@ -114,7 +119,7 @@ fn the_soft_limit_of_open_files_is_raised_to_the_hard_one() {
         };
     }
     let mut running = Running(limited.spawn().unwrap());
-    let lines = crate::running::Lines::new(running.0.stdout.take().unwrap());
+    let lines = Lines::new(running.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", running.0.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
@@ -125,14 +130,14 @@ fn the_soft_limit_of_open_files_is_raised_to_the_hard_one() {
 #[tokio::test]
 async fn nobody_has_to_read_what_it_says() {
     let other = tempfile::tempdir().unwrap();
-    let mut command = crate::running::command();
+    let mut command = command();
     command.arg("dev").arg("--data-dir").arg(other.path()).stdout(Stdio::piped());
     for port in ["--listen", "--admin-listen", "--local-listen"] {
         command.args([port, "127.0.0.1:0"]);
     }
     let mut running = Running(command.spawn().unwrap());
     drop(running.0.stdout.take());
-    let mut list = crate::running::command();
+    let mut list = command();
     list.args(["stream", "ls", "--output", "json"]).env("PYRAMID_DATA_DIR", other.path());
     let ready = async {
         let mut look = tokio::time::interval(Duration::from_millis(10));
@@ -164,7 +169,7 @@ fn a_port_that_is_taken_is_named() {
     let taken = dev.ready["writer"].as_str().unwrap();
     let other = tempfile::tempdir().unwrap();
     for flag in ["--listen", "--admin-listen", "--local-listen"] {
-        let mut command = crate::running::command();
+        let mut command = command();
         command.arg("dev").arg("--data-dir").arg(other.path());
         for port in ["--listen", "--admin-listen", "--local-listen"] {
             command.args([port, if port == flag { taken } else { "127.0.0.1:0" }]);
@@ -191,7 +196,7 @@ async fn five_imports_and_six_readers_stay_within_the_smallest_memory_limit() {
     const LINES: usize = 24_000;
     const LINE_BYTES: usize = 1_000;
     let folder = tempfile::tempdir().unwrap();
-    let mut small = crate::running::command();
+    let mut small = command();
     small.arg("dev").arg("--data-dir").arg(folder.path().join("data"));
     let less = (MEMORY_BYTES - 1).to_string();
     let error = run(small.args(["--memory-bytes-max", &less])).failed(1);
@@ -299,4 +304,95 @@ async fn subscribed_streams_are_created_and_pushed_to_their_applications() {
     };
     let pushed = tokio::time::timeout(DEADLINE, pushed).await.unwrap();
     assert_eq!(pushed, [vec!["tea", "coffee"], vec!["left"]]);
+}
+
+/// `pyramid dev` on a bucket at this endpoint.
+fn dev_at(folder: &Path, endpoint: &str) -> Command {
+    let credentials = folder.join("credentials");
+    std::fs::create_dir_all(&credentials).unwrap();
+    std::fs::write(credentials.join("accessKeyId"), "a").unwrap();
+    std::fs::write(credentials.join("secretAccessKey"), "b").unwrap();
+    let mut command = command();
+    command.args(["dev", "--object-store", "s3://orders", "--s3-endpoint", endpoint]);
+    command.args(["--s3-credentials", text(&credentials), "--data-dir"]).arg(folder.join("data"));
+    for port in ["--listen", "--admin-listen", "--local-listen"] {
+        command.args([port, "127.0.0.1:0"]);
+    }
+    command
+}
+
+#[test]
+fn a_store_that_refuses_ends_the_start_with_its_flag() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchBucket</Code>\
+                    <Message>The specified bucket does not exist</Message></Error>";
+        for stream in listener.incoming() {
+            let mut stream = stream.unwrap();
+            drop(stream.read(&mut [0; 4096]));
+            let length = body.len();
+            let head = format!(
+                "HTTP/1.1 404 Not Found\r\nContent-Type: application/xml\r\nContent-Length: \
+                 {length}\r\nConnection: close\r\n\r\n"
+            );
+            drop(
+                stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(body.as_bytes())),
+            );
+        }
+    });
+    let folder = tempfile::tempdir().unwrap();
+    let error = run(&mut dev_at(folder.path(), &endpoint)).failed(1);
+    assert!(error.starts_with("error: --object-store s3://orders at http://127.0.0.1:"), "{error}");
+    assert!(error.contains("bucket"), "{error}");
+    // It was the wrong one, and is not remembered.
+    assert!(!folder.path().join("data/object-store").exists());
+}
+
+#[test]
+fn a_store_that_cannot_be_reached_is_said_and_appends_go_on() {
+    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = dev_at(folder.path(), &format!("http://{free}"));
+    let mut dev = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let lines = Lines::new(dev.0.stdout.take().unwrap());
+    assert_eq!(lines.next(), "Pyramid is ready.");
+    let mut said = String::new();
+    for arguments in [&["create", "orders"][..], &["append", "orders", "tea"], &["read", "orders"]]
+    {
+        let mut command = command();
+        command.arg("stream").args(arguments).env("PYRAMID_DATA_DIR", folder.path().join("data"));
+        said = run(&mut command).ok();
+    }
+    assert_eq!(said, "tea\n");
+    drop(dev.0.kill());
+    let mut error = String::new();
+    dev.0.stderr.take().unwrap().read_to_string(&mut error).unwrap();
+    assert!(error.contains("--object-store s3://orders at http://127.0.0.1:"), "{error}");
+    assert!(error.contains("cannot be reached"), "{error}");
+}
+
+#[test]
+fn a_data_directory_stays_with_its_store() {
+    let mut dev = Dev::start();
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    let error = run(dev.dev().args(["--object-store", "s3://orders"])).failed(1);
+    assert!(error.contains("keeps its chunks in file:objects"), "{error}");
+    dev.restart();
+}
+
+#[test]
+fn a_bucket_that_cannot_be_is_refused_before_anything_is_asked() {
+    let folder = tempfile::tempdir().unwrap();
+    for (flags, expected) in [
+        (&["--object-store", "s3://No"][..], "--object-store s3://No"),
+        (&["--object-store", "s3://orders", "--s3-endpoint", "orders"], "--s3-endpoint orders"),
+        (&["--object-store", "ftp://orders"], "give file:DIR"),
+        (&["--s3-region", "eu-west-1"], "--s3-region is for s3://BUCKET only"),
+    ] {
+        let mut dev = command();
+        dev.args(["dev", "--data-dir"]).arg(folder.path().join("data")).args(flags);
+        let error = run(&mut dev).failed(1);
+        assert!(error.contains(expected), "{error}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::running::{Dev, Ended, command, run, text};
+use crate::harness::{Dev, Ended, command, run, text};
 
 #[test]
 fn a_writer_that_does_not_run_is_named_with_the_command_that_starts_it() {

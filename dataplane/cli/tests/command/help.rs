@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
 
-use crate::running::{Dev, Ended, Lines, Running, command, run, text};
+use crate::harness::{Dev, Ended, Lines, Running, command, run, text};
 
 /// What the examples find in their directory, besides a `pyramid dev`.
 const FILES: [(&str, &str); 8] = [

@@ -1,10 +1,13 @@
 //! The command beside a pusher, as in a pod of a cluster.
+//!
+//! `pyramid sub status`: how far applications are.
 
 use std::net::TcpListener;
 
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::time::{interval, timeout};
 
-use crate::running::{Dev, Ended, command, run};
+use crate::harness::{DEADLINE, Dev, Ended, command, run};
 
 #[test]
 fn appends_and_reads_go_through_the_pusher() {
@@ -29,7 +32,7 @@ fn appends_and_reads_go_through_the_pusher() {
         assert_eq!(through(&once).json()[0]["skipped"], json!(skipped));
     }
     let values = |read: Ended| -> Vec<String> {
-        let value = |record: &serde_json::Value| record["value"].as_str().unwrap().to_owned();
+        let value = |record: &Value| record["value"].as_str().unwrap().to_owned();
         read.json().iter().map(value).collect()
     };
     assert_eq!(values(through(&["stream", "read", "orders"])), ["tea", "coffee", "milk"]);
@@ -63,4 +66,42 @@ fn a_pusher_that_is_not_there_is_named() {
     let mut append = command();
     append.args(["stream", "append", "orders", "tea", "--local", &format!("http://{free}")]);
     assert_eq!(run(&mut append).failed(1), no_pusher(&free.to_string()));
+}
+
+#[tokio::test]
+async fn an_application_that_does_not_answer_is_shown() {
+    let dev = Dev::start_with(&["--subscribe", "orders=1"]);
+    dev.run(["stream", "append", "orders", "tea", "coffee"]).ok();
+    let status = || dev.run(["sub", "status", "dev-orders", "--output", "json"]).json().remove(0);
+    let retries = async {
+        let mut look = interval(std::time::Duration::from_millis(50));
+        loop {
+            look.tick().await;
+            let mut status = status();
+            // The pusher may not have attached yet.
+            if let Some(stream) = status.pointer_mut("/pushers/0/streams/0")
+                && stream["state"] == "RETRYING"
+            {
+                return stream.take();
+            }
+        }
+    };
+    let mut stream: Value = timeout(DEADLINE, retries).await.unwrap();
+    let message = stream.as_object_mut().unwrap().remove("message").unwrap();
+    assert!(message.as_str().unwrap().contains("127.0.0.1:1"), "{message}");
+    let seconds = stream.as_object_mut().unwrap().remove("retrying_seconds").unwrap();
+    assert!(seconds.is_u64(), "{seconds}");
+    let expected = json!({
+        "stream": "orders", "state": "RETRYING", "accepted_offset": null, "next_offset": 2,
+        "lag": null, "push_records": 0,
+    });
+    assert_eq!(stream, expected);
+    let text = dev.run(["sub", "status"]).ok();
+    assert!(
+        text.contains("\ndev-orders    dev     orders  RETRYING         -     2    -"),
+        "{text}"
+    );
+
+    let error = dev.run(["sub", "status", "orders"]).failed(1);
+    assert_eq!(error, "error: there is no subscription orders; `pyramid sub status` shows all\n");
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::running::{Dev, Ended, command, run, text};
+use crate::harness::{Dev, Ended, command, run, text};
 
 /// The commands of this page are run word for word.
 const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");

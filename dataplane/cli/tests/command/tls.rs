@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use nix::sys::signal::Signal;
 
-use crate::running::{Dev, command, run, text};
+use crate::harness::{Dev, command, run, text};
 
 /// A stream `orders` with the record `tea`.
 fn dev_with_tea(flags: &[&str]) -> Dev {
@@ -22,7 +22,7 @@ fn restart(dev: &mut Dev) {
 }
 
 /// Reads `orders` of the Writer at `address`.
-fn read(address: &str, tls: Option<&str>) -> crate::running::Ended {
+fn read(address: &str, tls: Option<&str>) -> crate::harness::Ended {
     let mut command = command();
     command.args(["stream", "read", "orders", "--writer", address]);
     run(command.args(tls.map(|tls| ["--tls", tls]).into_iter().flatten()))

@@ -1,4 +1,8 @@
 //! `pyramid verify` on what a `pyramid dev` has stored.
+//!
+//! `pyramid stream seal` and `pyramid chunk inspect`.
+//!
+//! `pyramid keys`, and what the keys open afterwards.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,7 +10,7 @@ use std::path::PathBuf;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::running::{Dev, Ended, command, run, text};
+use crate::harness::{Dev, Ended, command, run, text};
 
 /// A stream `orders` of three chunks with two records each, and the paths of the chunks.
 fn three_chunks() -> (Dev, Vec<PathBuf>) {
@@ -241,4 +245,143 @@ fn wrong_arguments_are_refused() {
         assert!(error.contains(expected), "{error}");
     }
     assert!(!folder.path().join("missing").exists(), "a verification makes nothing");
+}
+
+/// A stream `orders` of which all is in one chunk, and the path of that chunk.
+fn sealed() -> (Dev, PathBuf) {
+    let dev = Dev::start();
+    dev.run(["stream", "create", "orders"]).ok();
+    dev.run(["stream", "append", "orders", "jasmine tea", "coffee"]).ok();
+    let said = dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    assert_eq!(said, "all of orders below offset 2 is sealed and in the object store\n");
+    let chunks = dev.objects("pyc");
+    assert_eq!(chunks.len(), 1);
+    let chunk = chunks[0].clone();
+    (dev, chunk)
+}
+
+#[test]
+fn sealed_records_are_in_the_object_store_and_still_read() {
+    let (dev, chunk) = sealed();
+    let info = dev.run(["stream", "info", "orders", "--output", "json"]).json().remove(0);
+    let length = fs::metadata(&chunk).unwrap().len();
+    assert_eq!(
+        [&info["chunk_count"], &info["chunk_bytes"], &info["live_bytes"], &info["shipped_offset"]],
+        [&json!(1), &json!(length), &json!(0), &json!(2)]
+    );
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "jasmine tea\ncoffee\n");
+    let bytes = fs::read(&chunk).unwrap();
+    assert!(!bytes.windows(11).any(|window| window == b"jasmine tea"));
+    assert_eq!(
+        dev.run(["stream", "seal", "orders", "--output", "json"]).json(),
+        [json!({"stream": "orders", "sealed_offset": 2})]
+    );
+}
+
+#[test]
+fn a_chunk_shows_its_header_without_keys_and_everything_with_them() {
+    let (dev, chunk) = sealed();
+    let chunk = text(&chunk);
+    let kek = dev.data_dir().join("kek");
+    let kek = text(&kek);
+    let without = dev.run(["chunk", "inspect", chunk, "--output", "json"]).json().remove(0);
+    let with = ["chunk", "inspect", chunk, "--kek-file", kek, "--output", "json"];
+    let with = dev.run(with).json().remove(0);
+    let seen = |inspected: &Value| {
+        let fields = ["cluster_id", "base_offset", "next_offset", "verified", "stream"];
+        fields.map(|name| inspected[name].clone())
+    };
+    let cluster_id = dev.ready["cluster_id"].clone();
+    let expected = [cluster_id.clone(), json!(0), json!(2), json!(false), json!(null)];
+    assert_eq!(seen(&without), expected);
+    assert_eq!(seen(&with), [cluster_id, json!(0), json!(2), json!(true), json!("orders")]);
+    assert_eq!(with["record_count"], json!(2));
+
+    let records = dev.run(["chunk", "inspect", chunk, "--kek-file", kek, "--records"]).ok();
+    assert_eq!(records, "jasmine tea\ncoffee\n");
+    let key_object = dev.objects("pyk").remove(0);
+    let named = ["chunk", "inspect", chunk, "--kek-file", kek, "--key-object", text(&key_object)];
+    let said = dev.run(named).ok();
+    assert!(said.contains("Verified: 2 records in 1 batch of the stream \"orders\""), "{said}");
+}
+
+#[test]
+fn a_changed_chunk_is_noticed_and_nothing_of_it_is_printed() {
+    let (dev, chunk) = sealed();
+    let kek = dev.data_dir().join("kek");
+    let inspect = ["chunk", "inspect", text(&chunk), "--kek-file", text(&kek), "--records"];
+    let good = fs::read(&chunk).unwrap();
+    for place in [0, 60, 230, good.len() - 1] {
+        let mut bad = good.clone();
+        bad[place] ^= 1;
+        fs::write(&chunk, bad).unwrap();
+        let error = dev.run(inspect).failed(1);
+        assert!(error.contains("damaged"), "{place}: {error}");
+    }
+    let cut = &good[..good.len() - 1];
+    fs::write(&chunk, cut).unwrap();
+    let expected = format!("says {} bytes, the file has {}; its end is", good.len(), cut.len());
+    for inspect in [&inspect[..], &inspect[..3]] {
+        let error = run(&mut dev.command(inspect)).failed(1);
+        assert!(error.contains(&expected), "{error}");
+    }
+    fs::write(&chunk, &good).unwrap();
+    dev.run(inspect).ok();
+}
+
+#[test]
+fn missing_keys_are_named() {
+    let (dev, chunk) = sealed();
+    let other = dev.folder.path().join("other-kek");
+    let key = "0123456789abcdef".repeat(4);
+    fs::write(&other, format!("dev-1 = {key}\n")).unwrap();
+    let error = dev.run(["chunk", "inspect", text(&chunk), "--kek-file", text(&other)]).failed(1);
+    assert!(error.contains("does not open the stream's key"), "{error}");
+    assert!(error.contains("the key file is that of another Writer"), "{error}");
+
+    let alone = dev.folder.path().join("chunk.pyc");
+    fs::copy(&chunk, &alone).unwrap();
+    let kek = dev.data_dir().join("kek");
+    let error = dev.run(["chunk", "inspect", text(&alone), "--kek-file", text(&kek)]).failed(1);
+    assert!(error.contains("give --key-object"), "{error}");
+    dev.run(["chunk", "inspect", text(&alone), "--records"]).failed(2);
+    let error = dev.run(["chunk", "inspect", text(&kek)]).failed(1);
+    assert!(error.contains("is no chunk"), "{error}");
+}
+
+#[test]
+fn after_a_rotation_the_older_key_opens_nothing() {
+    let dev = Dev::start();
+    dev.run(["stream", "create", "orders"]).ok();
+    dev.run(["stream", "append", "orders", "tea"]).ok();
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    let kek_file = dev.data_dir().join("kek");
+    let before = fs::read_to_string(&kek_file).unwrap();
+
+    // On a slow machine it also tells what it waits for.
+    let rotated = dev.run(["keys", "rotate"]);
+    assert_eq!(rotated.code, Some(0), "{rotated:?}");
+    assert!(rotated.stderr.lines().all(|line| line.starts_with("the key ")), "{rotated:?}");
+    let said = rotated.stdout;
+    assert!(said.ends_with("and the older keys open nothing there any more\n"), "{said}");
+    let status = dev.run(["keys", "status", "--output", "json"]).json();
+    assert_eq!(status.len(), 2);
+    assert_eq!((&status[0]["use"], &status[0]["stream_count"]), (&"unused".into(), &0.into()));
+    assert_eq!((&status[1]["use"], &status[1]["stream_count"]), (&"wraps".into(), &1.into()));
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
+
+    // Each key alone, on all that lies in the object store.
+    let both = fs::read_to_string(&kek_file).unwrap();
+    let (old, new) = (dev.data_dir().join("old"), dev.data_dir().join("new"));
+    fs::write(&old, &before).unwrap();
+    fs::write(&new, both.lines().last().unwrap()).unwrap();
+    let store = format!("file:{}", dev.data_dir().join("objects").display());
+    let verify = |keys| {
+        let flags =
+            ["verify", "--object-store", &store, "--kek-file", text(keys), "--output", "json"];
+        run(command().args(flags))
+    };
+    assert_eq!(verify(&new).json()[0]["clean"], true);
+    let report: Value = serde_json::from_str(&verify(&old).stdout).unwrap();
+    assert_eq!((&report["clean"], &report["streams"]), (&false.into(), &json!([])));
 }

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use pyramid_protocol::net::{self, Connect};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{SpiffeId, StreamName};
+use tonic::Status;
 use tonic::transport::Channel;
 
-use super::refused;
-use crate::identity::Named;
+use crate::dev_dir::certificates::{self, Named};
 
 /// As whom the command works with records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,5 +143,81 @@ impl Admin {
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_string(), stream_id };
         let removed = self.calls.delete_stream(request).await.map_err(refused);
         Ok(removed.with_context(|| format!("remove stream {name}"))?.into_inner().objects_left)
+    }
+}
+
+/// A status as what the Writer says in it.
+#[expect(clippy::needless_pass_by_value, reason = "the form that `map_err` takes")]
+pub(crate) fn refused(status: Status) -> anyhow::Error {
+    let refusal = Refusal::from_status(&status);
+    if refusal.reason() == Reason::Denied {
+        return anyhow!("{}; give --tls with the directory of an operator", refusal.message);
+    }
+    anyhow!(refusal.message)
+}
+
+/// The declaration of a stream that must not exist yet.
+pub(crate) fn new(
+    uid: String,
+    name: &StreamName,
+    settings: pb::StreamSettings,
+    rights: pb::StreamRights,
+) -> pb::PutStream {
+    pb::PutStream {
+        object: Some(pb::ObjectRef { uid, generation: 1, ..Default::default() }),
+        name: name.to_string(),
+        settings: Some(settings),
+        rights: Some(rights),
+        expected: Some(pb::ObjectRef::default()),
+    }
+}
+
+/// The rights of whoever creates a stream; with a `pyramid dev` also those of its applications,
+/// which are one with its pusher.
+pub(crate) fn own_rights(rights: &mut pb::StreamRights, caller: &Caller) -> anyhow::Result<()> {
+    match caller {
+        // Without TLS there is nobody to give a right to, and all have them.
+        Caller::Plain => {}
+        Caller::Named { user } => give_all(rights, user),
+        Caller::Dev { user } => {
+            give_all(rights, user);
+            let pusher = [certificates::pusher(user.trust_domain())?.as_str().to_owned()];
+            add(&mut rights.appenders, &pusher);
+            add(&mut rights.readers, &pusher);
+        }
+    }
+    Ok(())
+}
+
+/// Gives an identity all rights.
+pub(crate) fn give_all(rights: &mut pb::StreamRights, identity: &SpiffeId) {
+    let all = [identity.as_str().to_owned()];
+    let pb::StreamRights { appenders, readers, managers } = rights;
+    [appenders, readers, managers].into_iter().for_each(|list| add(list, &all));
+}
+
+/// Adds those that are missing.
+pub(crate) fn add(list: &mut Vec<String>, more: &[String]) {
+    for identity in more {
+        if !list.contains(identity) {
+            list.push(identity.clone());
+        }
+    }
+}
+
+/// The declaration of a stream that has these settings and rights from now on.
+pub(crate) fn again(
+    name: &StreamName,
+    settings: Option<pb::StreamSettings>,
+    object: pb::ObjectRef,
+    rights: pb::StreamRights,
+) -> pb::PutStream {
+    let next = pb::ObjectRef { generation: object.generation.saturating_add(1), ..object.clone() };
+    pb::PutStream {
+        object: Some(next),
+        name: name.to_string(),
+        settings,
+        rights: Some(rights),
+        expected: Some(object),
     }
 }

@@ -10,9 +10,15 @@
 //! objects/           the object store, unless it is another one
 //! lock identity wal/ the Writer's own
 //! ```
+//!
+//! `dev.json`: what a running `pyramid dev` tells the other commands.
+
+pub(crate) mod certificates;
+pub(crate) mod store;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,17 +26,20 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use pyramid_protocol::{SystemEntropy, create_directory, sync_directory};
 use pyramid_storage::Keks;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::running::Running;
 use crate::output::shell_word;
+
+/// Where data lies unless something else is said.
+pub(crate) const DATA_DIR: &str = ".pyramid";
 
 /// Id of the key that is made at the first start.
 const KEK_ID: &str = "dev-1";
 
 const LOCK: &str = "dev.lock";
 /// The Writer's own; where it is, there may be streams.
-pub(super) const IDENTITY: &str = "identity";
+pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const RIGHTS_DUE: &str = "rights-due";
 /// How long the lock may take: the operating system lets go of that of a killed process a little
 /// after the kill, and a command that looks at it holds it for a moment.
@@ -47,13 +56,13 @@ const NAMED_MAX: usize = 3;
 
 /// A data directory that this process alone uses.
 #[derive(Debug)]
-pub(super) struct Folder {
-    pub(super) path: PathBuf,
-    pub(super) kek_file: PathBuf,
-    pub(super) objects: PathBuf,
+pub(crate) struct Folder {
+    pub(crate) path: PathBuf,
+    pub(crate) kek_file: PathBuf,
+    pub(crate) objects: PathBuf,
     /// There while the user may have no rights on the streams: the directory is from before there were any,
     /// or was recovered.
-    pub(super) rights_due: PathBuf,
+    pub(crate) rights_due: PathBuf,
     /// Unlocked by the operating system when this process ends, however it ends.
     _lock: File,
 }
@@ -65,7 +74,7 @@ impl Folder {
     ///
     /// Another process uses it, it holds something else, the disk refuses, or the key or the log of
     /// existing data is gone.
-    pub(super) async fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) async fn open(path: &Path) -> anyhow::Result<Self> {
         let Locked { path, lock } = lock(path).await?;
         // That of a killed process: nobody shall believe it while this one starts.
         Running::remove(&path);
@@ -231,6 +240,68 @@ pub(crate) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(&unfinished, path)?;
     path.parent().map_or(Ok(()), sync_directory)
+}
+
+/// A running `pyramid dev`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Running {
+    pub(crate) pid: u32,
+    /// 32 hexadecimal digits.
+    pub(crate) cluster_id: String,
+    /// Where the `Writer` service answers.
+    pub(crate) writer: SocketAddr,
+    /// Where the `Admin` service answers.
+    pub(crate) admin: SocketAddr,
+    /// Where the pusher's `Local` service answers.
+    pub(crate) local: SocketAddr,
+    /// Where health and metrics of the Writer are.
+    pub(crate) ops: Option<SocketAddr>,
+    /// Where those of the pusher are.
+    pub(crate) pusher_ops: Option<SocketAddr>,
+    /// The directory of certificates: `user` for streams, `operator` for the `Admin` service.
+    pub(crate) tls: PathBuf,
+    /// Where the objects lie, for people.
+    pub(crate) object_store: String,
+    /// The same if it is a directory.
+    pub(crate) objects: Option<PathBuf>,
+    /// Authorities that vouch for an object store besides those of this machine.
+    pub(crate) object_store_ca: Option<PathBuf>,
+    /// Whether the object store is reached without TLS.
+    pub(crate) object_store_http: bool,
+    /// The key file that opens them.
+    pub(crate) kek_file: PathBuf,
+}
+
+impl Running {
+    pub(crate) fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join("dev.json")
+    }
+
+    /// What the directory's `pyramid dev` wrote; it may have been killed since. `None` if none
+    /// runs.
+    pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
+        let path = Self::path(data_dir);
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(|| format!("read {}", path.display()))?,
+        };
+        let running = serde_json::from_slice(&bytes).with_context(|| {
+            format!("{} is not what `pyramid dev` writes; remove it", path.display())
+        })?;
+        Ok(Some(running))
+    }
+
+    pub(crate) fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let path = Self::path(data_dir);
+        let mut json = serde_json::to_vec_pretty(self)?;
+        json.push(b'\n');
+        write(&path, &json).with_context(|| format!("write {}", path.display()))
+    }
+
+    /// Forgets it. A file that stays only makes a better error for whoever believes it.
+    pub(crate) fn remove(data_dir: &Path) {
+        drop(fs::remove_file(Self::path(data_dir)));
+    }
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@
 //! `kubectl` talks to. As `kubectl pyramid` the command leaves a `pyramid dev` of this folder
 //! alone, too.
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use pyramid_protocol::StreamName;
 
-use super::admin::Admin;
-use super::{Args, Target};
+use crate::admin::Admin;
 use crate::cluster;
+use crate::connection::{Args, Target, objects_say};
 
 /// Which streams are meant.
 #[derive(Clone, Debug, clap::Args)]
@@ -102,15 +102,6 @@ impl Args {
         }
         Ok(places.writer)
     }
-}
-
-/// What has no command on a cluster.
-pub(super) fn objects_say() -> anyhow::Error {
-    anyhow!(
-        "on a cluster objects say which streams and subscriptions there are, who may use them and \
-         how far they are; see `kubectl get streams`, `kubectl get psub -o wide` and `kubectl edit \
-         stream`"
-    )
 }
 
 /// `kubectl pyramid` runs the program of the name `kubectl-pyramid`.

@@ -15,7 +15,8 @@ use pyramid_storage::object_store::{Error, ProbeError, probe};
 use pyramid_writer::config::ObjectArgs;
 use tokio::time::timeout;
 
-use super::folder::{self, Folder, IDENTITY};
+use super::{Folder, IDENTITY};
+use crate::dev_dir;
 use crate::output::remark;
 
 /// How long a store may take for its first word before the start goes on without.
@@ -77,14 +78,14 @@ pub(crate) fn remember(
 
 fn write(data_dir: &Path, name: &str) -> anyhow::Result<()> {
     let path = data_dir.join(REMEMBERED);
-    folder::write(&path, format!("{name}\n").as_bytes())
+    dev_dir::write(&path, format!("{name}\n").as_bytes())
         .with_context(|| format!("write {}", path.display()))
 }
 
 /// How the object store is named.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// Where chunks are kept: `s3://BUCKET` or `file:DIR`. Default: the directory objects of the
     /// data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
@@ -96,14 +97,14 @@ pub(super) struct Args {
 
 /// The object store that is meant.
 #[derive(Clone, Debug)]
-pub(super) struct Store {
+pub(crate) struct Store {
     /// As the Writer takes it.
-    pub(super) url: String,
-    pub(super) objects: ObjectArgs,
+    pub(crate) url: String,
+    pub(crate) objects: ObjectArgs,
     /// The directory, if it is one.
-    pub(super) directory: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     /// Whether places of chunks are URLs without TLS.
-    pub(super) is_plain_http: bool,
+    pub(crate) is_plain_http: bool,
     /// What is remembered of it.
     remembered: String,
 }
@@ -114,7 +115,7 @@ impl Store {
     /// # Errors
     ///
     /// The data directory keeps its chunks elsewhere.
-    pub(super) fn choose(args: Args, folder: &Folder, take_over: bool) -> anyhow::Result<Self> {
+    pub(crate) fn choose(args: Args, folder: &Folder, take_over: bool) -> anyhow::Result<Self> {
         let Args { object_store, objects } = args;
         let remembered = name(object_store.as_deref(), &objects.object_prefix)?;
         let url = object_store.unwrap_or_else(|| format!("file:{}", folder.objects.display()));
@@ -157,7 +158,7 @@ impl Store {
     }
 
     /// Remembers it, once it is known to be the right one.
-    pub(super) fn remember(&self, data_dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn remember(&self, data_dir: &Path) -> anyhow::Result<()> {
         write(data_dir, &self.remembered)
     }
 
@@ -167,7 +168,7 @@ impl Store {
     /// # Errors
     ///
     /// It refuses.
-    pub(super) async fn ask(&self, store: &dyn ObjectStore, shown: &str) -> anyhow::Result<()> {
+    pub(crate) async fn ask(&self, store: &dyn ObjectStore, shown: &str) -> anyhow::Result<()> {
         if self.directory.is_some() {
             return Ok(());
         }

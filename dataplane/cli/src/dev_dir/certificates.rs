@@ -13,12 +13,16 @@
 //! identities, because rights that are stored with streams name the trust domain and not the
 //! authority. Each step of a start may be the last one before a crash: the authority appears whole
 //! or not at all, and a directory that is not good is made again.
+//!
+//! Identities as people give them.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,8 +33,8 @@ use pyramid_tls::{Tls, bundle, write_directory};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use super::folder::{self, IDENTITY, RIGHTS_DUE};
-use crate::identity::DEV_NAMESPACE;
+use super::{IDENTITY, RIGHTS_DUE};
+use crate::dev_dir;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the authority lives: 100 years. A machine without a battery may create it in 1970, before it has
@@ -83,8 +87,8 @@ pub(crate) fn pusher(trust_domain: &str) -> anyhow::Result<SpiffeId> {
 }
 
 /// The authority of a data directory, and those whom it keeps in certificates.
-pub(super) struct Certificates {
-    pub(super) directories: Directories,
+pub(crate) struct Certificates {
+    pub(crate) directories: Directories,
     authority: Authority,
     clock: Arc<dyn Clock>,
     kept: Vec<(PathBuf, Request)>,
@@ -96,7 +100,7 @@ impl Certificates {
     /// # Errors
     ///
     /// The authority cannot be used, or the disk refuses.
-    pub(super) fn open(
+    pub(crate) fn open(
         data_dir: &Path,
         listen: &[SocketAddr],
         clock: Arc<dyn Clock>,
@@ -134,12 +138,12 @@ impl Certificates {
         Ok(certificates)
     }
 
-    pub(super) fn trust_domain(&self) -> &str {
+    pub(crate) fn trust_domain(&self) -> &str {
         self.authority.trust_domain()
     }
 
     /// Renews what has little life left, until `shutdown`. Whoever uses it sees the new files.
-    pub(super) async fn keep(self, shutdown: CancellationToken) {
+    pub(crate) async fn keep(self, shutdown: CancellationToken) {
         let mut looks = interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -214,9 +218,9 @@ fn trust_domain(data_dir: &Path, authority: &Path) -> anyhow::Result<String> {
     // Before the trust domain, so that a crash in between forgets neither.
     if data_dir.join(IDENTITY).exists() {
         let due = data_dir.join(RIGHTS_DUE);
-        folder::write(&due, b"").with_context(|| format!("write {}", due.display()))?;
+        dev_dir::write(&due, b"").with_context(|| format!("write {}", due.display()))?;
     }
-    folder::write(&path, format!("{trust_domain}\n").as_bytes())
+    dev_dir::write(&path, format!("{trust_domain}\n").as_bytes())
         .with_context(|| format!("write {}", at()))?;
     Ok(trust_domain)
 }
@@ -321,5 +325,271 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The namespace of identities that a `pyramid dev` makes.
+pub(crate) const DEV_NAMESPACE: &str = "dev";
+
+/// A whole identity, or the name of one of a `pyramid dev`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Named(String);
+
+impl FromStr for Named {
+    type Err = Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Infallible> {
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl Named {
+    /// The identity. A name alone is one of `dev`, the trust domain of a `pyramid dev`.
+    ///
+    /// # Errors
+    ///
+    /// It is neither, or a name where no `pyramid dev` is meant.
+    pub(crate) fn resolve(&self, dev: Option<&str>) -> anyhow::Result<SpiffeId> {
+        let Self(text) = self;
+        if text.contains(':') {
+            return text.parse().with_context(|| format!("identity {text:?}"));
+        }
+        let Some(trust_domain) = dev else {
+            bail!("{text:?} is no identity; give spiffe://TRUST-DOMAIN/PATH");
+        };
+        let whole = SpiffeId::service_account(trust_domain, DEV_NAMESPACE, text);
+        whole.ok().filter(|_| !text.contains('/')).with_context(|| {
+            format!("{text:?} is no name of an identity, which has letters, digits, '.', '-', '_'")
+        })
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+
+    fn resolve(text: &str, dev: Option<&str>) -> Option<String> {
+        let named: Named = text.parse().unwrap();
+        named.resolve(dev).ok().map(|id| id.as_str().to_owned())
+    }
+
+    #[test]
+    fn a_name_is_an_identity_of_a_dev_and_nothing_elsewhere() {
+        let whole = "spiffe://td/ns/shop/sa/web";
+        for dev in [None, Some("dev-1.pyramid")] {
+            assert_eq!(resolve(whole, dev).as_deref(), Some(whole));
+            assert_eq!(resolve("https://td/a", dev), None);
+        }
+        let reports = Some("spiffe://dev-1.pyramid/ns/dev/sa/reports".to_owned());
+        assert_eq!(resolve("reports", Some("dev-1.pyramid")), reports);
+        assert_eq!(resolve("reports", None), None);
+        for text in ["", "a/b", "a b", ".."] {
+            assert_eq!(resolve(text, Some("dev-1.pyramid")), None, "{text:?}");
+        }
+    }
+
+    /// Told what time it is.
+    struct Told(AtomicU64);
+
+    impl Clock for Told {
+        fn wall_ms(&self) -> u64 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    struct Fixture {
+        folder: tempfile::TempDir,
+        clock: Arc<Told>,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let clock = Arc::new(Told(AtomicU64::new(1_800_000_000_000)));
+            Self { folder: tempfile::tempdir().unwrap(), clock }
+        }
+
+        fn open(&self) -> anyhow::Result<Certificates> {
+            let listen = ["10.1.2.3:0".parse().unwrap(), "127.0.0.1:0".parse().unwrap()];
+            Certificates::open(
+                self.folder.path(),
+                &listen,
+                Arc::clone(&self.clock) as Arc<dyn Clock>,
+            )
+        }
+
+        fn pass(&self, time: Duration) {
+            self.clock.0.fetch_add(millis(time), Ordering::Relaxed);
+        }
+
+        fn set_back(&self, time: Duration) {
+            self.clock.0.fetch_sub(millis(time), Ordering::Relaxed);
+        }
+
+        fn tls(&self, name: &str) -> Tls {
+            let directory = tls(self.folder.path()).join(name);
+            Tls::open(&directory, Arc::clone(&self.clock) as Arc<dyn Clock>).unwrap()
+        }
+
+        fn read(&self, path: &str) -> Vec<u8> {
+            fs::read(self.folder.path().join(path)).unwrap()
+        }
+
+        fn serials(&self) -> [String; 3] {
+            ["operator", "user", "pusher"].map(|name| self.tls(name).status().serial)
+        }
+    }
+
+    #[test]
+    fn everybody_has_an_identity_and_only_the_owner_reads_keys() {
+        let fixture = Fixture::new();
+        let domain = fixture.open().unwrap().trust_domain().to_owned();
+        assert_eq!(fixture.read(TRUST_DOMAIN), format!("{domain}\n").into_bytes());
+        let identities = ["writer", "operator", "user", "pusher"]
+            .map(|name| fixture.tls(name).identity().as_str().to_owned());
+        let paths = ["ns/dev/writer/dev", "operator", "ns/dev/sa/user", "ns/dev/sa/pusher"];
+        assert_eq!(identities, paths.map(|path| format!("spiffe://{domain}/{path}")));
+        let mode = |path: &str| {
+            let path = fixture.folder.path().join(path);
+            fs::metadata(path).unwrap().permissions().mode() & 0o777
+        };
+        for directory in ["tls", "tls/ca", "tls/user"] {
+            assert_eq!(mode(directory), 0o700, "{directory}");
+        }
+        for key in ["tls/ca/ca.key", "tls/user/tls.key", "tls/writer/tls.key"] {
+            assert_eq!(mode(key), 0o600, "{key}");
+        }
+    }
+
+    #[test]
+    fn a_start_renews_what_has_used_half_of_its_life() {
+        let fixture = Fixture::new();
+        fixture.open().unwrap();
+        let (root, first) = (fixture.read("tls/ca/ca.crt"), fixture.serials());
+        fixture.pass(days(45) - Duration::from_secs(1));
+        fixture.open().unwrap();
+        assert_eq!(fixture.serials(), first);
+        fixture.pass(Duration::from_secs(1));
+        fixture.open().unwrap();
+        let second = fixture.serials();
+        assert!(first.iter().zip(&second).all(|(first, second)| first != second));
+        // Long after all of them have expired.
+        fixture.pass(days(400));
+        fixture.open().unwrap();
+        assert_ne!(fixture.serials(), second);
+        assert_eq!(fixture.read("tls/ca/ca.crt"), root);
+    }
+
+    #[test]
+    fn a_start_renews_what_was_made_while_the_clock_was_ahead() {
+        let fixture = Fixture::new();
+        fixture.pass(days(1));
+        fixture.open().unwrap();
+        let (root, ahead) = (fixture.read("tls/ca/ca.crt"), fixture.serials());
+        fixture.set_back(days(1));
+        fixture.open().unwrap();
+        let renewed = fixture.serials();
+        assert!(ahead.iter().zip(&renewed).all(|(ahead, renewed)| ahead != renewed));
+        // Clients that believe the authority still do.
+        assert_eq!(fixture.read("tls/ca/ca.crt"), root);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_due_while_it_runs_is_renewed_within_a_minute() {
+        let fixture = Fixture::new();
+        let certificates = fixture.open().unwrap();
+        let first = fixture.serials();
+        let stop = CancellationToken::new();
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(certificates.keep(stop.clone()));
+        tokio::time::sleep(2 * LOOK).await;
+        assert_eq!(fixture.serials(), first);
+        fixture.pass(days(61));
+        tokio::time::sleep(LOOK + Duration::from_secs(1)).await;
+        let second = fixture.serials();
+        assert_ne!(second, first);
+        fixture.set_back(days(1));
+        tokio::time::sleep(LOOK + Duration::from_secs(1)).await;
+        assert_ne!(fixture.serials(), second);
+        stop.cancel();
+        tasks.join_next().await.unwrap().unwrap();
+    }
+
+    #[test]
+    fn what_is_lost_or_damaged_is_made_anew_for_the_same_identities() {
+        let fixture = Fixture::new();
+        let domain = fixture.open().unwrap().trust_domain().to_owned();
+        let user = fixture.tls("user").identity().clone();
+        let at = |path: &str| fixture.folder.path().join(path);
+        fs::write(at("tls/user/tls.key"), "").unwrap();
+        fs::remove_dir_all(at("tls/pusher")).unwrap();
+        // A start that ended before it was done.
+        fs::create_dir(at("tls/pusher")).unwrap();
+        fixture.open().unwrap();
+        assert_eq!(
+            (fixture.tls("user").identity(), fixture.tls("pusher").status().reloads),
+            (&user, 0)
+        );
+
+        fs::remove_dir_all(at("tls")).unwrap();
+        assert_eq!(fixture.open().unwrap().trust_domain(), domain);
+        assert_eq!(fixture.tls("user").identity(), &user);
+        // The trust domain is with the authority, too.
+        fs::remove_file(at(TRUST_DOMAIN)).unwrap();
+        assert_eq!(fixture.open().unwrap().trust_domain(), domain);
+    }
+
+    #[test]
+    fn an_authority_that_cannot_be_used_is_named_and_stays() {
+        let refused = |break_it: &dyn Fn(&Fixture, &Path), expected: &str| {
+            let fixture = Fixture::new();
+            fixture.open().unwrap();
+            break_it(&fixture, &tls(fixture.folder.path()).join("ca"));
+            let before = fixture.read("tls/ca/ca.crt");
+            let error = fixture.open().err().map(|error| format!("{error:#}")).unwrap();
+            assert!(error.contains(expected) && error.contains("created again"), "{error}");
+            assert_eq!(fixture.read("tls/ca/ca.crt"), before);
+        };
+        refused(&|_, ca| fs::write(ca.join("ca.key"), "no key").unwrap(), "damaged");
+        refused(&|_, ca| fs::remove_file(ca.join("ca.key")).unwrap(), "its key is missing");
+        refused(&|fixture, _| fixture.pass(AUTHORITY_LIFE), "has expired");
+        let foreign = |fixture: &Fixture, _: &Path| {
+            fs::write(fixture.folder.path().join(TRUST_DOMAIN), "other.pyramid\n").unwrap();
+        };
+        refused(&foreign, "the data directory is one of other.pyramid");
+    }
+
+    #[test]
+    fn a_trust_domain_that_is_none_is_named() {
+        let fixture = Fixture::new();
+        fixture.open().unwrap();
+        fs::write(fixture.folder.path().join(TRUST_DOMAIN), "No Domain").unwrap();
+        let error = fixture.open().err().map(|error| format!("{error:#}")).unwrap();
+        assert!(error.contains("holds no trust domain"), "{error}");
+    }
+
+    #[test]
+    fn rights_are_due_in_a_directory_that_has_data_and_never_had_a_trust_domain() {
+        let fixture = Fixture::new();
+        let due = fixture.folder.path().join(RIGHTS_DUE);
+        fixture.open().unwrap();
+        assert!(!due.exists());
+        fs::write(fixture.folder.path().join(IDENTITY), "").unwrap();
+        fixture.open().unwrap();
+        assert!(!due.exists());
+        fs::remove_file(fixture.folder.path().join(TRUST_DOMAIN)).unwrap();
+        fixture.open().unwrap();
+        assert!(due.exists());
+    }
+
+    #[test]
+    fn a_writer_is_reached_under_every_name_of_its_machine() {
+        let (names_of, addresses) = names(&["10.1.2.3:0".parse().unwrap()]);
+        assert!(names_of.contains(&"localhost".to_owned()), "{names_of:?}");
+        for address in ["127.0.0.1", "::1", "10.1.2.3"] {
+            assert!(addresses.contains(&address.parse().unwrap()), "{address}");
+        }
+        let (_, everywhere) = names(&["0.0.0.0:0".parse().unwrap()]);
+        assert!(everywhere.contains(&"127.0.0.1".parse().unwrap()));
+        assert!(!everywhere.contains(&"0.0.0.0".parse().unwrap()));
+    }
+}

@@ -1,5 +1,8 @@
 //! All that lies between the command and the records of a cluster: the API server with a node, the
 //! issuer, and a Writer, which is that of a `pyramid dev`.
+//!
+//! A kubelet that forwards ports and does nothing else: those of any Pod lead to ports of this
+//! machine.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,12 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{SinkExt, StreamExt};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, ServiceAccount};
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
-use pyramid_protocol::net::{self, TcpAccept};
+use pyramid_protocol::net::{self, Accept, Accepted, TcpAccept};
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse};
 use pyramid_protocol::{SpiffeId, SystemClock};
@@ -21,12 +25,16 @@ use pyramid_tls::{Protocols, Tls, write_directory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio_tungstenite::accept_hdr_async;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::server as handshake;
 use tonic::{Response, Status};
 
 use super::World;
-use super::kubelet::Kubelet;
-use crate::running::Dev;
+use crate::harness::Dev;
 
 const SYSTEM: &str = "pyramid-system";
 const NODE: &str = "here";
@@ -185,4 +193,71 @@ pub(super) fn key(cache: &Path) -> PathBuf {
     let certificates = cache.join("pyramid/certificates");
     let cluster = std::fs::read_dir(certificates).unwrap().next().unwrap().unwrap().path();
     cluster.join("ns/shop/sa/default/tls.key")
+}
+
+/// Of a port: bytes have the first channel, errors the second.
+const CHANNELS: [u8; 2] = [0, 1];
+
+pub(super) struct Kubelet {
+    /// Where the API server finds it.
+    pub(super) port: u16,
+    _tasks: JoinSet<()>,
+}
+
+impl Kubelet {
+    /// `ports`: what a port of a Pod leads to.
+    pub(super) async fn start(tls: &Tls, ports: HashMap<u16, SocketAddr>) -> Self {
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let port = tcp.local_address().unwrap().port();
+        let accept = tls.accept_anybody(tcp, Protocols::Http);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let mut forwarded = JoinSet::new();
+            while let Ok(io) = accept.accept().await {
+                forwarded.spawn(forward(io, ports.clone()));
+            }
+        });
+        Self { port, _tasks: tasks }
+    }
+}
+
+/// Speaks the protocol `v4.channel.k8s.io`: each message begins with its channel, and the first of
+/// each channel says the port.
+async fn forward(io: Accepted, ports: HashMap<u16, SocketAddr>) {
+    let mut port = 0_u16;
+    #[expect(clippy::result_large_err, reason = "the signature is tungstenite's")]
+    let answer = |request: &handshake::Request,
+                  mut response: handshake::Response|
+     -> Result<handshake::Response, handshake::ErrorResponse> {
+        let asked = request.uri().query().and_then(|query| query.split_once("port=")).unwrap().1;
+        port = asked.parse().unwrap();
+        let protocol = "v4.channel.k8s.io".parse().unwrap();
+        response.headers_mut().insert("sec-websocket-protocol", protocol);
+        Ok(response)
+    };
+    let (mut to_caller, mut from_caller) = accept_hdr_async(io, answer).await.unwrap().split();
+    let [low, high] = port.to_le_bytes();
+    for channel in CHANNELS {
+        to_caller.send(Message::binary(vec![channel, low, high])).await.unwrap();
+    }
+    let (mut from_port, mut to_port) = TcpStream::connect(ports[&port]).await.unwrap().into_split();
+    let there = async {
+        while let Some(Ok(message)) = from_caller.next().await {
+            if let Message::Binary(bytes) = message {
+                to_port.write_all(&bytes[1..]).await.unwrap();
+            }
+        }
+    };
+    let back = async {
+        let mut message = vec![CHANNELS[0]; 1 << 14];
+        while let Ok(len @ 1..) = from_port.read(&mut message[1..]).await {
+            if to_caller.send(Message::binary(message[..=len].to_vec())).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = there => {}
+        () = back => {}
+    }
 }

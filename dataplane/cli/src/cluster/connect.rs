@@ -2,30 +2,33 @@
 //!
 //! It lies in the caller's cache, for as long as it lives: the issuer gives one a second to an
 //! account, and scripts call the command more often. Its key is readable by its owner only.
+//!
+//! [`Forward`]: connections into Pods by way of the API server. `kubectl port-forward` makes the
+//! same, but with a port of this machine that others could use, too.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::Api;
-use kube::api::PostParams;
-use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE};
+use kube::api::{DynamicObject, ListParams, PostParams};
+use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE, WriterAddress};
 use pyramid_protocol::net::{BoxIo, Connect};
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_protocol::{SpiffeId, SystemClock};
 use pyramid_tls::{Issuer, IssuerError, Status, Tls, TlsConnect, bundle};
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::forward::Forward;
-use super::right::{Right, explain};
-use super::{Cluster, Known};
+use super::{Cluster, Known, Right, explain};
+use crate::connection::{Target, Way};
 
 /// Life of a token. The API server gives out none that lives shorter. Unit: seconds.
 const TOKEN_LIFE_SECONDS: i64 = 600;
@@ -80,7 +83,7 @@ pub(super) async fn connect(cluster: &Cluster, known: &Known) -> anyhow::Result<
 /// # Errors
 ///
 /// Why there is none.
-pub(super) async fn try_issuer(cluster: &Cluster, known: &Known) -> anyhow::Result<()> {
+pub(crate) async fn try_issuer(cluster: &Cluster, known: &Known) -> anyhow::Result<()> {
     let account = Account::new(cluster, known)?;
     let _lock = account.lock().await?;
     account.issue().await
@@ -232,8 +235,145 @@ async fn lock(directory: &Path) -> io::Result<File> {
     locked.await.expect("opening a file does not panic")
 }
 
+/// Has the name of the program that a Service leads to, which is that of the Service.
+const NAME_LABEL: &str = "app.kubernetes.io/name";
+/// Name of the port of the issuer in its Pods. The issuer is the only program that the command calls by a
+/// Service.
+const ISSUER_PORT: &str = "issuer";
+
+/// Opens connections to the addresses that Pods use among each other.
+pub(super) struct Forward {
+    cluster: Cluster,
+    /// Why the last one that failed did. Whoever calls over such a connection is told less.
+    failure: Mutex<Option<String>>,
+}
+
+/// Who is meant by a name of the cluster's DNS.
+#[derive(Debug, PartialEq, Eq)]
+struct Place<'a> {
+    namespace: &'a str,
+    port: u16,
+    who: Who<'a>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Who<'a> {
+    Pod(&'a str),
+    /// Any of them.
+    Service(&'a str),
+}
+
+impl<'a> Place<'a> {
+    /// Reads `POD.SERVICE.NAMESPACE.svc:PORT` or `SERVICE.NAMESPACE.svc:PORT`, which may have the
+    /// cluster's domain behind them.
+    fn read(address: &'a str) -> Option<Self> {
+        let (host, port) = address.rsplit_once(':')?;
+        let port = port.parse().ok()?;
+        let labels: Vec<&str> = host.split('.').collect();
+        match labels[..] {
+            [service, namespace, "svc", ..] => {
+                Some(Self { namespace, port, who: Who::Service(service) })
+            }
+            [pod, _, namespace, "svc", ..] => Some(Self { namespace, port, who: Who::Pod(pod) }),
+            _ => None,
+        }
+    }
+}
+
+impl Forward {
+    pub(super) fn new(cluster: Cluster) -> Self {
+        Self { cluster, failure: Mutex::default() }
+    }
+
+    /// Why the last connection that failed did.
+    pub(super) fn take_failure(&self) -> Option<String> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    async fn open(&self, address: &str) -> anyhow::Result<BoxIo> {
+        let place = Place::read(address);
+        let Some(Place { namespace, port, who }) = place else {
+            anyhow::bail!("{address} is no address of a Pod or Service");
+        };
+        let (pod, port) = match who {
+            Who::Pod(name) => (name.to_owned(), port),
+            Who::Service(name) => {
+                let params = ListParams::default().labels(&format!("{NAME_LABEL}={name}"));
+                let pods = self.cluster.untyped::<Pod>(namespace);
+                let found = match pods.list(&params).await {
+                    Ok(found) => found,
+                    Err(error) => return Err(self.explain(&error, namespace).await),
+                };
+                let ready = found.items.into_iter().find(is_ready).ok_or_else(|| {
+                    anyhow::anyhow!("no Pod of {name} in namespace {namespace} is ready")
+                })?;
+                // A connection to a Pod does not pass the Service, which translates its own port.
+                let port = issuer_port(&ready).unwrap_or(port);
+                (ready.metadata.name.unwrap_or_default(), port)
+            }
+        };
+        let pods = Api::<Pod>::namespaced(self.cluster.client.clone(), namespace);
+        let mut forwarded = match pods.portforward(&pod, &[port]).await {
+            Ok(forwarded) => forwarded,
+            Err(error) => return Err(self.explain(&error, namespace).await),
+        };
+        let stream = forwarded.take_stream(port);
+        Ok(Box::new(stream.expect("a port that was asked for has a stream, once")))
+    }
+
+    async fn explain(&self, error: &kube::Error, namespace: &str) -> anyhow::Error {
+        explain(&self.cluster, error, &Right::CONNECT, namespace).await
+    }
+}
+
+#[tonic::async_trait]
+impl Connect for Forward {
+    async fn connect(&self, address: &str) -> io::Result<BoxIo> {
+        self.open(address).await.map_err(|error| {
+            let why = format!("{error:#}");
+            *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(why.clone());
+            io::Error::other(why)
+        })
+    }
+}
+
+/// Where the issuer listens in this Pod: the chart has a value for it.
+fn issuer_port(pod: &DynamicObject) -> Option<u16> {
+    let containers = pod.data.pointer("/spec/containers")?.as_array()?;
+    let mut ports = containers.iter().filter_map(|one| one.get("ports")?.as_array()).flatten();
+    let port = ports.find(|port| port.get("name").is_some_and(|name| name == ISSUER_PORT))?;
+    port.get("containerPort")?.as_u64()?.try_into().ok()
+}
+
+fn is_ready(pod: &DynamicObject) -> bool {
+    let conditions = pod.data.pointer("/status/conditions").and_then(Value::as_array);
+    let mut conditions = conditions.into_iter().flatten();
+    conditions.any(|one| {
+        one.get("type").is_some_and(|kind| kind == "Ready")
+            && one.get("status").is_some_and(|status| status == "True")
+    })
+}
+
+impl Cluster {
+    /// A Writer, as the service account reaches it.
+    pub(crate) async fn target(
+        &self,
+        known: &Known,
+        address: &WriterAddress,
+    ) -> anyhow::Result<Target> {
+        let way = Way {
+            connect: connect(self, known).await?,
+            // What has authorities of its own, or none, is in the cluster, where we are not.
+            reaches_chunks: !address.object_store_http && address.object_store_ca.is_none(),
+        };
+        Ok(Target::of_cluster(address.replicas.clone(), way))
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -243,6 +383,33 @@ mod tests {
         assert_eq!(place(Path::new("cache"), &identity), Path::new(expected));
         for account in ["../web", "..", ".", ""] {
             assert!(SpiffeId::service_account("td", "shop", account).is_err(), "{account}");
+        }
+    }
+
+    #[test]
+    fn the_port_of_the_issuer_is_that_of_its_pod() {
+        let port = |ports: Value| {
+            let pod = json!({"metadata": {}, "spec": {"containers": [{}, {"ports": ports}]}});
+            issuer_port(&serde_json::from_value(pod).unwrap())
+        };
+        let webhook = json!({"name": "webhook", "containerPort": 10250});
+        let issuer = json!({"name": "issuer", "containerPort": 9444});
+        assert_eq!(port(json!([webhook, issuer])), Some(9444));
+        assert_eq!(port(json!([webhook])), None);
+    }
+
+    #[test]
+    fn an_address_names_a_pod_or_a_service() {
+        let pod = "default-writer-0.default-writer-peers.pyramid-system.svc";
+        let place = |port, who| Some(Place { namespace: "pyramid-system", port, who });
+        for domain in ["", ".cluster.local"] {
+            let address = format!("{pod}{domain}:7400");
+            assert_eq!(Place::read(&address), place(7400, Who::Pod("default-writer-0")));
+            let address = format!("pyramid-operator.pyramid-system.svc{domain}:8443");
+            assert_eq!(Place::read(&address), place(8443, Who::Service("pyramid-operator")));
+        }
+        for address in ["10.0.0.1:7400", "writer:7400", "a.b.svc", "a.b.svc:x", "svc:1", ""] {
+            assert_eq!(Place::read(address), None, "{address}");
         }
     }
 }

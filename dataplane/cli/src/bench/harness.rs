@@ -1,20 +1,28 @@
 //! Producers that append as fast as they are answered.
+//!
+//! What a measurement needs of a Writer and takes away again.
+//!
+//! Rates and times as people and programs read them.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pyramid_client::append::{Answer, Options};
 use pyramid_client::{AppendSession, Client};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Entropy, Records, StreamName, SystemEntropy};
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::progress::Progress;
+use crate::admin::{Admin, Caller, Put, new, own_rights, refused};
+use crate::connection::Target;
+use crate::output::Progress;
 
 /// So much is appended before the first record comes again, so that compression cannot see it.
 const DIFFERENT_BYTES: usize = 4 << 20;
@@ -202,6 +210,157 @@ impl Producer {
     }
 }
 
+/// A stream `bench-…`, and the subscription of the same name if there is one.
+pub(super) struct Scratch {
+    pub(super) stream: StreamName,
+    stream_id: u64,
+    admin: Admin,
+    subscription: Option<pb::ObjectRef>,
+}
+
+impl Scratch {
+    /// With the Writer's own settings, or with chunks that are cut only when it is asked for.
+    pub(super) async fn create(target: &Target, is_cut_when_asked: bool) -> anyhow::Result<Self> {
+        let mut admin = target.admin().await?;
+        let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
+        let mut rights = pb::StreamRights::default();
+        own_rights(&mut rights, admin.caller())?;
+        let settings = if is_cut_when_asked {
+            pb::StreamSettings {
+                chunk_bytes: 64 << 20,
+                chunk_age_ms: 3_600_000,
+                ..Default::default()
+            }
+        } else {
+            pb::StreamSettings::default()
+        };
+        match admin.put_stream(new(stream.to_string(), &stream, settings, rights)).await? {
+            Put::Done { info, created: _ } => {
+                Ok(Self { stream, stream_id: info.stream_id, admin, subscription: None })
+            }
+            Put::Refused(refusal) => bail!("create stream {stream}: {}", refusal.message),
+        }
+    }
+
+    /// Lets a pusher of this caller attach for the stream.
+    pub(super) async fn subscribe(&mut self) -> anyhow::Result<()> {
+        let name = self.stream.to_string();
+        let object = pb::ObjectRef { uid: name.clone(), generation: 1, ..Default::default() };
+        let service_accounts = match self.admin.caller() {
+            Caller::Plain => Vec::new(),
+            Caller::Dev { user } | Caller::Named { user } => vec![user.as_str().to_owned()],
+        };
+        let subscription = pb::PutSubscription {
+            object: Some(object.clone()),
+            name: name.clone(),
+            streams: vec![name],
+            start_from: pb::StartFrom::Earliest.into(),
+            mode: pb::DeliveryMode::Broadcast.into(),
+            service_accounts,
+            ..pb::PutSubscription::default()
+        };
+        let request = pb::PutSubscriptionsRequest {
+            cluster_id: self.admin.cluster_id.clone(),
+            subscriptions: vec![subscription],
+        };
+        self.subscription = Some(object);
+        let put = self.admin.calls.put_subscriptions(request).await.map_err(refused)?.into_inner();
+        match put.results.into_iter().find_map(|result| result.refused) {
+            Some(refusal) => Err(anyhow!(refusal.message).context("declare a subscription")),
+            None => Ok(()),
+        }
+    }
+
+    /// # Errors
+    ///
+    /// Something is left; the error names it.
+    pub(super) async fn remove(mut self) -> anyhow::Result<()> {
+        let name = self.stream.to_string();
+        if let Some(object) = self.subscription {
+            let cluster_id = self.admin.cluster_id.clone();
+            let object = Some(object);
+            let request = pb::DeleteSubscriptionRequest { cluster_id, name: name.clone(), object };
+            let removed = self.admin.calls.delete_subscription(request).await.map_err(refused);
+            removed.with_context(|| format!("remove the subscription {name}"))?;
+        }
+        self.admin.delete_stream(&self.stream, self.stream_id).await?;
+        Ok(())
+    }
+}
+
+/// How long things took.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Latency {
+    p50: Duration,
+    p99: Duration,
+    max: Duration,
+}
+
+impl Latency {
+    /// `None` if nothing was measured.
+    pub(super) fn of(mut times: Vec<Duration>) -> Option<Self> {
+        times.sort_unstable();
+        let last = times.len().checked_sub(1)?;
+        let at = |percent: usize| times.get(last * percent / 100).copied();
+        Some(Self { p50: at(50)?, p99: at(99)?, max: at(100)? })
+    }
+
+    /// Unit: milliseconds.
+    pub(super) fn to_json(self) -> Value {
+        let ms = |time: Duration| rounded(time.as_secs_f64() * 1e3);
+        json!({ "p50": ms(self.p50), "p99": ms(self.p99), "max": ms(self.max) })
+    }
+}
+
+impl fmt::Display for Latency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ms = |time: Duration| time.as_secs_f64() * 1e3;
+        let Self { p50, p99, max } = *self;
+        write!(f, "p50 {:.2} ms, p99 {:.2} ms, max {:.2} ms", ms(p50), ms(p99), ms(max))
+    }
+}
+
+/// Records of one length that were moved in some time.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Rate {
+    records_per_second: f64,
+    /// 1,000,000 bytes of values a second.
+    megabytes_per_second: f64,
+}
+
+impl Rate {
+    pub(super) fn new(records: u64, record_bytes: usize, took: Duration) -> Self {
+        let records_per_second = records as f64 / took.as_secs_f64().max(f64::MIN_POSITIVE);
+        let megabytes_per_second = records_per_second * record_bytes as f64 / 1e6;
+        Self { records_per_second, megabytes_per_second }
+    }
+
+    pub(super) fn to_json(self) -> Value {
+        json!({
+            "records_per_second": self.records_per_second.round(),
+            "megabytes_per_second": rounded(self.megabytes_per_second),
+        })
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.0} records/s, {:.1} MB/s", self.records_per_second, self.megabytes_per_second)
+    }
+}
+
+/// To thousandths: more was not measured.
+fn rounded(number: f64) -> f64 {
+    (number * 1e3).round() / 1e3
+}
+
+/// What a measurement has to say.
+pub(super) struct Measured {
+    pub(super) text: String,
+    /// Its names stay as they are: programs read them.
+    pub(super) json: Value,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -219,5 +378,22 @@ mod tests {
         assert_eq!(value.len(), 100);
         assert!(value.iter().all(u8::is_ascii_lowercase), "{value:?}");
         assert!(value.iter().any(|letter| *letter != value[0]), "{value:?}");
+    }
+
+    #[test]
+    fn a_latency_names_the_middle_the_hundredth_and_the_greatest() {
+        let times = (0..=100).rev().map(Duration::from_millis).collect();
+        let latency = Latency::of(times).unwrap();
+        assert_eq!(latency.to_json(), json!({ "p50": 50.0, "p99": 99.0, "max": 100.0 }));
+        assert_eq!(latency.to_string(), "p50 50.00 ms, p99 99.00 ms, max 100.00 ms");
+        assert_eq!(Latency::of(Vec::new()), None);
+    }
+
+    #[test]
+    fn a_rate_counts_records_and_their_bytes() {
+        let rate = Rate::new(3000, 1000, Duration::from_millis(1500));
+        let expected = json!({ "records_per_second": 2000.0, "megabytes_per_second": 2.0 });
+        assert_eq!(rate.to_json(), expected);
+        assert_eq!(rate.to_string(), "2000 records/s, 2.0 MB/s");
     }
 }
