@@ -1,7 +1,10 @@
 //! The gRPC services of a replica and the ports that serve them.
 
 pub mod admin;
-pub(crate) mod configured;
-pub(crate) mod messages;
+mod attach;
+mod limits;
 pub mod ports;
+mod read;
 pub mod service;
+mod streams;
+mod watch;

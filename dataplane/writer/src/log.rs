@@ -7,5 +7,4 @@ pub mod disk;
 pub mod live;
 pub mod log_time;
 pub mod raft;
-pub(crate) mod raft_thread;
 pub mod wal;

@@ -1,6 +1,7 @@
 //! [`Member`]: a replica that holds data of a cluster, as the services see it.
 
 pub mod attachments;
+pub(crate) mod refusals;
 pub mod rights;
 pub(crate) mod stats;
 
@@ -14,14 +15,14 @@ use pyramid_protocol::{Entropy, Threads};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::service::{command_failure, control_refusal, wal_full};
+use self::attachments::Attachments;
+use self::refusals::{control_refusal, failure, wal_full};
 use crate::log::admission::Admission;
 use crate::log::appender::{AppenderHandle, Use};
 use crate::log::data_dir::Identity;
 use crate::log::disk::Disk;
 use crate::log::raft::Consensus;
 use crate::log::wal::{Usage, Wal};
-use crate::member::attachments::Attachments;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::chunks::Chunks;
@@ -138,7 +139,7 @@ impl Member {
         if usage.refuses_appends() && Use::of(&command) == Use::Growing {
             return Err(wal_full(usage));
         }
-        let (_, applied) = self.appender.command(command).await.map_err(command_failure)?;
+        let (_, applied) = self.appender.command(command).await.map_err(failure)?;
         Ok(applied.control.clone().expect("a CONTROL entry has an outcome"))
     }
 }

@@ -15,13 +15,18 @@
 //!
 //! The rest is for the program itself and for what an allocator keeps.
 
-mod client;
-mod limit;
+use std::collections::HashMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use std::sync::Arc;
-
-pub use self::client::{Account, ClientMemory, HeldMemory, MemoryExhausted, Share};
-pub(crate) use self::limit::memory_limit;
+use pyramid_protocol::net::{Accepted, Peer};
+use pyramid_protocol::pb::v1::{Reason, Refusal};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Request;
 
 /// The smallest limit that a Writer works with. Its shares then have room for a chunk of 8 MiB, and for
 /// some of the largest messages. Unit: bytes.
@@ -95,6 +100,446 @@ impl Memory {
     }
 }
 
+// The memory that this process may take if no flag says it.
+
+/// Used if the size of the machine is unknown: small enough for any machine. Unit: bytes.
+const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
+
+/// The smallest limit of the process's cgroup and its parents, else the machine's memory. Unit: bytes.
+pub(crate) fn memory_limit() -> u64 {
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_else(|| "0::/".to_owned());
+    let machine = read(Path::new("/proc/meminfo")).and_then(|text| total_memory(&text));
+    let machine = machine.unwrap_or(UNKNOWN_MACHINE_BYTES);
+    cgroup_limit(&groups, read).map_or(machine, |limit| limit.min(machine))
+}
+
+/// The total of `/proc/meminfo`. Unit: bytes.
+fn total_memory(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kib << 10)
+}
+
+/// The smallest limit of the groups in `/proc/self/cgroup` and of all above them. In a container the
+/// path may be that of the host: then only the root of the mounted tree is found, which is the
+/// container's own group. Unit: bytes.
+fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let limits = groups.lines().filter_map(|line| {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (controllers, group) = (fields.next()?, fields.next()?);
+        let (root, file) = if controllers.is_empty() {
+            ("/sys/fs/cgroup", "memory.max")
+        } else if controllers.split(',').any(|controller| controller == "memory") {
+            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+        } else {
+            return None;
+        };
+        let group = Path::new(root).join(group.trim_start_matches('/'));
+        let up_to_root = group.ancestors().take_while(|directory| directory.starts_with(root));
+        // A group without a limit says "max".
+        up_to_root.filter_map(|directory| read(&directory.join(file))?.trim().parse().ok()).min()
+    });
+    limits.min()
+}
+
+// [`ClientMemory`]: what clients make the Writer keep in memory before anything else counts it.
+//
+// It is counted for each connection, because only a connection can always be closed: HTTP/2 does not let the
+// Writer end a call whose answers the client does not take. Clients share the memory by the IP address that
+// they call from. A connection has to give memory back only while none of its calls has used a right. So
+// clients without rights cannot keep others out, and those with rights do not close each other's connections.
+
+/// Memory of a connection without calls: buffers of TLS and HTTP/2. Unit: bytes.
+const CONNECTION_BYTES: usize = 64 << 10;
+
+/// When a client may ask again. Unit: milliseconds.
+const RETRY_AFTER_MS: u32 = 1_000;
+
+/// How often a connection that was closed is logged.
+const LOG_EVERY: Duration = Duration::from_secs(60);
+
+/// A part of the memory limit that clients use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Share {
+    /// Connections, sessions, and requests that are not processed yet.
+    Calls,
+    /// Open calls of `Read` and `Watch`, and chunks that the Writer reads for them.
+    Reads,
+    /// Answers that clients have not taken.
+    Answers,
+}
+
+/// Bytes of each [`Share`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Bytes {
+    calls: usize,
+    reads: usize,
+    answers: usize,
+}
+
+/// The memory that all clients share.
+#[derive(Debug)]
+pub struct ClientMemory {
+    bytes_max: Bytes,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    used: Bytes,
+    clients: HashMap<IpAddr, Client>,
+    /// When a closed connection was logged last.
+    logged: Option<Instant>,
+}
+
+/// The connections of one IP address.
+#[derive(Debug, Default)]
+struct Client {
+    /// Of the connections that have used no right.
+    without_rights: Bytes,
+    /// By their address with the port.
+    connections: HashMap<Arc<str>, Connection>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    used: Bytes,
+    has_rights: bool,
+    closed: CancellationToken,
+}
+
+/// The account of one connection. Clones are the same account.
+#[derive(Clone, Debug)]
+pub struct Account {
+    memory: Arc<ClientMemory>,
+    ip: IpAddr,
+    address: Arc<str>,
+    /// Cancelled when the connection has to give its memory back.
+    closed: CancellationToken,
+}
+
+/// Memory of one call, given back when dropped.
+#[derive(Debug)]
+pub struct HeldMemory {
+    account: Account,
+    share: Share,
+    bytes: usize,
+}
+
+/// A client gets no more memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{share} use {used_bytes} bytes of the Writer's memory, which has no room for more; retry, end calls \
+     that are not needed, or give the Writer more memory"
+)]
+pub struct MemoryExhausted {
+    /// The part of the memory that is used up.
+    pub share: Share,
+    /// What all clients use of it.
+    pub used_bytes: usize,
+}
+
+impl From<MemoryExhausted> for Refusal {
+    fn from(exhausted: MemoryExhausted) -> Self {
+        Self::new(Reason::ResourceExhausted, exhausted.to_string())
+            .with_retry_after_ms(RETRY_AFTER_MS)
+    }
+}
+
+impl fmt::Display for Share {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Calls => "calls",
+            Self::Reads => "reads",
+            Self::Answers => "answers",
+        })
+    }
+}
+
+impl Bytes {
+    fn of(mut self, share: Share) -> usize {
+        *self.of_mut(share)
+    }
+
+    fn of_mut(&mut self, share: Share) -> &mut usize {
+        match share {
+            Share::Calls => &mut self.calls,
+            Share::Reads => &mut self.reads,
+            Share::Answers => &mut self.answers,
+        }
+    }
+
+    fn without(self, other: Self) -> Self {
+        Self {
+            calls: self.calls - other.calls,
+            reads: self.reads - other.reads,
+            answers: self.answers - other.answers,
+        }
+    }
+}
+
+impl ClientMemory {
+    /// Memory of which nothing is used.
+    #[must_use]
+    pub fn new(shares: &MemoryShares) -> Arc<Self> {
+        let of = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let MemoryShares { calls, reads, answers, .. } = *shares;
+        let bytes_max = Bytes { calls: of(calls), reads: of(reads), answers: of(answers) };
+        Arc::new(Self { bytes_max, state: Mutex::default() })
+    }
+
+    /// What clients use of a share, and what they may use. Unit: bytes.
+    #[must_use]
+    pub fn used_bytes(&self, share: Share) -> (usize, usize) {
+        (self.state().used.of(share), self.bytes_max.of(share))
+    }
+
+    /// Counts a connection until it ends. It is closed when it has to give its memory back.
+    ///
+    /// # Errors
+    ///
+    /// There is not enough for it.
+    pub fn accept(self: &Arc<Self>, accepted: Accepted) -> Result<Accepted, MemoryExhausted> {
+        let held = self.account(accepted.peer()).hold(Share::Calls, CONNECTION_BYTES)?;
+        let closed = held.account.closed.clone();
+        Ok(accepted.close_when(async move {
+            closed.cancelled().await;
+            drop(held);
+        }))
+    }
+
+    /// The account of a connection.
+    #[must_use]
+    pub fn account(self: &Arc<Self>, peer: &Peer) -> Account {
+        let ip = peer.source();
+        let state = self.state();
+        let connections = state.clients.get(&ip).map(|client| &client.connections);
+        let known = connections.and_then(|all| all.get_key_value(peer.address.as_str()));
+        let (address, closed) = match known {
+            Some((address, connection)) => (Arc::clone(address), connection.closed.clone()),
+            None => (peer.address.as_str().into(), CancellationToken::new()),
+        };
+        Account { memory: Arc::clone(self), ip, address, closed }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Account {
+    /// The account of the connection that a request came over.
+    ///
+    /// # Errors
+    ///
+    /// The port does not count it, which is a defect of the Writer.
+    pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Refusal> {
+        request.extensions().get().cloned().ok_or_else(|| {
+            Refusal::new(Reason::Internal, "the port does not count the memory of this call")
+        })
+    }
+
+    /// Takes memory for something new.
+    ///
+    /// # Errors
+    ///
+    /// There is not enough; nothing is taken.
+    pub fn hold(&self, share: Share, bytes: usize) -> Result<HeldMemory, MemoryExhausted> {
+        let mut held = HeldMemory { account: self.clone(), share, bytes: 0 };
+        held.grow(bytes)?;
+        Ok(held)
+    }
+
+    /// Counts what is in memory already. It is never refused; something new is if this is too much.
+    #[must_use]
+    pub fn keep(&self, share: Share, bytes: usize) -> HeldMemory {
+        let mut state = self.memory.state();
+        // The memory of a closed connection is free soon, and is not counted any more.
+        let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
+        state.add(self, share, bytes);
+        HeldMemory { account: self.clone(), share, bytes }
+    }
+
+    /// Counts an answer until the client has taken it. If there are too many of them, the connection that has
+    /// most is closed.
+    #[must_use]
+    pub fn answer(&self, bytes: usize) -> HeldMemory {
+        let held = self.keep(Share::Answers, bytes);
+        let mut state = self.memory.state();
+        while state.used.answers > self.memory.bytes_max.answers
+            && let Some((ip, address)) = state.slowest()
+        {
+            state.close(ip, &address, Share::Answers);
+        }
+        held
+    }
+
+    /// Answers that the client has not taken. Unit: bytes.
+    #[must_use]
+    pub(crate) fn untaken_bytes(&self) -> usize {
+        let state = self.memory.state();
+        let client = state.clients.get(&self.ip);
+        let connection = client.and_then(|client| client.connections.get(&self.address));
+        connection.map_or(0, |connection| connection.used.answers)
+    }
+
+    /// Notes that a call of the connection has used a right. From now on the connection does not have to give
+    /// memory back to others.
+    pub(crate) fn confirm_rights(&self) {
+        let mut state = self.memory.state();
+        if let Some(client) = state.clients.get_mut(&self.ip)
+            && let Some(connection) = client.connections.get_mut(&self.address)
+            && !connection.has_rights
+        {
+            connection.has_rights = true;
+            client.without_rights = client.without_rights.without(connection.used);
+        }
+    }
+}
+
+impl HeldMemory {
+    /// Holds at least this much from now on.
+    ///
+    /// # Errors
+    ///
+    /// There is not enough; it holds what it held before.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
+        let Self { account, share, bytes: held } = self;
+        let more = bytes.saturating_sub(*held);
+        if more == 0 {
+            return Ok(());
+        }
+        let mut state = account.memory.state();
+        state.make_room(account, *share, more)?;
+        state.add(account, *share, more);
+        *held += more;
+        Ok(())
+    }
+}
+
+impl Drop for HeldMemory {
+    fn drop(&mut self) {
+        let Self { account, share, bytes } = self;
+        let mut state = account.memory.state();
+        // Else it was given back when the connection was closed.
+        if *bytes > 0 && !account.closed.is_cancelled() {
+            state.remove(account, *share, *bytes);
+        }
+    }
+}
+
+impl State {
+    fn add(&mut self, account: &Account, share: Share, bytes: usize) {
+        if bytes == 0 {
+            return;
+        }
+        let client = self.clients.entry(account.ip).or_default();
+        let connection = client.connections.entry(Arc::clone(&account.address));
+        let connection = connection.or_insert_with(|| Connection {
+            used: Bytes::default(),
+            has_rights: false,
+            closed: account.closed.clone(),
+        });
+        *connection.used.of_mut(share) += bytes;
+        if !connection.has_rights {
+            *client.without_rights.of_mut(share) += bytes;
+        }
+        *self.used.of_mut(share) += bytes;
+    }
+
+    fn remove(&mut self, account: &Account, share: Share, bytes: usize) {
+        let Some(client) = self.clients.get_mut(&account.ip) else { return };
+        let Some(connection) = client.connections.get_mut(&account.address) else { return };
+        *connection.used.of_mut(share) -= bytes;
+        if !connection.has_rights {
+            *client.without_rights.of_mut(share) -= bytes;
+        }
+        *self.used.of_mut(share) -= bytes;
+        if connection.used == Bytes::default() {
+            client.connections.remove(&account.address);
+        }
+        if client.connections.is_empty() {
+            self.clients.remove(&account.ip);
+        }
+    }
+
+    /// Closes connections without rights until there is room for more bytes of an account.
+    fn make_room(
+        &mut self,
+        account: &Account,
+        share: Share,
+        bytes: usize,
+    ) -> Result<(), MemoryExhausted> {
+        let bytes_max = account.memory.bytes_max.of(share);
+        let is_open = !account.closed.is_cancelled();
+        while !is_open || self.used.of(share) + bytes > bytes_max {
+            let unfair = self.unfair(account, share, bytes).filter(|_| is_open);
+            let Some((ip, address)) = unfair else {
+                return Err(MemoryExhausted { share, used_bytes: self.used.of(share) });
+            };
+            self.close(ip, &address, share);
+        }
+        Ok(())
+    }
+
+    /// The connection that has to give its memory back to an account: the largest one of the largest client,
+    /// of those without rights. An account without rights gets memory only from one that has more than twice as
+    /// much: otherwise clients with equal needs would close each other's connections again and again.
+    fn unfair(&self, account: &Account, share: Share, bytes: usize) -> Option<(IpAddr, Arc<str>)> {
+        let (ip, largest) =
+            self.clients.iter().max_by_key(|(_, client)| client.without_rights.of(share))?;
+        let others = largest.connections.iter().filter(|(_, connection)| !connection.has_rights);
+        let (address, connection) = others.max_by_key(|(_, other)| other.used.of(share))?;
+        let own = self.clients.get(&account.ip);
+        let own_connection = own.and_then(|own| own.connections.get(&account.address));
+        let (theirs, own_bytes) = if *ip == account.ip {
+            (connection.used.of(share), own_connection.map_or(0, |own| own.used.of(share)))
+        } else {
+            let own_bytes = own.map_or(0, |own| own.without_rights.of(share));
+            (largest.without_rights.of(share), own_bytes)
+        };
+        let is_unfair = if own_connection.is_some_and(|own| own.has_rights) {
+            connection.used.of(share) > 0
+        } else {
+            theirs > 2 * (own_bytes + bytes)
+        };
+        is_unfair.then(|| (*ip, Arc::clone(address)))
+    }
+
+    /// The connection with most answers that the client has not taken.
+    fn slowest(&self) -> Option<(IpAddr, Arc<str>)> {
+        let all = self.clients.iter().flat_map(|(ip, client)| {
+            client.connections.iter().map(move |(address, connection)| (ip, address, connection))
+        });
+        let (ip, address, _) = all.max_by_key(|(_, _, connection)| connection.used.answers)?;
+        Some((*ip, Arc::clone(address)))
+    }
+
+    fn close(&mut self, ip: IpAddr, address: &str, share: Share) {
+        let Some(client) = self.clients.get_mut(&ip) else { return };
+        let Some(connection) = client.connections.remove(address) else { return };
+        self.used = self.used.without(connection.used);
+        if !connection.has_rights {
+            client.without_rights = client.without_rights.without(connection.used);
+        }
+        if client.connections.is_empty() {
+            self.clients.remove(&ip);
+        }
+        connection.closed.cancel();
+        let now = Instant::now();
+        if self.logged.is_none_or(|at| now.saturating_duration_since(at) >= LOG_EVERY) {
+            self.logged = Some(now);
+            tracing::warn!(
+                client = address,
+                bytes = connection.used.of(share),
+                "the connection was closed because the memory for {share} was used up and it held most; \
+                 logged once a minute"
+            );
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,5 +554,147 @@ mod tests {
             let all = BASE_BYTES + of_clients + cache + live_index + uploads + state;
             assert!(all < memory_bytes, "{all} of {memory_bytes}");
         }
+    }
+
+    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
+        cgroup_limit(groups, |path| {
+            let file = files.iter().find(|(name, _)| Path::new(name) == path);
+            file.map(|(_, text)| format!("{text}\n"))
+        })
+    }
+
+    #[test]
+    fn the_smallest_limit_of_a_cgroup_and_its_parents_counts() {
+        let own = "/sys/fs/cgroup/user.slice/run.scope/memory.max";
+        let parent = "/sys/fs/cgroup/user.slice/memory.max";
+        let group = "0::/user.slice/run.scope\n";
+        assert_eq!(limit(group, &[(own, "100"), (parent, "max")]), Some(100));
+        assert_eq!(limit(group, &[(own, "100"), (parent, "70")]), Some(70));
+        assert_eq!(limit(group, &[(own, "max"), (parent, "max")]), None);
+    }
+
+    #[test]
+    fn a_container_finds_its_limit_at_the_root() {
+        let root = [("/sys/fs/cgroup/memory.max", "100")];
+        for group in ["0::/", "0::/../../kubepods/pod1", "0::/docker/0123"] {
+            assert_eq!(limit(group, &root), Some(100), "{group}");
+        }
+    }
+
+    #[test]
+    fn cgroups_of_version_1_have_a_tree_for_memory() {
+        let groups = "5:cpu,cpuacct:/a\n4:memory:/a\n0::/b\n";
+        let files = [("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "100")];
+        assert_eq!(limit(groups, &files), Some(100));
+    }
+
+    #[test]
+    fn the_total_memory_of_a_machine_is_read() {
+        assert_eq!(total_memory("MemTotal:        2 kB\nMemFree: 1 kB\n"), Some(2048));
+        assert_eq!(total_memory("MemFree: 1 kB\n"), None);
+    }
+
+    const SHARES: [Share; 3] = [Share::Calls, Share::Reads, Share::Answers];
+
+    /// Has 100 bytes of each share.
+    fn memory() -> Arc<ClientMemory> {
+        let shares = MemoryShares { calls: 100, reads: 100, answers: 100, ..MemoryShares::of(0) };
+        ClientMemory::new(&shares)
+    }
+
+    /// A connection from the port of this address.
+    fn connection(memory: &Arc<ClientMemory>, address: &str) -> Account {
+        memory.account(&Peer { address: address.to_owned(), ..Peer::default() })
+    }
+
+    fn used(memory: &ClientMemory) -> [usize; 3] {
+        SHARES.map(|share| memory.used_bytes(share).0)
+    }
+
+    #[test]
+    fn clients_without_rights_make_room_for_others() {
+        let memory = memory();
+        let flood = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"];
+        let flood = flood.map(|address| connection(&memory, address));
+        let held: Vec<_> = flood
+            .iter()
+            .zip([30, 40, 30])
+            .map(|(one, bytes)| one.hold(Share::Calls, bytes).unwrap())
+            .collect();
+        let other = connection(&memory, "10.0.0.3:1");
+        // The client at 10.0.0.1 has most, and most of that on its second connection.
+        let _first = other.hold(Share::Calls, 30).unwrap();
+        assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [false, true, false]);
+        // All have as much as others now.
+        let refused = other.hold(Share::Calls, 11).unwrap_err();
+        assert_eq!(refused, MemoryExhausted { share: Share::Calls, used_bytes: 90 });
+        other.confirm_rights();
+        let _second = other.hold(Share::Calls, 70).unwrap();
+        assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [true; 3]);
+        assert!(flood[0].hold(Share::Reads, 1).is_err(), "its connection is closed");
+        drop(held);
+        assert_eq!(used(&memory), [100, 0, 0], "it was given back before");
+    }
+
+    #[test]
+    fn clients_with_rights_keep_their_connections() {
+        let memory = memory();
+        let [first, second] =
+            ["10.0.0.1:1", "10.0.0.2:1"].map(|address| connection(&memory, address));
+        let _held = first.hold(Share::Reads, 100).unwrap();
+        first.confirm_rights();
+        assert!(second.hold(Share::Reads, 1).is_err());
+        let _another = second.hold(Share::Calls, 1).unwrap();
+        second.confirm_rights();
+        assert!(second.hold(Share::Reads, 1).is_err());
+        assert!(!first.closed.is_cancelled());
+    }
+
+    #[test]
+    fn the_connection_with_most_untaken_answers_is_closed() {
+        let memory = memory();
+        let [slow, active] =
+            ["10.0.0.1:1", "10.0.0.2:1"].map(|address| connection(&memory, address));
+        let _reads = active.hold(Share::Reads, 90).unwrap();
+        let _slow = [slow.answer(40), slow.answer(20)];
+        active.confirm_rights();
+        slow.confirm_rights();
+        let answer = active.answer(40);
+        assert_eq!((slow.untaken_bytes(), active.untaken_bytes()), (60, 40));
+        drop(answer);
+        let _answer = active.answer(41);
+        assert!(slow.closed.is_cancelled() && !active.closed.is_cancelled());
+        assert_eq!(used(&memory), [0, 90, 41]);
+    }
+
+    #[test]
+    fn memory_is_free_again_once_it_is_dropped() {
+        let memory = memory();
+        let account = connection(&memory, "10.0.0.1:1");
+        let mut held = account.hold(Share::Calls, 10).unwrap();
+        held.grow(100).unwrap();
+        assert!(held.grow(101).is_err());
+        let kept = account.keep(Share::Calls, 1);
+        assert_eq!(used(&memory), [101, 0, 0]);
+        drop(held);
+        assert!(account.hold(Share::Calls, 100).is_err(), "what is kept counts");
+        drop(kept);
+        assert_eq!(used(&memory), [0; 3]);
+        assert!(memory.state().clients.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_counted_while_it_is_open() {
+        let shares = MemoryShares { calls: 100 << 10, ..MemoryShares::of(0) };
+        let memory = ClientMemory::new(&shares);
+        let accepted = |address: &str| {
+            let peer = Peer { address: address.to_owned(), ..Peer::default() };
+            Accepted::new(Box::new(tokio::io::duplex(1).0), peer)
+        };
+        let open = memory.accept(accepted("10.0.0.1:1")).unwrap();
+        assert!(memory.accept(accepted("10.0.0.2:1")).is_err());
+        drop(open);
+        assert!(memory.accept(accepted("10.0.0.2:1")).is_ok());
+        assert_eq!(used(&memory), [0; 3]);
     }
 }

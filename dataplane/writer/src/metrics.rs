@@ -4,16 +4,12 @@
 //! [`Metrics`] is recorded where things happen, with an atomic operation or two. What only has to be
 //! looked at is collected when somebody asks: [`collected`].
 
-mod collected;
-
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_telemetry::metrics::{
     Counter, Counters, Gauge, Gauges, Histogram, Histograms, Label, Registry, Unit,
 };
-
-pub(crate) use self::collected::Collected;
 
 /// In front of all names.
 pub const PREFIX: &str = "pyramid_writer";
@@ -394,12 +390,4 @@ impl Metrics {
             self.store_sent.clone(),
         );
     }
-}
-
-/// A registry with everything that this program counts.
-pub(crate) fn registry(metrics: &Metrics, collected: Collected) -> Registry {
-    let mut registry = Registry::with_prefix(PREFIX);
-    metrics.register(&mut registry);
-    pyramid_telemetry::metrics::register(&mut registry, collected);
-    registry
 }

@@ -1,5 +1,6 @@
 //! Health and metrics of a replica, from the first moment to the last.
 
+mod collector;
 pub(crate) mod health;
 pub(crate) mod observed;
 
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use pyramid_protocol::net::{Accept, Accepted, Connection};
 use pyramid_storage::ObjectStore;
 use pyramid_telemetry::metrics::{
-    Certificate, Collector, Gauges, Scrape, register, register_certificate,
+    Certificate, Collector, Gauges, Registry, Scrape, register, register_certificate,
 };
 use pyramid_telemetry::ops;
 use pyramid_tls::{Reason, Status, Tls};
@@ -18,11 +19,12 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
+use self::collector::Collected;
+use self::health::Vitals;
+use self::observed::{ObservedDisk, ObservedStore};
 use crate::log::disk::Disk;
 use crate::member::Phase;
-use crate::metrics::{self, Collected, Metrics, Port};
-use crate::ops::health::Vitals;
-use crate::ops::observed::{ObservedDisk, ObservedStore};
+use crate::metrics::{self, Metrics, Port};
 
 /// What is watched of a replica, and who may look at it.
 pub(crate) struct Ops {
@@ -48,7 +50,9 @@ impl Ops {
         let mut tasks = JoinSet::new();
         if let Some(accept) = accept {
             let collected = Collected { phase, vitals: Arc::clone(&vitals) };
-            let mut registry = metrics::registry(&metrics, collected);
+            let mut registry = Registry::with_prefix(metrics::PREFIX);
+            metrics.register(&mut registry);
+            register(&mut registry, collected);
             register(&mut registry, Handshakes(tls.clone()));
             register_certificate(&mut registry, Arc::new(move || tls.as_ref().map(certificate)));
             let health = Arc::clone(&vitals);

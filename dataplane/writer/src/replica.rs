@@ -12,39 +12,38 @@
 //!
 //! What differs between production and a simulation comes in as [`Environment`].
 
-mod environment;
-mod opening;
-mod recovering;
 mod running;
 
+use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::pb::v1::Recovery;
-use pyramid_protocol::{Clock, Entropy, Threads};
-use pyramid_storage::ObjectStore;
+use pyramid_protocol::net::{Accept, TcpAccept};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::text::error_chain;
+use pyramid_protocol::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
+use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
 use pyramid_tls::Tls;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use self::environment::{Addresses, Environment};
-use self::opening::found_here;
-pub use self::opening::wal_config;
-use self::recovering::recover;
 use self::running::{Running, failed};
 use crate::api::admin::{Found, Founding};
 use crate::api::ports;
 use crate::config::Config;
-use crate::log::data_dir::{self, Contents, DataDir};
-use crate::log::disk::Disk;
-use crate::log::wal;
+use crate::log::data_dir::{self, Contents, DataDir, Identity};
+use crate::log::disk::{Disk, RealDisk};
+use crate::log::wal::{self, Wal};
 use crate::member::Phase;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::checkpoint;
 use crate::objects::keks::HeldKeks;
+use crate::objects::recover::{self, Options, Progress, Recovery, Report, Source};
 use crate::objects::shipper::bucket;
 use crate::ops::Ops;
 use crate::ops::health::Vitals;
@@ -171,7 +170,7 @@ pub async fn run(
     };
 
     let (found, mut to_found) = mpsc::channel(1);
-    let (recovery, recoveries) = watch::channel(Recovery::default());
+    let (recovery, recoveries) = watch::channel(pb::Recovery::default());
     let found = Founding { found, recovery: recoveries };
     let mut servers =
         ports::serve(phases, found, &ops, [writer, admin], tls.clone(), &parts.memory, &shutdown);
@@ -289,4 +288,364 @@ struct Parts {
     metrics: Arc<Metrics>,
     vitals: Arc<Vitals>,
     memory: Memory,
+}
+
+// [`Environment`]: what differs between production and a simulation.
+
+/// What differs between production and a simulation.
+pub struct Environment {
+    /// Below it lies all that this replica keeps.
+    pub disk: Arc<dyn Disk>,
+    /// Where chunks go.
+    pub store: Arc<dyn ObjectStore>,
+    /// What wraps keys.
+    pub keks: HeldKeks,
+    /// Wall clock.
+    pub clock: Arc<dyn Clock>,
+    /// Ids, keys, elections.
+    pub entropy: Arc<dyn Entropy>,
+    /// For Raft, the log, and whatever else must not wait or may block.
+    pub threads: Threads,
+    /// Takes connections for the `Writer` service.
+    pub writer: Box<dyn Accept>,
+    /// Takes connections for the `Admin` service.
+    pub admin: Box<dyn Accept>,
+    /// Takes connections for health and metrics; `None`: they are not served.
+    pub ops: Option<Box<dyn Accept>>,
+    /// What both ports prove themselves with, kept up to date while the replica runs.
+    pub tls: Option<Tls>,
+}
+
+/// Where a replica listens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    /// The `Writer` service.
+    pub writer: SocketAddr,
+    /// The `Admin` service.
+    pub admin: SocketAddr,
+    /// Health and metrics, if they are served.
+    pub ops: Option<SocketAddr>,
+}
+
+impl Environment {
+    /// This machine's: a real disk, the object store of the settings, TCP with TLS. The limit of open
+    /// files is raised as far as possible.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Settings`]: what of it cannot be had, and which flag changes it.
+    pub async fn open(
+        config: &Config,
+        writer: SocketAddr,
+        admin: SocketAddr,
+        ops: Option<SocketAddr>,
+    ) -> Result<(Self, Addresses), Error> {
+        open_files::raise_limit();
+        let keks = HeldKeks::load(&config.kek_file)
+            .map_err(settings(format!("--kek-file {}", config.kek_file.display())))?;
+        let disk = RealDisk::open(&config.data_dir)
+            .map_err(settings(format!("--data-dir {}", config.data_dir.display())))?;
+        let store = config
+            .object_store
+            .open()
+            .await
+            .map_err(settings(format!("--object-store {}", config.object_store)))?;
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let tls = match &config.tls {
+            Some(directory) => Some(
+                Tls::open_writer(directory, Arc::clone(&clock))
+                    .map_err(settings(format!("--tls {}", directory.display())))?,
+            ),
+            None => None,
+        };
+        let writer = bind("--listen", writer, tls.as_ref()).await?;
+        let admin = bind("--admin-listen", admin, tls.as_ref()).await?;
+        let ops = match ops {
+            Some(address) => Some(listen("--ops-listen", address).await?),
+            None => None,
+        };
+        let listening = ops.as_ref().map(|ops| ops.1);
+        let addresses = Addresses { writer: writer.1, admin: admin.1, ops: listening };
+        let environment = Self {
+            disk: Arc::new(disk),
+            store,
+            keks,
+            clock,
+            entropy: Arc::new(SystemEntropy),
+            threads: Threads::Many,
+            writer: writer.0,
+            admin: admin.0,
+            ops: ops.map(|ops| Box::new(ops.0.for_probes()) as Box<dyn Accept>),
+            tls,
+        };
+        Ok((environment, addresses))
+    }
+}
+
+async fn bind(
+    flag: &str,
+    address: SocketAddr,
+    tls: Option<&Tls>,
+) -> Result<(Box<dyn Accept>, SocketAddr), Error> {
+    if tls.is_none() && !address.ip().is_loopback() {
+        return Err(settings(format!("{flag} {address}"))(
+            "without TLS only a loopback address is served; give --tls with the directory of key, \
+             certificate and trust bundle",
+        ));
+    }
+    let (accept, address) = listen(flag, address).await?;
+    let accept: Box<dyn Accept> = match tls {
+        Some(tls) => Box::new(tls.accept(accept)),
+        None => Box::new(accept),
+    };
+    Ok((accept, address))
+}
+
+async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpAccept, SocketAddr), Error> {
+    let what = || settings(format!("{flag} {address}"));
+    let accept = TcpAccept::bind(address).await.map_err(what())?;
+    let address = accept.local_address().map_err(what())?;
+    Ok((accept, address))
+}
+
+// A replica's directory: founded, and what it holds read back.
+
+/// What a flush takes on a clock that is stopped.
+const FLUSH_TAKES: Duration = Duration::from_millis(1);
+
+/// What the settings make of the log on this disk.
+pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
+    let by_volume = || wal::default_bytes_max(disk.volume().ok());
+    let bytes_max = config.wal_bytes_max.unwrap_or_else(by_volume);
+    let usual = wal::Config::new(bytes_max, config.cache_bytes_max);
+    let segment_bytes = config.segment_bytes;
+    // The smallest segment that the flag takes has room for all that is usual.
+    wal::Config {
+        segment_bytes,
+        entry_bytes_max: usual.entry_bytes_max.min(segment_bytes / 2),
+        block_bytes_max: usual.block_bytes_max.min(segment_bytes / 2),
+        ..usual
+    }
+}
+
+/// Makes an empty directory that of a member, on the order of the operator. Returns its node id, or
+/// 0 while a recovery does the same.
+fn found_here(
+    directory: &mut DataDir,
+    to_recover: Option<ToRecover>,
+    cluster_id: [u8; 16],
+    parts: &Parts,
+) -> Result<Result<u64, Refusal>, Error> {
+    if to_recover.is_some() {
+        return Ok(Ok(0));
+    }
+    // The member that a recovery has made has another id than the founder.
+    if let Contents::Member(identity) = directory.contents()
+        && identity.cluster_id == cluster_id
+    {
+        return Ok(Ok(identity.node_id));
+    }
+    match directory.found(cluster_id, FOUNDER, &*parts.entropy, &parts.wal) {
+        Ok(identity) => Ok(Ok(identity.node_id)),
+        Err(data_dir::Error::Foreign { .. }) => Ok(Err(Refusal::new(
+            Reason::Foreign,
+            "this replica belongs to another cluster; give it an empty data directory",
+        ))),
+        // After a failed sync nothing is known about the files: a new process founds again.
+        Err(error) => Err(Error::DataDir(error)),
+    }
+}
+
+/// What a directory holds.
+struct Held {
+    /// Checkpoints; the newest one is where the state begins.
+    checkpoints: checkpoint::Found,
+    wal: Wal,
+    /// What the log held when it was opened.
+    opened: wal::Opened,
+    /// The task that writes the log, if no thread does.
+    writing: JoinSet<()>,
+}
+
+/// Reads checkpoint and log, on a thread that may block: probes are answered meanwhile.
+async fn read_back(
+    disk: Arc<dyn Disk>,
+    config: wal::Config,
+    identity: Identity,
+    threads: Threads,
+) -> Result<Held, Error> {
+    let reading = threads.spawn_blocking(move || {
+        let checkpoints =
+            checkpoint::find(&*disk, &identity.cluster_id).map_err(Error::OpenCheckpoint)?;
+        let base = checkpoints.newest.as_ref().map(|newest| &newest.base);
+        let covers = base.map(|base| base.covers.index);
+        let (wal, opened, driver) = match threads {
+            Threads::Many => {
+                Wal::open(disk, config, &identity, base).map(|(wal, opened)| (wal, opened, None))
+            }
+            Threads::One => Wal::open_driven(disk, config, &identity, base)
+                .map(|(wal, opened, driver)| (wal, opened, Some(driver))),
+        }
+        .map_err(Error::OpenLog)?;
+        let purged = opened.purged.map(|purged| purged.upto.index);
+        if covers < purged {
+            let what = "no checkpoint is whole that holds what was purged".to_owned();
+            return Err(Error::OpenLog(wal::OpenError::Quarantined { at_lsn: 0, what }));
+        }
+        Ok((checkpoints, wal, opened, driver))
+    });
+    // A blocking task is lost only by a panic, which ends the process.
+    let (checkpoints, wal, opened, driver) =
+        reading.await.expect("reading the data directory does not panic")?;
+    tracing::info!(
+        checkpoint = checkpoints.newest.as_ref().map(|newest| newest.base.covers.index),
+        last = opened.last.map(|last| last.index),
+        report = ?opened.report,
+        "opened the write-ahead log"
+    );
+    let mut writing = JoinSet::new();
+    if let Some(driver) = driver {
+        writing.spawn(driver.run(FLUSH_TAKES));
+    }
+    Ok(Held { checkpoints, wal, opened, writing })
+}
+
+// An empty replica gets the data of a cluster from the object store, as `Admin.Recover` has asked for.
+//
+// `GetInfo` reports each step and each error. While only the object store fails, the recovery is repeated.
+// After any other error a person has to act: another Writer may use the objects now, and must not lose them
+// to a replica that was forgotten.
+
+/// Between two attempts while the object store fails. Each attempt has retried its calls for a minute.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// Streams that are reported by name.
+const STREAMS_MAX: usize = 100;
+
+/// The report has so much of what one stream has lost: the operator refuses answers above 64 KiB. Unit: bytes.
+const LOSS_BYTES_MAX: usize = 256;
+
+/// The cluster, and what the operator has decided.
+type ToRecover = ([u8; 16], Options);
+
+/// Makes the empty directory that of a member with the recovered data, and returns what came back. If it
+/// returns an error, the directory is still empty. Waits forever if there is nothing to recover.
+async fn recover(
+    to_recover: Option<ToRecover>,
+    directory: &mut DataDir,
+    parts: &Parts,
+    shown: &watch::Sender<pb::Recovery>,
+) -> pb::Recovery {
+    let Some((cluster_id, options)) = to_recover else { return pending().await };
+    loop {
+        let attempt = attempt(cluster_id, options, directory, parts, shown);
+        let error = match Box::pin(attempt).await {
+            Ok(report) => return summary(&report),
+            Err(error) => error,
+        };
+        let causes = error_chain(&error);
+        if !error.is_of_store() {
+            tracing::error!(error = causes, "the recovery failed; remove the cause and restart");
+            return pb::Recovery { error: causes, ..pb::Recovery::default() };
+        }
+        tracing::warn!(error = causes, "the recovery failed, retrying");
+        shown.send_modify(|recovery| recovery.error = causes);
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+async fn attempt(
+    cluster_id: [u8; 16],
+    options: Options,
+    directory: &mut DataDir,
+    parts: &Parts,
+    shown: &watch::Sender<pb::Recovery>,
+) -> Result<Report, recover::Error> {
+    let Parts { config, store, keks, entropy, threads, wal, .. } = parts;
+    let names = ObjectNames::new(&config.object_prefix, ClusterId::new(cluster_id));
+    let source = Source {
+        store: Arc::clone(store),
+        names: names.expect("the prefix was checked when the settings were read"),
+        keks: (*keks.now()).clone(),
+        entropy: Arc::clone(entropy),
+        threads: *threads,
+    };
+    let options = Options { take_over: config.take_over, ..options };
+    let (progress, mut changes) = watch::channel(Progress::default());
+    let show = |progress: Progress| {
+        shown.send_modify(|recovery| recovery.step = progress.to_string());
+    };
+    show(Progress::default());
+    let follow = async {
+        while changes.changed().await.is_ok() {
+            show(*changes.borrow_and_update());
+        }
+    };
+    let recover =
+        async { Recovery::open(source, options, progress).await?.run(directory, wal).await };
+    let ((), recovered) = tokio::join!(follow, recover);
+    recovered
+}
+
+/// What a person wants to know. The log has it of all streams.
+fn summary(report: &Report) -> pb::Recovery {
+    let lost = report.lost_streams.iter().map(|lost| pb::RecoveredStream {
+        name: lost.name.clone().unwrap_or_else(|| lost.stream_id.to_string()),
+        loss: "all of it: no key opens it, or it was deleted".to_owned(),
+        ..pb::RecoveredStream::default()
+    });
+    let streams = report.streams.iter().map(|stream| pb::RecoveredStream {
+        name: stream.name.clone(),
+        first_offset: stream.first_offset.get(),
+        next_offset: stream.next_offset.get(),
+        newest_ms: stream.newest_ms.unwrap_or(0),
+        loss: stream.losses().join("; "),
+    });
+    let mut streams: Vec<pb::RecoveredStream> = lost.chain(streams).collect();
+    for pb::RecoveredStream { name, first_offset, next_offset, loss, .. } in &streams {
+        tracing::info!(stream = name, first_offset, next_offset, loss, "recovered a stream");
+    }
+    streams.sort_by_key(|stream| stream.loss.is_empty());
+    streams.truncate(STREAMS_MAX);
+    for pb::RecoveredStream { loss, .. } in &mut streams {
+        loss.truncate(loss.floor_char_boundary(LOSS_BYTES_MAX));
+    }
+    let stream_count = u64::try_from(report.streams.len()).unwrap_or(u64::MAX);
+    pb::Recovery { stream_count, streams, ..pb::Recovery::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use pyramid_protocol::{Offset, StreamId};
+
+    use super::*;
+    use crate::objects::recover::RecoveredStream;
+
+    #[test]
+    fn the_operator_can_read_what_many_streams_have_lost() {
+        let missing = (0..100).map(|at| Offset::new(2 * at)..Offset::new(2 * at + 1));
+        let missing: Vec<_> = missing.collect();
+        let stream = |number| RecoveredStream {
+            stream_id: StreamId::new(number).unwrap(),
+            name: format!("{}/{}", "n".repeat(63), "s".repeat(63)),
+            first_offset: Offset::START,
+            next_offset: Offset::new(200),
+            newest_ms: Some(u64::MAX),
+            missing: missing.clone(),
+            known_offset: Offset::new(200),
+        };
+        let report = Report {
+            epoch: 1,
+            snapshot: None,
+            unreadable_snapshots: Vec::new(),
+            streams: (1..=200).map(stream).collect(),
+            lost_streams: Vec::new(),
+        };
+        let summary = summary(&report);
+        assert_eq!((summary.stream_count, summary.streams.len()), (200, STREAMS_MAX));
+        assert!(summary.streams[0].loss.starts_with("offsets 0 to below 1 are missing"));
+        let len = summary.encoded_len();
+        assert!(len < 60 << 10, "{len}");
+    }
 }

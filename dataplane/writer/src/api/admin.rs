@@ -1,31 +1,31 @@
 //! The `Admin` service: what the operator, or `pyramid dev`, does to one replica.
 
-mod info;
-
 use std::sync::Arc;
 
-use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use prost::Message;
 use pyramid_protocol::limits::{IDENTITIES_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::admin_server::Admin;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, DataState, Reason, Refusal};
 use pyramid_protocol::{Grantee, StreamId, StreamName};
 use pyramid_tls::Tls;
+use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status};
 
-use crate::api::configured::{self, object};
-use crate::api::service::{
-    control_refusal, leaders_word, recreated, starting, stream_info, unexpected,
-};
-use crate::member::stats;
-use crate::member::{Member, Phase};
+use crate::api::service::starting;
+use crate::api::streams::{leaders_word, stream_info, unexpected};
+use crate::log::data_dir::Identity;
+use crate::member::refusals::{control_refusal, recreated};
+use crate::member::{Member, Phase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
-use crate::state::{ControlOutcome, ControlRefused};
+use crate::state::live_index::LiveIndex;
+use crate::state::{ControlOutcome, ControlRefused, State, Stream};
 
 /// Asks the replica to become the first member of a cluster.
 pub struct Found {
@@ -113,7 +113,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<pb::GetInfoRequest>,
     ) -> Result<Response<pb::GetInfoResponse>, Status> {
-        let info = info::of(&self.phase.borrow().clone(), self.tls.as_ref());
+        let info = replica_info(&self.phase.borrow().clone(), self.tls.as_ref());
         let recovery = Some(self.founding.recovery.borrow().clone());
         let recovery = recovery.filter(|recovery| *recovery != pb::Recovery::default());
         Ok(Response::new(pb::GetInfoResponse { recovery, ..info }))
@@ -164,7 +164,7 @@ impl Admin for AdminService {
         let name: StreamName = name.parse().map_err(|error| invalid(format!("name: {error}")))?;
         let found = member.view.read(|state, live| {
             let stream = state.stream_by_name(&name)?;
-            Some(configured::get(stream, stream_info(state, live, stream)))
+            Some(stream_config(stream, stream_info(state, live, stream)))
         });
         let found = found.ok_or_else(|| no_stream(&name))?;
         Ok(Response::new(found))
@@ -233,7 +233,7 @@ impl Admin for AdminService {
             Ok(0) | Err(_) => LIST_LEN_MAX,
             Ok(limit) => limit.min(LIST_LEN_MAX),
         };
-        let list = member.view.read(|state, live| configured::list(state, live, &after, limit))?;
+        let list = member.view.read(|state, live| list_page(state, live, &after, limit))?;
         Ok(Response::new(list))
     }
 
@@ -381,7 +381,7 @@ async fn put_stream(
                     stream_id: id.get(),
                     settings: Some(settings),
                     rights: Some(rights.clone()),
-                    expected: expected.clone().map(configured::stored_object),
+                    expected: expected.clone().map(stored_object),
                     opens_for_another: expected.is_none(),
                 });
                 member.outcome(command).await
@@ -493,6 +493,200 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
         }),
     });
     member.command(command).await.map(|_| ())
+}
+
+// What a replica says of itself.
+
+/// The answer to `GetInfo` in every phase.
+fn replica_info(phase: &Phase, tls: Option<&Tls>) -> pb::GetInfoResponse {
+    let info = match phase {
+        Phase::Serving(member) => of_member(member),
+        Phase::Starting(Identity { cluster_id, node_id, .. }) => pb::GetInfoResponse {
+            cluster_id: cluster_id.to_vec().into(),
+            node_id: *node_id,
+            data_state: DataState::Member.into(),
+            ..Default::default()
+        },
+        Phase::Empty => {
+            pb::GetInfoResponse { data_state: DataState::Empty.into(), ..Default::default() }
+        }
+    };
+    let (trust_bundle_sha256, serving_certificate_serial) = match tls.map(Tls::status) {
+        Some(status) => (status.bundle_sha256, status.serial),
+        None => Default::default(),
+    };
+    pb::GetInfoResponse {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        trust_bundle_sha256,
+        serving_certificate_serial,
+        ..info
+    }
+}
+
+fn of_member(member: &Member) -> pb::GetInfoResponse {
+    let usage = member.usage();
+    let log = member.wal.log_state();
+    let leads = member.consensus.leads().is_some();
+    let keks = keks(member);
+    let shipping_error = member.shipper.trouble();
+    member.view.read(|state, _| {
+        let applied = state.applied();
+        pb::GetInfoResponse {
+            cluster_id: member.cluster_id.to_vec().into(),
+            node_id: member.node_id,
+            data_state: DataState::Member.into(),
+            leader: leads,
+            term: applied.map_or(0, |at| at.term),
+            applied_index: applied.map_or(0, |at| at.index),
+            committed_index: log.committed.map_or(0, |at| at.index),
+            config_index: state.membership().map_or(0, |(at, _)| at.index),
+            feature_level: state.feature_level(),
+            wal_bytes: usage.used_bytes,
+            wal_bytes_max: usage.max_bytes,
+            epoch: state.epoch(),
+            log_time_ms: state.time_ms(),
+            open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
+            leader_id: if leads { member.node_id } else { 0 },
+            free_disk_bytes: member.free_disk_bytes(),
+            shipping_error,
+            keks,
+            ..Default::default()
+        }
+    })
+}
+
+fn keks(member: &Member) -> Vec<pb::KekInfo> {
+    let keks = member.chunks.keks.now();
+    let keks = keks.ids().map(|id| {
+        let stream_count = member
+            .view
+            .read(|state, _| state.streams().filter(|stream| stream.needs_kek(id)).count());
+        let stream_count = u64::try_from(stream_count).unwrap_or(u64::MAX);
+        pb::KekInfo { id: id.to_owned(), stream_count, unused: member.shipper.is_unused(id) }
+    });
+    keks.collect()
+}
+
+// What is configured, as the operator's drift check reads it: objects with the hash of what was
+// declared.
+
+const STREAM: &str = "stream";
+const SUBSCRIPTION: &str = "subscription";
+
+/// The object that a declaration comes from.
+fn object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
+    match declared {
+        Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
+        Some(_) | None => {
+            Err(Refusal::new(Reason::Invalid, "object: the uid of what is declared is missing"))
+        }
+    }
+}
+
+/// One page: streams by name, then subscriptions by name.
+///
+/// # Errors
+///
+/// `after` is not what a page before ended with.
+fn list_page(
+    state: &State,
+    live: &LiveIndex,
+    after: &str,
+    limit: usize,
+) -> Result<pb::ListConfigResponse, Refusal> {
+    let begin = match after.split_once('/') {
+        None if after.is_empty() => Begin::Streams(None),
+        Some((STREAM, name)) => Begin::Streams(Some(name.parse().map_err(|_| odd(after))?)),
+        Some((SUBSCRIPTION, name)) => Begin::Subscriptions(name),
+        Some(_) | None => return Err(odd(after)),
+    };
+    let (after_stream, after_subscription) = match &begin {
+        Begin::Streams(after) => (Some(after.as_ref()), ""),
+        Begin::Subscriptions(after) => (None, *after),
+    };
+    let streams = after_stream.into_iter().flat_map(|after| state.streams_by_name("", after));
+    let subscriptions = state.subscriptions(after_subscription);
+    let mut objects: Vec<_> = streams
+        .map(|found| configured_stream(state, live, found))
+        .chain(subscriptions.map(|found| configured_subscription(found)))
+        .take(limit + 1)
+        .collect();
+    let more = objects.len() > limit;
+    objects.truncate(limit);
+    let next = match objects.last() {
+        Some(last) if more => format!("{}/{}", last.kind, last.name),
+        Some(_) | None => String::new(),
+    };
+    Ok(pb::ListConfigResponse { objects, next })
+}
+
+/// Where a page begins.
+enum Begin<'a> {
+    /// Behind this stream, or with the first one.
+    Streams(Option<StreamName>),
+    /// Behind this subscription.
+    Subscriptions(&'a str),
+}
+
+fn odd(after: &str) -> Refusal {
+    Refusal::new(
+        Reason::Invalid,
+        format!("after {after:?}: give `next` of the page before, or nothing for the first page"),
+    )
+}
+
+fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::ConfiguredObject {
+    let declared = pb::PutStream {
+        object: None,
+        name: stream.name.to_string(),
+        settings: Some(stream.settings),
+        rights: Some((*stream.rights).clone()),
+        expected: None,
+    };
+    pb::ConfiguredObject {
+        kind: STREAM.to_owned(),
+        name: stream.name.to_string(),
+        object: Some(wire_object(&stream.object)),
+        content_sha256: sha256(&declared),
+        stream_id: stream.id.get(),
+        stream: Some(pb::StreamInfo { settings: None, ..stream_info(state, live, stream) }),
+    }
+}
+
+fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject {
+    let declared = stored::Subscription { object: None, ..found.clone() };
+    pb::ConfiguredObject {
+        kind: SUBSCRIPTION.to_owned(),
+        name: found.name.clone(),
+        object: found.object.as_ref().map(wire_object),
+        content_sha256: sha256(&declared),
+        stream_id: 0,
+        stream: None,
+    }
+}
+
+/// One stream as it is declared.
+fn stream_config(stream: &Stream, info: pb::StreamInfo) -> pb::GetStreamConfigResponse {
+    pb::GetStreamConfigResponse {
+        stream: Some(info),
+        object: Some(wire_object(&stream.object)),
+        rights: Some((*stream.rights).clone()),
+    }
+}
+
+/// The form of an object in the log.
+fn stored_object(object: pb::ObjectRef) -> stored::ObjectRef {
+    let pb::ObjectRef { uid, generation, namespace_uid } = object;
+    stored::ObjectRef { uid, generation, namespace_uid }
+}
+
+fn wire_object(object: &stored::ObjectRef) -> pb::ObjectRef {
+    let stored::ObjectRef { uid, generation, namespace_uid } = object.clone();
+    pb::ObjectRef { uid, generation, namespace_uid }
+}
+
+fn sha256(declared: &impl Message) -> bytes::Bytes {
+    Sha256::digest(declared.encode_to_vec()).to_vec().into()
 }
 
 #[cfg(test)]

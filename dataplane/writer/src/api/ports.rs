@@ -1,33 +1,34 @@
 //! The ports of a replica and what is served there.
 
-mod counted;
-mod health;
-mod limited;
-
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use futures::StreamExt as _;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::net::{self, Accept};
+use pyramid_protocol::pb::v1::Refusal;
 use pyramid_protocol::pb::v1::admin_server::AdminServer;
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_tls::Tls;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tonic::Request;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::server::NamedService;
 use tonic::service::interceptor::InterceptedService;
-use tonic_health::server::health_reporter;
+use tonic::{Code, Status};
+use tonic_health::ServingStatus;
+use tonic_health::server::{HealthReporter, health_reporter};
 
-use self::counted::Counted;
-use self::limited::Limited;
 use crate::api::admin::{AdminService, Founding};
+use crate::api::limits::Limited;
 use crate::api::service::WriterService;
-use crate::member::Phase;
-use crate::member::rights;
+use crate::member::{Phase, rights};
 use crate::memory::Memory;
-use crate::metrics::Port;
+use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
 
 /// Longest request for the health of a service, which has only its name. Unit: bytes.
@@ -60,11 +61,11 @@ pub(crate) fn serve(
     let clients = &memory.clients;
     let writer_service = Limited { service: writer_service, memory: Arc::clone(clients) };
     let health_service = Limited { service: health_service, memory: Arc::clone(clients) };
-    let reporting = health::report(phase.clone(), health, shutdown.clone());
+    let reporting = report(phase.clone(), health, shutdown.clone());
     let admin_service = AdminServer::new(AdminService::new(phase, founding, tls))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let fence = rights::Fence::default();
-    let of_leader = move |request: Request<()>| {
+    let of_leader = move |request: tonic::Request<()>| {
         let request = rights::operator_only(request)?;
         fence.check(request.metadata())?;
         Ok(request)
@@ -99,4 +100,79 @@ pub(crate) fn serve(
         served.map_err(|source| Error { port: "the Admin service", source })
     });
     servers
+}
+
+// [`Counted`]: a gRPC service whose refused calls are counted, whoever refuses them.
+//
+// Refusals inside of a call that has begun are answers there, and are counted where they are made.
+
+#[derive(Clone)]
+struct Counted<S> {
+    service: S,
+    metrics: Arc<Metrics>,
+}
+
+impl<S: NamedService> NamedService for Counted<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S, B, R> Service<Request<B>> for Counted<S>
+where
+    S: Service<Request<B>, Response = Response<R>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = Response<R>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<R>, Infallible>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let metrics = Arc::clone(&self.metrics);
+        let answer = self.service.call(request);
+        Box::pin(async move {
+            let answer = answer.await?;
+            // A call that was refused before it began says so in its head.
+            let status = Status::from_header_map(answer.headers());
+            if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
+                metrics.refused(Call::Other, &Refusal::from_status(&status));
+            }
+            Ok(answer)
+        })
+    }
+}
+
+// The health of the Writer service for gRPC clients: `grpc.health.v1.Health`.
+
+/// Reports `SERVING` while the Writer takes requests, and `NOT_SERVING` before, until `shutdown`.
+async fn report(
+    mut phase: watch::Receiver<Phase>,
+    mut health: HealthReporter,
+    shutdown: CancellationToken,
+) {
+    // The empty name stands for the whole port.
+    let services = ["", WriterServer::<WriterService>::NAME];
+    loop {
+        let status = match &*phase.borrow_and_update() {
+            Phase::Serving(_) => ServingStatus::Serving,
+            Phase::Starting(_) | Phase::Empty => ServingStatus::NotServing,
+        };
+        for service in services {
+            health.set_service_status(service, status).await;
+        }
+        tokio::select! {
+            () = shutdown.cancelled() => break,
+            changed = phase.changed() => {
+                if changed.is_err() {
+                    break;
+                }
+            }
+        }
+    }
+    // A call of `Watch` ends only when its service is gone, and a port waits for its calls.
+    for service in services {
+        health.clear_service_status(service).await;
+    }
 }

@@ -4,30 +4,32 @@
 //! are made elsewhere. Calls that last end with the process by themselves, each with its own last
 //! word.
 
-mod answer;
-mod append;
-mod attach;
-mod read;
-mod streams;
-mod watch;
-
+use std::collections::hash_map::{Entry, HashMap, RandomState};
+use std::collections::{HashSet, VecDeque};
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
-use futures::StreamExt;
-use futures::stream::Empty;
-use pyramid_protocol::limits::WATCH_STREAMS_MAX;
+use bytes::Bytes;
+use futures::stream::{self, Empty};
+use futures::{Stream, StreamExt};
+use pyramid_protocol::limits::{APPEND_BYTES_MAX, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1::writer_server::Writer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use tokio::sync::watch as tokio_watch;
+use pyramid_protocol::{Offset, Records, StreamId, StreamName};
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use self::answer::{control_refusal, failure as command_failure, recreated, wal_full};
-pub(crate) use self::streams::{leaders_word, stream_info, unexpected};
-use crate::api::messages::{Messages, respond};
-use crate::member::rights::Caller;
-use crate::member::{Member, Phase};
-use crate::memory::{Account, Share};
+use crate::api::limits::{Messages, Received, respond};
+use crate::api::streams::{self, deleted, present};
+use crate::api::{attach, read};
+use crate::log::appender::{Answer, Append, Failure, SessionStream};
+use crate::member::rights::{Caller, Right};
+use crate::member::{Member, Phase, refusals};
+use crate::memory::{Account, HeldMemory, Share};
 use crate::metrics::Call;
+use crate::state::entry::{Expectation, Producer};
+use crate::state::{Outcome, Refused, State, Stream as StoredStream};
 
 /// Memory that a `Watch` keeps for each stream that it names: the name several times, and what was sent
 /// last. Unit: bytes.
@@ -38,13 +40,13 @@ type SentByPort<T> = Empty<Result<T, Status>>;
 
 /// The service. Before the replica is a member of a cluster it refuses every call, retryably.
 pub struct WriterService {
-    phase: tokio_watch::Receiver<Phase>,
+    phase: watch::Receiver<Phase>,
 }
 
 impl WriterService {
     /// Serves the member once there is one.
     #[must_use]
-    pub fn new(phase: tokio_watch::Receiver<Phase>) -> Self {
+    pub fn new(phase: watch::Receiver<Phase>) -> Self {
         Self { phase }
     }
 
@@ -79,7 +81,7 @@ impl Writer for WriterService {
         let (member, caller) = (self.member()?, Caller::of(&request)?);
         let (account, requests) = (Account::of(&request)?, Messages::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Append);
-        Ok(respond(append::answers(member, caller, account, requests), open))
+        Ok(respond(answers(member, caller, account, requests), open))
     }
 
     async fn read(
@@ -104,7 +106,7 @@ impl Writer for WriterService {
         let held = account.hold(Share::Reads, streams * WATCHED_STREAM_BYTES);
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
-        let answers = watch::answers(member, caller, account, request.get_ref())?;
+        let answers = super::watch::answers(member, caller, account, request.get_ref())?;
         Ok(respond(answers.take_until(shutdown), (open, held)))
     }
 
@@ -162,5 +164,520 @@ impl Writer for WriterService {
         let caller = Caller::of(&request)?;
         let sealed = streams::seal(&*self.member()?, &caller, request.into_inner()).await?;
         Ok(Response::new(sealed))
+    }
+}
+
+// `Writer.Append`: one session.
+//
+// A session is one stream that reads requests and yields answers, in the order of the requests. It
+// has no task of its own. While [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] have no answer, no
+// request is read: HTTP/2 makes the producer wait.
+//
+// After a refusal nothing later of the session is written to the same stream. Appends are pipelined
+// only if the refusal of one implies that of those after it. After any other append, see
+// [`StreamState::is_uncertain`], those to the same stream are held back until it is answered. Appends
+// to other streams overtake them; only their answers wait.
+//
+// However a session ends, at the producer's wish, with the process, or because a request cannot be
+// read, what was taken before is answered first. If the Writer ends it, a refusal without effect follows as
+// its status: the producer may have sent more, and nothing of that is written.
+
+/// Bytes of one session that may wait for their answers. A single larger append is taken alone.
+const SESSION_BYTES_MAX: usize = 16 << 20;
+
+/// Appends of one session that may wait for their answers.
+const SESSION_APPENDS_MAX: usize = 4096;
+
+/// Bytes of one session that may be held back: no more than the largest append.
+const SESSION_HELD_BYTES_MAX: usize = APPEND_BYTES_MAX;
+
+/// Streams that one session may append to.
+const SESSION_STREAMS_MAX: usize = 10_000;
+
+/// Streams that one session may be refused for before it ends. They are remembered, and a client without any
+/// right can make up names.
+const SESSION_REFUSED_STREAMS_MAX: usize = 256;
+
+struct Session {
+    member: Arc<Member>,
+    caller: Caller,
+    account: Account,
+    /// Moves when a right to append may have been taken.
+    configuration: watch::Receiver<u64>,
+    /// What it counted last.
+    configured: u64,
+    requests: Messages<Received>,
+    /// No more requests are read.
+    requests_end: bool,
+    /// Returned after the last answer.
+    failed: Option<Status>,
+    /// Answers to return, in the order of the requests. `None`: the append has no answer yet.
+    answers: VecDeque<Option<pb::AppendResponse>>,
+    /// How many answers were returned: the number of the request that `answers` begins with.
+    returned: usize,
+    /// Appends that the appender has, in the order in which it got them.
+    queued: VecDeque<Queued>,
+    /// Of all appends without an answer.
+    unanswered_bytes: usize,
+    /// Of those that are held back.
+    held_bytes: usize,
+    streams: HashMap<String, StreamState>,
+    /// Hashes of the names of streams with an append that was refused before the appender had it.
+    broken: HashSet<u64>,
+    hasher: RandomState,
+}
+
+/// What a session remembers of a stream that it has appended to.
+struct StreamState {
+    stream_id: StreamId,
+    revision: u32,
+    /// What the configuration counted when the right to append was looked at.
+    checked: u64,
+    shared: SessionStream,
+    /// Appends without an answer.
+    unanswered: usize,
+    /// Whether the last append can be refused and the one after it written. True for an expectation,
+    /// for the first append of a producer, and for a sequence that does not continue the last one.
+    is_uncertain: bool,
+    /// Producer of the last append: id and epoch.
+    producer: Option<(u64, u32)>,
+    /// The sequence that continues the last append.
+    next_sequence: Option<u64>,
+    /// Appends that wait for answers to those before them, oldest first.
+    held: VecDeque<Incoming>,
+}
+
+/// An append that the appender does not have yet.
+struct Incoming {
+    /// Counts the requests of the session, from 0.
+    number: usize,
+    arrived: Instant,
+    request: pb::AppendRequest,
+    /// What it takes while it is held back. Once it is queued, the budgets of bytes in flight count it.
+    memory: Option<HeldMemory>,
+}
+
+/// An append that the appender has.
+struct Queued {
+    number: usize,
+    arrived: Instant,
+    stream: String,
+    has_producer: bool,
+    bytes: usize,
+    answer: oneshot::Receiver<Answer>,
+}
+
+/// The answers of a session, in the order of its requests.
+fn answers(
+    member: Arc<Member>,
+    caller: Caller,
+    account: Account,
+    requests: Messages<Received>,
+) -> impl Stream<Item = Result<pb::AppendResponse, Status>> {
+    let mut configuration = member.view.configuration();
+    let configured = *configuration.borrow_and_update();
+    let session = Session {
+        member,
+        caller,
+        account,
+        configuration,
+        configured,
+        requests,
+        requests_end: false,
+        failed: None,
+        answers: VecDeque::new(),
+        returned: 0,
+        queued: VecDeque::new(),
+        unanswered_bytes: 0,
+        held_bytes: 0,
+        streams: HashMap::new(),
+        broken: HashSet::new(),
+        hasher: RandomState::new(),
+    };
+    stream::unfold(session, |mut session| async move {
+        let answer = session.next_answer().await?;
+        Some((answer, session))
+    })
+}
+
+impl Session {
+    /// `None` at the end: no more requests, and all are answered.
+    async fn next_answer(&mut self) -> Option<Result<pb::AppendResponse, Status>> {
+        loop {
+            if let Some(answer) = self.answers.pop_front_if(|answer| answer.is_some()).flatten() {
+                self.returned += 1;
+                return Some(Ok(answer));
+            }
+            let reads = !self.requests_end
+                && self.answers.len() < SESSION_APPENDS_MAX
+                && self.unanswered_bytes < SESSION_BYTES_MAX
+                && self.held_bytes < SESSION_HELD_BYTES_MAX;
+            if self.answers.is_empty() && !reads {
+                return self.failed.take().map(Err);
+            }
+            let shutdown = self.member.shutdown.clone();
+            tokio::select! {
+                biased;
+                answer = first_answer(&mut self.queued) => self.answered(answer),
+                // The appender answers what is on its way, and refuses the rest.
+                () = shutdown.cancelled(), if reads => self.end(refusals::stops()),
+                request = self.requests.message(), if reads => match request {
+                    Ok(Some((request, memory))) => self.take(request, memory),
+                    Ok(None) => self.requests_end = true,
+                    Err(status) => self.end_at(status),
+                }
+            }
+        }
+    }
+
+    /// Ends the session after the answers to what was read.
+    fn end(&mut self, refusal: Refusal) {
+        self.requests_end = true;
+        self.failed = Some(refusal.into());
+    }
+
+    /// Ends the session at a request that cannot be read: it is too large, it did not arrive in time, the
+    /// memory for requests is used up, or the connection is gone.
+    fn end_at(&mut self, status: Status) {
+        let Some(refusal) = Refusal::from_trailer(&status) else {
+            self.requests_end = true;
+            self.failed = Some(status);
+            return;
+        };
+        let refusal = if refusal.reason() == Reason::Invalid {
+            let text = refusal.message;
+            refusals::invalid(format!(
+                "{text}; an append has at most {APPEND_BYTES_MAX} bytes of records"
+            ))
+        } else {
+            refusal
+        };
+        self.member.metrics.refused(Call::Append, &refusal);
+        self.answers.push_back(Some(refusals::append_response(Err(refusal))));
+        let text = "the session ended at an append that could not be read; send later ones in a new session";
+        self.end(Refusal::new(Reason::SessionBroken, text));
+    }
+
+    /// Takes the answer to the first append of `queued`, and queues those that had to wait for it.
+    fn answered(&mut self, answer: Answer) {
+        let Some(queued) = self.queued.pop_front() else { return };
+        let Queued { number, arrived, stream, has_producer, bytes, answer: _ } = queued;
+        if let Some(state) = self.streams.get_mut(&stream) {
+            state.answered(&answer);
+        }
+        let epoch = self.member.view.read(|state, _| state.epoch());
+        let answer = match answer {
+            Ok(Outcome::Refused(Refused::NoStream)) => {
+                Err(gone(&self.member, &self.caller, &stream))
+            }
+            Ok(outcome) => refusals::appended(outcome, epoch),
+            Err(failure) => Err(refusals::failure(failure).for_append(has_producer)),
+        };
+        self.member.metrics.answered(&answer, bytes, arrived.elapsed());
+        self.set_answer(number, bytes, answer);
+        while let Some(held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
+            self.held_bytes -= held.request.records.len();
+            self.admit(held);
+        }
+    }
+
+    /// Queues or refuses an append, or holds it back until those before it are answered.
+    fn take(&mut self, request: pb::AppendRequest, memory: Option<HeldMemory>) {
+        let (number, bytes) = (self.returned + self.answers.len(), request.records.len());
+        self.answers.push_back(None);
+        self.unanswered_bytes += bytes;
+        let mut incoming = Incoming { number, arrived: Instant::now(), request, memory };
+        match self.streams.get_mut(&incoming.request.stream) {
+            Some(state) if !state.held.is_empty() || state.must_wait(&incoming.request) => {
+                let memory = || self.account.keep(Share::Calls, bytes);
+                incoming.memory.get_or_insert_with(memory);
+                self.held_bytes += bytes;
+                state.held.push_back(incoming);
+            }
+            Some(_) | None => self.admit(incoming),
+        }
+    }
+
+    /// Queues an append, or refuses it and with it all later ones to its stream.
+    fn admit(&mut self, incoming: Incoming) {
+        let Incoming { number, arrived, request, memory: _ } = incoming;
+        let stream = request.stream.clone();
+        let (has_producer, bytes) = (request.producer.is_some(), request.records.len());
+        match self.enqueue(request) {
+            Ok(answer) => {
+                let queued = Queued { number, arrived, stream, has_producer, bytes, answer };
+                self.queued.push_back(queued);
+            }
+            Err(refusal) => {
+                self.member.metrics.refused(Call::Append, &refusal);
+                self.broken.insert(self.hasher.hash_one(&stream));
+                self.set_answer(number, bytes, Err(refusal));
+                if self.broken.len() == SESSION_REFUSED_STREAMS_MAX && !self.requests_end {
+                    let text = format!(
+                        "the session ended after appends to {SESSION_REFUSED_STREAMS_MAX} streams were \
+                         refused; send later ones in a new session"
+                    );
+                    self.end(Refusal::new(Reason::SessionBroken, text));
+                }
+            }
+        }
+    }
+
+    fn set_answer(&mut self, number: usize, bytes: usize, answer: Result<pb::Appended, Refusal>) {
+        self.unanswered_bytes -= bytes;
+        if let Some(place) = self.answers.get_mut(number - self.returned) {
+            *place = Some(refusals::append_response(answer));
+        }
+    }
+
+    fn enqueue(
+        &mut self,
+        request: pb::AppendRequest,
+    ) -> Result<oneshot::Receiver<Answer>, Refusal> {
+        let pb::AppendRequest {
+            stream,
+            stream_id,
+            records,
+            expected_next_offset,
+            epoch,
+            producer,
+            records_crc32c,
+        } = request;
+        if self.broken.contains(&self.hasher.hash_one(&stream)) {
+            return Err(refusals::failure(Failure::SessionBroken));
+        }
+        if self.configuration.has_changed().unwrap_or(false) {
+            self.configured = *self.configuration.borrow_and_update();
+        }
+        let (member, caller, configured) = (&*self.member, &self.caller, self.configured);
+        if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
+            return Err(refusals::invalid(format!(
+                "a session appends to at most {SESSION_STREAMS_MAX} streams; begin another"
+            )));
+        }
+        let state = match self.streams.entry(stream.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(first) => {
+                let state = StreamState::resolve(member, caller, configured, &stream)?;
+                self.account.confirm_rights();
+                first.insert(state)
+            }
+        };
+        if state.checked != configured {
+            member.view.read(|view, _| check_right(view, caller, &stream, state.stream_id))?;
+            state.checked = configured;
+        }
+        if state.shared.is_broken() {
+            return Err(refusals::failure(Failure::SessionBroken));
+        }
+        if stream_id.is_some_and(|id| id != state.stream_id.get()) {
+            return Err(refusals::recreated(&stream, state.stream_id.get()));
+        }
+        let records = checked(records, records_crc32c)?;
+        let expectation =
+            expected_next_offset.map(|offset| expectation(epoch, offset)).transpose()?;
+        let stamped = producer.map(stamped).transpose()?;
+        member.view.read(|view, _| {
+            let stored = present(view, caller, &stream, state.stream_id)?;
+            check_open(stored, caller, producer.map(|producer| producer.id))
+        })?;
+        let usage = member.usage();
+        if usage.refuses_appends() {
+            return Err(refusals::wal_full(usage));
+        }
+        let permit = member
+            .admission
+            .admit(state.stream_id, records.bytes().len(), usage.admitted_permille())
+            .map_err(refusals::exhausted)?;
+
+        let (answer, answered) = oneshot::channel();
+        let record_count = records.count();
+        let append = Append {
+            stream_id: state.stream_id,
+            stream_revision: state.revision,
+            expectation,
+            producer: stamped,
+            records,
+            session: state.shared.clone(),
+            permit,
+            answer,
+        };
+        member.appender.append(append).map_err(refusals::queue_full)?;
+        state.queued(expectation.is_some(), producer, record_count);
+        Ok(answered)
+    }
+}
+
+impl StreamState {
+    /// Resolves the name once for the session: id and revision are stamped on all its appends.
+    fn resolve(
+        member: &Member,
+        caller: &Caller,
+        configured: u64,
+        name: &str,
+    ) -> Result<Self, Refusal> {
+        let stream: StreamName =
+            name.parse().map_err(|error| refusals::invalid(format!("stream: {error}")))?;
+        if member.appender.log_time_ms().is_none() {
+            return Err(refusals::failure(Failure::NotLeader));
+        }
+        let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
+            let stream = state.stream_by_name(&stream).ok_or_else(|| caller.no_stream(name))?;
+            caller.check(Right::Append, stream, state)?;
+            Ok((stream.id, stream.revision))
+        })?;
+        Ok(Self::new(stream_id, revision, configured))
+    }
+
+    fn new(stream_id: StreamId, revision: u32, configured: u64) -> Self {
+        Self {
+            stream_id,
+            revision,
+            checked: configured,
+            shared: SessionStream::default(),
+            unanswered: 0,
+            is_uncertain: false,
+            producer: None,
+            next_sequence: None,
+            held: VecDeque::new(),
+        }
+    }
+
+    /// Whether an append must wait for answers: an uncertain append holds back those after it, and a
+    /// change of producer waits for all appends before it. All others are pipelined.
+    fn must_wait(&self, request: &pb::AppendRequest) -> bool {
+        self.unanswered > 0 && (self.is_uncertain || self.producer != producer_of(request))
+    }
+
+    /// Removes the oldest append that is held back, if it need not wait any more.
+    fn next_held(&mut self) -> Option<Incoming> {
+        if self.must_wait(&self.held.front()?.request) {
+            return None;
+        }
+        let next = self.held.pop_front();
+        if self.held.is_empty() {
+            // Once long, a queue would keep its memory until the session ends.
+            self.held = VecDeque::new();
+        }
+        next
+    }
+
+    /// Remembers an append that was queued.
+    fn queued(&mut self, expects: bool, producer: Option<pb::Producer>, record_count: u32) {
+        let continues = producer.is_none_or(|producer| {
+            self.producer == Some((producer.id, producer.epoch))
+                && self.next_sequence == Some(producer.sequence)
+        });
+        self.unanswered += 1;
+        self.is_uncertain = expects || !continues;
+        self.producer = producer.map(|producer| (producer.id, producer.epoch));
+        self.next_sequence =
+            producer.and_then(|producer| producer.sequence.checked_add(record_count.into()));
+    }
+
+    fn answered(&mut self, answer: &Answer) {
+        self.unanswered -= 1;
+        // The producer may have divided its records into other appends when it wrote them, so the
+        // next one can be refused although it continues this one.
+        if matches!(answer, Ok(Outcome::Duplicate(_))) {
+            self.next_sequence = None;
+        }
+    }
+}
+
+/// The records, walked once. Behind this nothing is checked again.
+fn checked(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
+    let records = Records::check(records).map_err(|error| refusals::invalid(error.to_string()))?;
+    if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
+        return Err(refusals::invalid(
+            "the records do not match records_crc32c; they were damaged on their way, send them again",
+        ));
+    }
+    Ok(records)
+}
+
+fn expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
+    Expectation::new(epoch, Offset::new(offset))
+        .ok_or_else(|| refusals::invalid("expected_next_offset is out of range"))
+}
+
+fn stamped(producer: pb::Producer) -> Result<Producer, Refusal> {
+    let pb::Producer { id, epoch, sequence } = producer;
+    Producer::new(id, epoch, sequence)
+        .ok_or_else(|| refusals::invalid("a producer's id is 1 to 2^53 - 1"))
+}
+
+fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
+    request.producer.map(|producer| (producer.id, producer.epoch))
+}
+
+/// A closed stream takes no appends. Those with a producer pass all the same: only apply knows
+/// whether one of them is a retry of what was written before. A producer is used by its owner only.
+fn check_open(
+    stream: &StoredStream,
+    caller: &Caller,
+    producer_id: Option<u64>,
+) -> Result<(), Refusal> {
+    let Some(producer_id) = producer_id else {
+        return if stream.closed { Err(refusals::closed()) } else { Ok(()) };
+    };
+    match stream.producers.by_id(producer_id) {
+        Some(producer) if !caller.owns(&producer.identity) => {
+            Err(refusals::refusal(Refused::UnknownProducer))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn check_right(state: &State, caller: &Caller, name: &str, id: StreamId) -> Result<(), Refusal> {
+    caller.check(Right::Append, present(state, caller, name, id)?, state)
+}
+
+fn gone(member: &Member, caller: &Caller, name: &str) -> Refusal {
+    member.view.read(|state, _| deleted(state, caller, name))
+}
+
+/// Waits for the answer to the oldest of `queued`. Pending forever when there is none.
+///
+/// # Cancel safety
+///
+/// An answer that came is kept until the next call.
+async fn first_answer(queued: &mut VecDeque<Queued>) -> Answer {
+    match queued.front_mut() {
+        // The appender drops an answer's channel only when the process ends.
+        Some(Queued { answer, .. }) => answer.await.unwrap_or(Err(Failure::Unknown)),
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appends_wait_for_the_first_of_a_producer_and_not_for_those_that_continue_it() {
+        let mut state = StreamState::new(StreamId::new(1).unwrap(), 1, 0);
+        let of = |epoch, sequence| Some(pb::Producer { id: 7, epoch, sequence });
+        for (expects, producer, is_uncertain) in [
+            (false, None, false),
+            (true, None, true),
+            (false, None, false),
+            (false, of(1, 10), true),
+            (false, of(1, 12), false),
+            (false, of(1, 14), false),
+            (true, of(1, 16), true),
+            (false, of(1, 18), false),
+            (false, of(1, 19), true),
+            (false, of(2, 21), true),
+            (false, None, false),
+        ] {
+            state.queued(expects, producer, 2);
+            assert_eq!(state.is_uncertain, is_uncertain, "{expects} {producer:?}");
+        }
+        state.queued(false, of(1, 0), 2);
+        state.answered(&Ok(Outcome::Duplicate(None)));
+        state.queued(false, of(1, 2), 2);
+        assert!(state.is_uncertain, "the append after a duplicate");
+        assert_eq!(state.unanswered, 12);
     }
 }

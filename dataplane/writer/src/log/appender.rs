@@ -12,9 +12,7 @@
 //! A session's stream is broken here: after any answer but a success, later appends of the same
 //! session and stream that are not proposed yet are refused, so that a session has no holes.
 
-mod pending;
-mod room;
-
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +21,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
-use pyramid_protocol::pb::stored::v1::{SetTime, command::Command};
+use pyramid_protocol::pb::stored::v1::SetTime;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Clock, Records, StreamId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -36,10 +35,6 @@ use crate::log::wal;
 use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
 use crate::state::view::View;
 use crate::state::{Applied, Outcome};
-
-use pending::{Pending, answer_appends, failure};
-pub(crate) use room::Use;
-use room::{Fits, Room};
 
 /// Appends and commands that may wait. Full: the door refuses appends, commands wait.
 const QUEUE_LEN_MAX: usize = 16_384;
@@ -522,5 +517,265 @@ fn refuse(work: Work, why: Failure) {
         Work::Append(append) => Pending::from(append).answer(Err(why)),
         // Who asked may be gone.
         Work::Command { answer, .. } => drop(answer.send(Err(why))),
+    }
+}
+
+// Who waits for an entry, and what is told to them.
+
+/// An append that waits for its answer. Whatever becomes of it, it is answered here.
+struct Pending {
+    session: SessionStream,
+    answer: oneshot::Sender<Answer>,
+    /// Given back just before the answer leaves, so that the next append finds the room.
+    permit: Permit,
+}
+
+fn failure(error: &ProposeError) -> Failure {
+    match error {
+        ProposeError::NotProposed => Failure::NotLeader,
+        ProposeError::Unknown => Failure::Unknown,
+    }
+}
+
+fn answer_appends(pending: Vec<Pending>, result: Result<(LogId, Arc<Applied>), ProposeError>) {
+    match result {
+        Ok((_, applied)) if applied.voided => {
+            for append in pending {
+                append.answer(Err(Failure::Dropped));
+            }
+        }
+        Ok((_, applied)) => {
+            let outcomes = &applied.outcomes;
+            assert_eq!(outcomes.len(), pending.len(), "one outcome for each append of the entry");
+            for (append, outcome) in pending.into_iter().zip(outcomes) {
+                append.answer(Ok(*outcome));
+            }
+        }
+        Err(error) => {
+            for append in pending {
+                append.answer(Err(failure(&error)));
+            }
+        }
+    }
+}
+
+impl From<Append> for Pending {
+    fn from(append: Append) -> Self {
+        let Append { session, answer, permit, .. } = append;
+        Self { session, answer, permit }
+    }
+}
+
+impl Pending {
+    fn answer(self, result: Answer) {
+        if !matches!(result, Ok(Outcome::Appended(_) | Outcome::Duplicate(_))) {
+            self.session.break_off();
+        }
+        drop(self.permit);
+        if self.answer.send(result).is_err() {
+            // The session ended and does not wait any more; its append stands all the same.
+            tracing::trace!("nobody waits for the answer to an append");
+        }
+    }
+}
+
+// Whether the next entry may be proposed now: how many are on their way, and whether it fits in the
+// files that the log has.
+//
+// Raft cannot take back an entry, and all behind one that waits for a file wait as well, also what
+// would free space. So nothing is proposed that may have to wait for ever; and the next start finds
+// room for its vote, without which it could not even be read from.
+
+/// Entries that may be proposed and not yet flushed here: one is being flushed, one is ready.
+const UNFLUSHED_MAX: usize = 2;
+
+/// What an entry does to the log, of which the last part is kept for those that free space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Use {
+    /// Appends, and new objects.
+    Growing,
+    /// These free the volume if the object store is on it, and never the log: a caller that trims again and
+    /// again must leave room for what ships chunks.
+    Trimming,
+    /// Each of these needs others behind it before it frees anything.
+    Sealing,
+    Freeing,
+    /// Without it there is no Writer.
+    Founding,
+}
+
+impl Use {
+    pub(crate) fn of(command: &Command) -> Self {
+        match command {
+            Command::Bootstrap(_) => Self::Founding,
+            Command::Seal(_) => Self::Sealing,
+            Command::DeleteStream(_)
+            | Command::SetClosed(_)
+            | Command::ChunkCommitted(_)
+            | Command::SealAbandoned(_)
+            | Command::StreamKeyStored(_)
+            | Command::StreamObjectsDeleted(_)
+            | Command::ChunksDeleted(_)
+            | Command::UseKek(_)
+            | Command::RewrapStreamKey(_)
+            | Command::KeyObjectDeleted(_)
+            | Command::SnapshotPublished(_)
+            | Command::DeleteSubscription(_)
+            | Command::SetFeatureLevel(_)
+            | Command::SetIncarnation(_)
+            | Command::SetTime(_) => Self::Freeing,
+            Command::Trim(_) | Command::Retain(_) => Self::Trimming,
+            Command::CreateStream(_)
+            | Command::PutStream(_)
+            | Command::InitProducer(_)
+            | Command::PutSubscription(_) => Self::Growing,
+        }
+    }
+
+    /// What it leaves of the part that is kept. Unit: sixteenths.
+    fn leaves(self) -> u64 {
+        match self {
+            Self::Growing => 16,
+            Self::Trimming => 15,
+            Self::Sealing => 13,
+            Self::Freeing => 4,
+            Self::Founding => 0,
+        }
+    }
+}
+
+struct Room {
+    log: watch::Receiver<wal::Room>,
+    /// Number and length of each entry that may not be flushed here yet, oldest first.
+    on_their_way: VecDeque<(u64, u64)>,
+}
+
+/// Whether an entry fits.
+#[derive(Debug, PartialEq, Eq)]
+enum Fits {
+    Now,
+    /// What is on its way must be flushed first, or another file is being made.
+    Later,
+    /// Not before somebody else makes room.
+    Not,
+}
+
+impl Room {
+    fn new(log: watch::Receiver<wal::Room>) -> Self {
+        Self { log, on_their_way: VecDeque::new() }
+    }
+
+    /// An entry of this number and length was proposed.
+    fn proposed(&mut self, number: u64, len_bytes: usize) {
+        self.on_their_way.push_back((number, to_u64(len_bytes)));
+    }
+
+    /// All entries up to this number are flushed.
+    fn flushed(&mut self, upto: u64) {
+        while self.on_their_way.pop_front_if(|(number, _)| *number <= upto).is_some() {}
+    }
+
+    /// Nothing is on its way any more, and numbers may begin anew.
+    fn reset(&mut self) {
+        self.on_their_way.clear();
+    }
+
+    /// Whether there may be an entry that can be proposed now.
+    fn takes_any(&self) -> bool {
+        self.on_their_way.len() < UNFLUSHED_MAX
+    }
+
+    /// Whether an entry of this length may be proposed now.
+    fn fits_append(&self, len_bytes: usize) -> Fits {
+        self.fits(Use::Growing, len_bytes)
+    }
+
+    /// Whether this command may be proposed now.
+    fn fits_command(&self, command: &Command) -> Fits {
+        let what = Use::of(command);
+        if what == Use::Founding { Fits::Now } else { self.fits(what, command.encoded_len()) }
+    }
+
+    fn fits(&self, what: Use, len_bytes: usize) -> Fits {
+        let log = *self.log.borrow();
+        let leaves_bytes = log.kept_bytes / 16 * what.leaves();
+        let bytes = if what == Use::Growing { log.append_bytes } else { log.bytes };
+        let on_their_way: u64 = self.on_their_way.iter().map(|(_, len_bytes)| len_bytes).sum();
+        if on_their_way + to_u64(len_bytes) + leaves_bytes <= bytes {
+            Fits::Now
+        } else if log.is_last && on_their_way == 0 {
+            Fits::Not
+        } else {
+            Fits::Later
+        }
+    }
+
+    /// Waits until there may be more.
+    async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        self.log.changed().await
+    }
+}
+
+fn to_u64(len: usize) -> u64 {
+    u64::try_from(len).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::stored::v1 as stored;
+
+    use super::*;
+
+    fn log(bytes: u64, is_last: bool) -> wal::Room {
+        wal::Room { bytes, append_bytes: bytes, kept_bytes: 80, is_last }
+    }
+
+    #[test]
+    fn an_append_waits_for_what_is_on_its_way_and_for_files_that_will_come() {
+        let (files, seen) = watch::channel(log(180, true));
+        let mut room = Room::new(seen);
+        let fits = |room: &Room, len: [usize; 2]| len.map(|len| room.fits_append(len));
+        assert_eq!(fits(&room, [100, 101]), [Fits::Now, Fits::Not]);
+        room.proposed(7, 60);
+        assert_eq!(fits(&room, [40, 41]), [Fits::Now, Fits::Later]);
+        room.proposed(8, 10);
+        assert!(!room.takes_any());
+        assert_eq!(fits(&room, [30, 31]), [Fits::Now, Fits::Later]);
+        room.flushed(7);
+        assert_eq!(fits(&room, [90, 91]), [Fits::Now, Fits::Later]);
+        room.flushed(8);
+        files.send_replace(log(120, false));
+        assert_eq!(fits(&room, [40, 41]), [Fits::Now, Fits::Later]);
+        files.send_replace(log(120, true));
+        assert_eq!(fits(&room, [40, 41]), [Fits::Now, Fits::Not]);
+    }
+
+    #[test]
+    fn what_frees_space_goes_on_longest_and_leaves_room_for_a_start() {
+        let (files, seen) = watch::channel(log(0, true));
+        let room = Room::new(seen);
+        let commands = [
+            Command::InitProducer(stored::InitProducer::default()),
+            Command::Trim(stored::Trim::default()),
+            Command::Seal(stored::Seal::default()),
+            Command::ChunkCommitted(stored::ChunkCommitted::default()),
+            Command::Bootstrap(stored::Bootstrap::default()),
+        ];
+        let leaves = commands.map(|command| {
+            let least = (0..=100).find(|bytes| {
+                files.send_replace(log(*bytes, true));
+                room.fits_command(&command) == Fits::Now
+            });
+            least.unwrap().saturating_sub(command.encoded_len() as u64)
+        });
+        assert_eq!(leaves, [80, 75, 65, 20, 0]);
+    }
+
+    #[test]
+    fn appends_leave_a_spare_file_to_all_others() {
+        let (_files, seen) = watch::channel(wal::Room { append_bytes: 90, ..log(200, true) });
+        let room = Room::new(seen);
+        assert_eq!([10, 11].map(|len| room.fits_append(len)), [Fits::Now, Fits::Not]);
+        assert_eq!(room.fits_command(&Command::Trim(stored::Trim::default())), Fits::Now);
     }
 }

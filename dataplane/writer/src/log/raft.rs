@@ -7,35 +7,53 @@
 //! wait behind requests. Its randomness comes from a seed ([`DeterministicRng`]), in production a
 //! random one.
 
-mod log_store;
-mod network;
-mod state_machine;
 #[cfg(test)]
 mod suite;
 mod types;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, Bound};
+use std::fmt::Debug;
+use std::io;
+use std::ops::{RangeBounds, RangeInclusive};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
+use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use openraft::entry::RaftEntry;
+use openraft::errors::{
+    ClientWriteError, InitializeError, RPCError, RaftError, ReplicationClosed, StreamingError,
+    Unreachable,
+};
 use openraft::impls::ProgressResponder;
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
 use openraft::rt::deterministic_rng::DeterministicRng;
-use openraft::{Raft, ReadPolicy, ServerState, SnapshotPolicy};
+use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
+use openraft::{
+    EntryPayload, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder, ReadPolicy,
+    ServerState, SnapshotPolicy,
+};
 use openraft_rt_tokio::TokioRuntime;
-use pyramid_protocol::Entropy;
-use pyramid_protocol::pb::stored::v1::Membership;
-use tokio::sync::watch;
+use pyramid_protocol::pb::stored::v1::{Membership, SnapshotDescriptor};
+use pyramid_protocol::{Canary, Entropy, Threads, millis};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{oneshot, watch};
+use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
 
-use self::log_store::LogStore;
-use self::network::NoPeers;
-use self::state_machine::StateMachine;
-use self::types::{Node, Payload, TypeConfig};
-use crate::log::wal::{LogId, Wal};
+use self::types::{
+    EntryOf, LogIdOf, Node, Payload, StoredMembership, TypeConfig, VoteOf, log_id, membership,
+    stored_membership, vote, wal_log_id, wal_vote,
+};
+use crate::log::wal::{self, LogId, Wal};
 use crate::state::Applied;
-use crate::state::entry::Stamp;
+use crate::state::entry::{self, Entry, Stamp};
 use crate::state::view::View;
 
 /// Log entries that openraft hands to the log at once.
@@ -81,7 +99,7 @@ impl Proposed {
     /// [`ProposeError`].
     pub async fn applied(self) -> Result<(LogId, Arc<Applied>), ProposeError> {
         match self.0.await {
-            Ok(Ok(written)) => Ok((types::wal_log_id(&written.log_id), written.data)),
+            Ok(Ok(written)) => Ok((wal_log_id(&written.log_id), written.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotProposed),
             // The channel closes without an answer only when Raft stops.
             Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
@@ -149,10 +167,6 @@ fn voters(membership: &Membership) -> usize {
     configurations.flat_map(|voters| &voters.node_ids).collect::<BTreeSet<_>>().len()
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl Consensus {
     /// Makes this replica the only voter of a new cluster. If there are voters, it stands for
     /// election without waiting for the timer: where there is a leader, its voters say so.
@@ -197,7 +211,7 @@ impl Consensus {
     pub fn leads(&self) -> Option<u64> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        (metrics.state == ServerState::Leader).then(|| types::wal_vote(&metrics.vote).term)
+        (metrics.state == ServerState::Leader).then(|| wal_vote(&metrics.vote).term)
     }
 
     /// The leader that this replica knows, if it knows one.
@@ -209,7 +223,7 @@ impl Consensus {
     /// The newest term that this replica has seen.
     #[must_use]
     pub fn term(&self) -> u64 {
-        types::wal_vote(&self.raft.server_metrics().borrow_watched().vote).term
+        wal_vote(&self.raft.server_metrics().borrow_watched().vote).term
     }
 
     /// The last entry that is committed, as far as this replica knows.
@@ -217,7 +231,7 @@ impl Consensus {
     pub fn committed(&self) -> Option<u64> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.cluster_committed.as_ref().map(|committed| types::wal_log_id(committed).index)
+        metrics.cluster_committed.as_ref().map(|committed| wal_log_id(committed).index)
     }
 
     /// Waits until [`Consensus::leads`] may have changed. `false` once Raft has stopped.
@@ -250,7 +264,7 @@ impl Consensus {
         let known = {
             let metrics = self.raft.data_metrics();
             let metrics = metrics.borrow_watched();
-            metrics.snapshot.as_ref().map(|snapshot| types::wal_log_id(snapshot).index)
+            metrics.snapshot.as_ref().map(|snapshot| wal_log_id(snapshot).index)
         };
         let trigger = self.raft.trigger();
         let asked = if known.is_some_and(|known| known >= upto) {
@@ -291,3 +305,499 @@ impl Consensus {
 pub struct LeadershipWatch(
     openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
 );
+
+// openraft's log on our write-ahead log.
+//
+// Entries become the payloads of `entry.rs` and back. Nothing is decided here: the WAL reports a
+// flush in order, rejects gaps, and ends the process when the disk fails.
+
+/// Most bytes of entries that are handed out at once to be sent to another replica.
+const SEND_BYTES_MAX: u64 = 4 << 20;
+
+/// Most bytes of entries that are read at once to be applied.
+const APPLY_BYTES_MAX: u64 = 8 << 20;
+
+/// So little is written on Raft's own thread: to wake the thread of the log and to be woken by it takes
+/// as long as the disk. With more, Raft gets the next entry ready meanwhile. Unit: bytes.
+const HERE_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Clone)]
+pub(crate) struct LogStore {
+    wal: Wal,
+    flushed: watch::Sender<Stamp>,
+    /// Of the newest configuration. With others, entries are on their way to them during the flush.
+    voters: usize,
+}
+
+impl LogStore {
+    /// The log, and the stamp of the newest entry of the appender that is flushed here.
+    pub(crate) fn new(wal: Wal, voters: usize) -> (Self, watch::Receiver<Stamp>) {
+        let (flushed, newest) = watch::channel(Stamp::default());
+        (Self { wal, flushed, voters }, newest)
+    }
+
+    /// Reads `start..end`, or a prefix of it of about `bytes_max`.
+    fn read(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<EntryOf>> {
+        // What Raft asks for is in memory, except at a start, when nobody else waits.
+        self.wal.entries(start..end, Some(bytes_max))?.into_iter().map(from_wal).collect()
+    }
+
+    fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
+        let start = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(index) => index.saturating_add(1),
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => u64::MAX,
+        };
+        let state = self.wal.log_state();
+        let first = state.purged.map_or(0, |purged| purged.upto.index + 1);
+        let after_last = state.last.map_or(first, |last| last.index + 1);
+        (start.max(first), end.min(after_last))
+    }
+}
+
+fn from_wal(stored: wal::LogEntry) -> io::Result<EntryOf> {
+    let payload = match entry::Kind::of(&stored.payload).map_err(io::Error::other)? {
+        entry::Kind::Batch | entry::Kind::Control => EntryPayload::Normal(Payload(stored.payload)),
+        entry::Kind::Blank => EntryPayload::Blank,
+        entry::Kind::Membership => {
+            match Entry::decode(&stored.payload).map_err(io::Error::other)? {
+                Entry::Membership(stored) => {
+                    EntryPayload::Membership(membership(stored).map_err(io::Error::other)?)
+                }
+                Entry::Batch { .. } | Entry::Control { .. } | Entry::Blank => {
+                    return Err(io::Error::other(
+                        "an entry of kind MEMBERSHIP holds something else",
+                    ));
+                }
+            }
+        }
+    };
+    Ok(EntryOf::new(log_id(stored.id), payload))
+}
+
+fn to_wal(entry: EntryOf) -> wal::LogEntry {
+    let id = wal_log_id(&entry.log_id);
+    let payload = match entry.payload {
+        EntryPayload::Normal(Payload(bytes)) => bytes,
+        EntryPayload::Blank => Entry::Blank.encode(),
+        EntryPayload::Membership(membership) => {
+            Entry::Membership(stored_membership(&membership)).encode()
+        }
+    };
+    wal::LogEntry { id, payload }
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<EntryOf>> {
+        let (mut start, end) = self.bounds(&range);
+        let mut entries = Vec::new();
+        while start < end {
+            let read = self.read(start, end, APPLY_BYTES_MAX)?;
+            let Some(last) = read.last() else {
+                return Err(io::Error::other(format!("log index {start} is missing")));
+            };
+            start = last.log_id.index() + 1;
+            entries.extend(read);
+        }
+        Ok(entries)
+    }
+
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<EntryOf>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let (start, end) = self.bounds(&range);
+        let log = self.clone();
+        let pages = futures::stream::try_unfold(start, move |start| {
+            let log = log.clone();
+            async move {
+                if start >= end {
+                    return Ok(None);
+                }
+                let page = log.read(start, end, APPLY_BYTES_MAX)?;
+                let Some(last) = page.last() else {
+                    return Err(io::Error::other(format!("log index {start} is missing")));
+                };
+                let next = last.log_id.index() + 1;
+                Ok(Some((futures::stream::iter(page.into_iter().map(Ok)), next)))
+            }
+        });
+        Box::pin(pages.try_flatten())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<VoteOf>> {
+        Ok(self.wal.log_state().vote.map(vote))
+    }
+
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<LogIdOf>,
+    ) -> io::Result<Vec<LogIdOf>> {
+        let (first, last) = (wal_log_id(range.start()), wal_log_id(range.end()));
+        // The default reads entries from all over the log, to find what this log knows.
+        Ok(self.wal.last_of_terms(first.index..=last.index).into_iter().map(log_id).collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<EntryOf>> {
+        self.read(start, end, SEND_BYTES_MAX)
+    }
+}
+
+/// The stamp of the newest entry that has one.
+fn newest_stamp<'a>(payloads: impl DoubleEndedIterator<Item = &'a Bytes>) -> Option<Stamp> {
+    payloads.rev().find_map(entry::stamp_of)
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let state = self.wal.log_state();
+        Ok(LogState {
+            last_purged_log_id: state.purged.map(|purged| log_id(purged.upto)),
+            last_log_id: state.last.map(log_id),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &VoteOf) -> io::Result<()> {
+        let (done, flushed) = oneshot::channel();
+        self.wal.save_vote(wal_vote(vote), Box::new(move |result| report(done, result)))?;
+        flushed.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogIdOf>) -> io::Result<()> {
+        if let Some(committed) = committed {
+            self.wal.save_committed(wal_log_id(&committed))?;
+        }
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogIdOf>> {
+        Ok(self.wal.log_state().committed.map(log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = EntryOf> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let count_voters = |entry: &EntryOf| {
+            if let EntryPayload::Membership(membership) = &entry.payload {
+                self.voters = membership.voter_ids().count();
+            }
+        };
+        let entries: Vec<wal::LogEntry> =
+            entries.into_iter().inspect(count_voters).map(to_wal).collect();
+        let stamp = newest_stamp(entries.iter().map(|entry| &entry.payload));
+        let newest = self.flushed.clone();
+        let on_flushed: wal::Callback = Box::new(move |result| {
+            if let (Ok(()), Some(stamp)) = (&result, stamp) {
+                newest.send_replace(stamp);
+            }
+            callback.io_completed(result);
+        });
+        if Canary::AcknowledgesBeforeFlush.is_planted() {
+            self.wal.append(entries, Box::new(drop))?;
+            on_flushed(Ok(()));
+            return Ok(());
+        }
+        let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
+        if self.voters <= 1 && bytes <= HERE_BYTES_MAX {
+            self.wal.append_here(entries, on_flushed)?;
+        } else {
+            self.wal.append(entries, on_flushed)?;
+        }
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogIdOf>) -> io::Result<()> {
+        let (done, flushed) = oneshot::channel();
+        let last = last.as_ref().map(wal_log_id);
+        self.wal.truncate_after(last, Box::new(move |result| report(done, result)))?;
+        flushed.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    async fn purge(&mut self, upto: LogIdOf) -> io::Result<()> {
+        let upto = wal_log_id(&upto);
+        // The entry that published the snapshot is committed, and all up to `upto` was shipped before.
+        let committed = self.wal.log_state().committed.map_or(0, |committed| committed.index);
+        let purged = wal::Purged { upto, complete_at: committed.max(upto.index) };
+        // Raft stands still until this returns, and on a full disk the mark may wait for long. Until it
+        // is flushed a start finds more than is needed.
+        self.wal.purge(purged, Box::new(drop))?;
+        Ok(())
+    }
+}
+
+fn report(done: oneshot::Sender<io::Result<()>>, result: io::Result<()>) {
+    // Nobody waits any more only when Raft has stopped.
+    drop(done.send(result));
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the write-ahead log has stopped")
+}
+
+// openraft's state machine on [`View`]: decode, apply, answer.
+//
+// A snapshot is only the word that there is one in the object store: openraft learns how far it may
+// purge, and never carries its bytes.
+
+/// Where a published snapshot lies.
+pub(crate) type Published = Arc<SnapshotDescriptor>;
+
+pub(crate) struct StateMachine {
+    view: Arc<View>,
+}
+
+impl StateMachine {
+    pub(crate) fn new(view: Arc<View>) -> Self {
+        Self { view }
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Published;
+    type SnapshotBuilder = Newest;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf>, StoredMembership)> {
+        let (applied, stored) = self.view.read(|state, _| {
+            (state.applied(), state.membership().map(|(at, m)| (at, (**m).clone())))
+        });
+        let membership = match stored {
+            Some((at, stored)) => StoredMembership::new(
+                Some(log_id(at)),
+                membership(stored).map_err(io::Error::other)?,
+            ),
+            None => StoredMembership::default(),
+        };
+        Ok((applied.map(log_id), membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        while let Some((raft_entry, responder)) = entries.try_next().await? {
+            let at = wal_log_id(&raft_entry.log_id);
+            let entry = match raft_entry.payload {
+                EntryPayload::Normal(Payload(bytes)) => {
+                    Entry::decode(&bytes).map_err(|error| unknown_entry(at.index, &error))?
+                }
+                EntryPayload::Blank => Entry::Blank,
+                EntryPayload::Membership(membership) => {
+                    Entry::Membership(stored_membership(&membership))
+                }
+            };
+            let applied = self.view.apply(at, &entry);
+            if let Some(responder) = responder {
+                responder.send(Arc::new(applied));
+            }
+        }
+        Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<Newest> {
+        self.view.snapshot().map(Newest)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Newest {
+        // openraft calls only the one above.
+        Newest(self.view.snapshot().unwrap_or_default())
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        _snapshot: Published,
+    ) -> io::Result<()> {
+        // A replica that begins with a snapshot has it in its checkpoint before Raft starts.
+        Err(io::Error::other(format!("a snapshot up to {:?} came too late", meta.last_log_id)))
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, Published>>> {
+        self.view.snapshot().map(snapshot).transpose()
+    }
+}
+
+fn snapshot(published: Published) -> io::Result<SnapshotOf<TypeConfig, Published>> {
+    let stored = published.membership.clone().unwrap_or_default();
+    let at = LogId { term: published.membership_term, index: published.membership_index };
+    let last_membership =
+        StoredMembership::new(Some(log_id(at)), membership(stored).map_err(io::Error::other)?);
+    let last = LogId { term: published.term, index: published.index };
+    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: Some(log_id(last)), last_membership };
+    Ok(SnapshotOf::<TypeConfig, Published> { meta, snapshot: published })
+}
+
+/// Going on without the entry would make this replica differ from all others.
+fn unknown_entry(index: u64, error: &entry::Error) -> io::Error {
+    io::Error::other(format!("log index {index}: {error}"))
+}
+
+/// Builds nothing: the newest published snapshot is the snapshot.
+pub(crate) struct Newest(Published);
+
+impl RaftSnapshotBuilder<TypeConfig> for Newest {
+    type SnapshotData = Published;
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Published>> {
+        snapshot(Arc::clone(&self.0))
+    }
+}
+
+// Connections to other replicas.
+//
+// There is one replica, so there is nobody to reach. Every call says so, and openraft backs off;
+// an unreachable peer can never be taken for a vote.
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NoPeers;
+
+impl RaftNetworkFactory<TypeConfig> for NoPeers {
+    type Network = Self;
+
+    async fn new_client(&mut self, _target: u64, _node: &Node) -> Self {
+        Self
+    }
+}
+
+fn unreachable() -> Unreachable<TypeConfig> {
+    Unreachable::from_string("this Writer has one replica")
+}
+
+impl RaftNetworkV2<TypeConfig> for NoPeers {
+    type SnapshotData = Published;
+
+    async fn append_entries(
+        &mut self,
+        _rpc: AppendEntriesRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Err(RPCError::Unreachable(unreachable()))
+    }
+
+    async fn vote(
+        &mut self,
+        _rpc: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Err(RPCError::Unreachable(unreachable()))
+    }
+
+    async fn pre_vote(
+        &mut self,
+        _rpc: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // The default grants everything: a lost connection would then count as a "yes".
+        Err(RPCError::Unreachable(unreachable()))
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        _vote: VoteOf,
+        _snapshot: SnapshotOf<TypeConfig, Published>,
+        _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        Err(StreamingError::Unreachable(unreachable()))
+    }
+}
+
+// The thread that Raft and the appender live on: a runtime of its own, so that elections and group
+// commit never wait behind requests.
+
+/// The thread. It ends with [`RaftThread::stop`], or when dropped.
+pub(crate) struct RaftThread {
+    runtime: Handle,
+    stop: CancellationToken,
+    /// `None`: its tasks are on the runtime that started it.
+    thread: Option<JoinHandle<()>>,
+    tasks: Mutex<Vec<AbortHandle>>,
+}
+
+impl RaftThread {
+    /// Starts it.
+    ///
+    /// # Errors
+    ///
+    /// The operating system gives no thread.
+    pub(crate) fn start(threads: Threads) -> io::Result<Self> {
+        let tasks = Mutex::default();
+        if threads == Threads::One {
+            let (runtime, stop) = (Handle::current(), CancellationToken::new());
+            return Ok(Self { runtime, stop, thread: None, tasks });
+        }
+        // Nothing there waits for a socket. So a wake is a futex, and none at all while it runs;
+        // with sockets each wake would be a write to the poll.
+        let runtime = Builder::new_current_thread().enable_time().build()?;
+        let handle = runtime.handle().clone();
+        let stop = CancellationToken::new();
+        let stopped = stop.clone();
+        let thread = thread::Builder::new()
+            .name("raft".to_owned())
+            .spawn(move || runtime.block_on(stopped.cancelled()))?;
+        Ok(Self { runtime: handle, stop, thread: Some(thread), tasks })
+    }
+
+    /// Starts a task there.
+    pub(crate) fn spawn<F>(&self, task: F) -> tokio::task::JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        let task = self.runtime.spawn(task);
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task.abort_handle());
+        task
+    }
+
+    /// Runs a task there and waits for it.
+    ///
+    /// # Panics
+    ///
+    /// If the task panics.
+    pub(crate) async fn run<F>(&self, task: F) -> F::Output
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        self.spawn(task).await.expect("the task neither panics nor is it cancelled")
+    }
+
+    /// Ends the thread, with all tasks that are still there.
+    pub(crate) fn stop(&mut self) {
+        self.stop.cancel();
+        for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+            task.abort();
+        }
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the raft thread panicked");
+        }
+    }
+}
+
+impl Drop for RaftThread {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}

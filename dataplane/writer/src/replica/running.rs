@@ -12,14 +12,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::opening::{Held, read_back};
-use super::{Error, Parts, settings};
 use crate::config::Config;
 use crate::log::admission::Admission;
 use crate::log::appender::{Appender, AppenderHandle};
 use crate::log::data_dir::Identity;
-use crate::log::raft::{self, Consensus};
-use crate::log::raft_thread::RaftThread;
+use crate::log::raft::{self, Consensus, RaftThread};
 use crate::log::wal::Wal;
 use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
@@ -30,6 +27,7 @@ use crate::objects::shared_volume::SharedVolume;
 use crate::objects::shipper::bucket::{Bucket, Claimant};
 use crate::objects::shipper::{Shipper, ShipperHandle};
 use crate::objects::snapshot::Publisher;
+use crate::replica::{Error, Held, Parts, read_back, settings};
 use crate::state::view::View;
 
 /// How long a start waits for the object store.

@@ -16,10 +16,10 @@ use openraft_rt_tokio::TokioRuntime;
 use pyramid_protocol::SeededEntropy;
 use tempfile::TempDir;
 
-use super::log_store::LogStore;
-use super::types::{LogIdOf, StoredMembership, TypeConfig};
 use crate::log::data_dir::DataDir;
 use crate::log::disk::RealDisk;
+use crate::log::raft::LogStore;
+use crate::log::raft::types::{LogIdOf, StoredMembership, TypeConfig};
 use crate::log::wal::{Config, Wal};
 
 type Meta = SnapshotMetaOf<TypeConfig>;

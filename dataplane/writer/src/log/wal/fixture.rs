@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::log::data_dir::Identity;
 use crate::log::disk::SimDisk;
-use crate::log::wal::{self, Config, Driver, Wal};
+use crate::log::wal::{self, Config, Driver, Identity, Wal};
 
 /// It writes when it is told to.
 pub(crate) fn empty() -> (Wal, Driver) {

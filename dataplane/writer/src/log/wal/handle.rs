@@ -1,35 +1,25 @@
 //! What the Raft log store holds: the cloneable end of the log.
 
-use std::{
-    fmt, io,
-    ops::{Range, RangeInclusive},
-    sync::{Arc, Mutex, OnceLock, PoisonError, atomic::Ordering},
-    thread::JoinHandle,
-};
+use std::fmt;
+use std::ops::{Range, RangeInclusive};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread::JoinHandle;
 
 use pyramid_protocol::Threads;
 use pyramid_telemetry::health::Pulse;
 use tokio::sync::{oneshot, watch};
 
-use crate::log::{
-    data_dir::Identity,
-    disk::Disk,
-    wal::{
-        Base, Config, Error, Fatal, LogEntry, LogId, OpenError, Opened, Purged, ReadError, Room,
-        Usage, Vote, block,
-        core::{Core, Files, Item, Start},
-        driver::{
-            Driver, Inner, Shared,
-            thread::{self, Seat},
-        },
-        frame::{Frame, SegmentHead},
-        read::{self, Cursor},
-        recovery,
-    },
+use crate::log::disk::Disk;
+use crate::log::wal::core::{Core, Item, Start};
+use crate::log::wal::driver::{self, Driver, Inner, Seat, Shared};
+use crate::log::wal::files::Files;
+use crate::log::wal::frame::{Frame, SegmentHead};
+use crate::log::wal::read::{self, Cursor};
+use crate::log::wal::{
+    Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, OpenError, Opened, Purged,
+    ReadError, Room, Usage, Vote, block, recovery,
 };
-
-/// Told once: the request is durable, or the log has failed.
-pub type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// What the log holds now, flushed or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +92,7 @@ impl Wal {
         base: Option<&Base>,
     ) -> Result<(Self, Opened), OpenError> {
         let (wal, opened, driver) = Self::recover(disk, config, identity, base, Threads::Many)?;
-        let (seat, threads) = thread::start(driver).map_err(|source| OpenError::Io {
+        let (seat, threads) = driver::start(driver).map_err(|source| OpenError::Io {
             action: "start a thread for",
             path: "wal".to_owned(),
             source,

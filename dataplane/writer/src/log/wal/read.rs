@@ -1,21 +1,16 @@
 //! Reads: from the live cache, else from the segments.
 
-use std::{
-    io,
-    ops::Range,
-    sync::{Mutex, PoisonError},
-};
+use std::io;
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use crate::log::wal::{
-    LogEntry, LogId,
-    block::{self, Checked, HEADER_LEN, Header},
-    driver::Shared,
-    frame::{self, Frame},
-    log::Log,
-    segment,
-};
+use crate::log::wal::block::{self, Checked, HEADER_LEN, Header};
+use crate::log::wal::driver::Shared;
+use crate::log::wal::frame::{self, Frame};
+use crate::log::wal::log::Log;
+use crate::log::wal::{LogEntry, LogId, segment};
 
 /// A read with a limit takes at most so many entries from segments.
 const LIMITED_ENTRIES_MAX: usize = 4096;

@@ -22,31 +22,21 @@
 //! point and done again. It needs no free space, except on a file system that
 //! never writes in place; there spares make room.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use pyramid_protocol::Canary;
 
-use crate::log::{
-    data_dir::Identity,
-    disk::{Disk, File},
-    wal::{
-        Base, Config,
-        block::{self, Checked, Header},
-        core::Segment,
-        frame::{self, Frame, SegmentHead},
-        log::{Before, Log, Sample},
-        segment::{self, Name},
-    },
-};
-
-mod begin;
-mod behind;
-mod mend;
+use crate::log::disk::{self, Disk, File};
+use crate::log::wal::block::{self, Checked, Header};
+use crate::log::wal::files::Segment;
+use crate::log::wal::frame::{self, Frame, SegmentHead};
+use crate::log::wal::log::{Before, Log, Sample};
+use crate::log::wal::segment::{self, Name};
+use crate::log::wal::{Base, Config, Identity};
 
 /// How much is read at once where only headers are looked for. Unit: bytes.
 const LOOK_BYTES: u64 = 1 << 20;
@@ -167,7 +157,7 @@ pub(crate) fn recover(
     }
     let cut_end = scan.look_behind(position)?;
     let torn = cut_end.map(|end| Torn { at_lsn: position, cut_bytes: end - position });
-    mend::mend(&mut scan, position, &last, torn)?;
+    mend(&mut scan, position, &last, torn)?;
     let in_use = scan.segments(position);
     let mut log = scan.log;
     log.opened_at = log.opened_at.or(log.last().map(|last| last.index));
@@ -477,4 +467,257 @@ fn quarantined(at_lsn: u64, what: impl Into<String>) -> OpenError {
 fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
     move |source| OpenError::Io { action, path, source }
+}
+
+// Where the scan begins.
+//
+// Without a checkpoint at the oldest segment that is there. With one, at the last segment whose first
+// entry is not behind the first one that the checkpoint lacks: its head repeats what was said before,
+// and the segments before it are only looked at by their first headers. An entry is never written
+// before a segment that began with it or with an earlier one, so none is missed. A segment whose first
+// block is not whole may be where the log was torn; the scan comes to it from the one before.
+
+impl Scan<'_> {
+    /// Where the scan begins. Unit: bytes of log.
+    fn begin(&mut self, base: Option<&Base>) -> Result<u64, OpenError> {
+        self.heads = self.first_headers()?;
+        let Some((&oldest, _)) = self.heads.first_key_value() else {
+            return Err(quarantined(0, "the first segment is missing"));
+        };
+        let wanted = base.map(|base| base.covers.index.saturating_add(1));
+        let mut from = oldest;
+        for (&start, head) in self.heads.iter().rev() {
+            let first = head.and_then(|head| head.first_index);
+            if first.is_some() && first <= wanted && self.block_at(start)?.is_some() {
+                from = start;
+                break;
+            }
+        }
+        if from != oldest {
+            self.before = self.look_before(oldest, from, base)?;
+        }
+        Ok(from)
+    }
+
+    /// What can be read of the segments that are not scanned.
+    fn look_before(
+        &self,
+        oldest: u64,
+        from: u64,
+        base: Option<&Base>,
+    ) -> Result<Before, OpenError> {
+        let mut before = Before::default();
+        let mut start = oldest;
+        while start < from {
+            let head = self.heads.get(&start).copied().flatten();
+            let head = head.ok_or_else(|| quarantined(start, "a segment has lost its head"))?;
+            before.samples.extend(head.first_index.map(|index| Sample { index, lsn: start }));
+            start += self.config.segment_bytes;
+        }
+        before.terms = base.map(|base| base.terms.clone()).unwrap_or_default();
+        // The very first block of a log has no entry.
+        let first = if oldest == 0 {
+            before.terms.first().map(|run| run.index)
+        } else {
+            before.samples.first().map(|sample| sample.index)
+        };
+        if let Some(index) = first.filter(|_| oldest == 0) {
+            before.samples.insert(0, Sample { index, lsn: 0 });
+        }
+        before.first = first;
+        Ok(before)
+    }
+
+    fn first_headers(&self) -> Result<BTreeMap<u64, Option<Header>>, OpenError> {
+        let starts = self.files.keys();
+        let heads = starts.map(|start| {
+            let head = self.header_at(*start)?.map(|checked| checked.header);
+            Ok((*start, head.filter(Header::is_first)))
+        });
+        heads.collect()
+    }
+
+    /// The oldest segment may be missing only when all before the next one was purged.
+    fn check_oldest(&self) -> Result<(), OpenError> {
+        let oldest = self.heads.keys().next().copied().unwrap_or(0);
+        let first = self.heads.values().flatten().find_map(|head| head.first_index);
+        let next = self.log.purged.map(|purged| purged.upto.index.saturating_add(1));
+        if oldest == 0 || next.is_some_and(|next| first.is_some_and(|first| first <= next)) {
+            return Ok(());
+        }
+        Err(quarantined(0, "the first segment is missing"))
+    }
+
+    /// The segments in use, oldest first. `position` is where the log ends.
+    fn segments(&self, position: u64) -> Vec<Segment> {
+        let files = self.files.keys();
+        files
+            .map(|&start_lsn| {
+                let head = self.heads.get(&start_lsn).copied().flatten();
+                let head = head.filter(|_| start_lsn < position);
+                Segment { start_lsn, first_index: head.and_then(|head| head.first_index) }
+            })
+            .collect()
+    }
+}
+
+// What lies behind the last good block: nothing, a torn tail, or a sign that acknowledged data is
+// damaged.
+
+impl Scan<'_> {
+    /// Looks at everything behind X. The answer is the end of what a write that
+    /// was never acknowledged left there.
+    fn look_behind(&mut self, x: u64) -> Result<Option<u64>, OpenError> {
+        let mut end = None;
+        let starts: Vec<u64> = self.files.keys().copied().collect();
+        for start in starts {
+            let segment_end = start + self.config.segment_bytes;
+            let was_used = self.was_used(start)?;
+            let mut at = start.max(x);
+            while at < segment_end {
+                let bytes = self.read(at, LOOK_BYTES.min(segment_end - at))?;
+                let headers_end = self.look_for_later_blocks(&bytes, at, x)?;
+                if headers_end.is_some() {
+                    self.written_behind.insert(start);
+                }
+                // In a file that was used before, old blocks are no sign of anything.
+                let written_end = if was_used {
+                    headers_end
+                } else {
+                    len_without_zeros(&bytes).map(|len| at + len)
+                };
+                end = written_end.or(end);
+                at += LOOK_BYTES;
+            }
+        }
+        Ok(end)
+    }
+
+    /// Whether the file held an older segment. Its own head says so. If the crash came before its first
+    /// block, it still begins with that of the older one.
+    fn was_used(&self, start: u64) -> Result<bool, OpenError> {
+        if let Some(head) = self.heads.get(&start).copied().flatten() {
+            return Ok(head.is_used());
+        }
+        let bytes = self.read(start, u64::try_from(block::HEADER_LEN).unwrap_or(u64::MAX))?;
+        Ok(Header::decode_anywhere(&bytes, self.seed).is_some())
+    }
+
+    /// The end of the last page that begins with a header at its right place.
+    fn look_for_later_blocks(
+        &self,
+        bytes: &Bytes,
+        at: u64,
+        x: u64,
+    ) -> Result<Option<u64>, OpenError> {
+        let (mut lsn, mut end) = (at, None);
+        for head in bytes.chunks(block::ALIGN) {
+            match Header::decode(head, self.seed, lsn) {
+                Some(later)
+                    if later.header.durable_lsn > x && !Canary::CutsDamagedData.is_planted() =>
+                {
+                    return Err(quarantined(
+                        x,
+                        format!("a block at byte {lsn} says that it was flushed"),
+                    ));
+                }
+                Some(_) => end = Some(lsn + block::ALIGN_LSN),
+                None => {}
+            }
+            lsn += block::ALIGN_LSN;
+        }
+        Ok(end)
+    }
+}
+
+/// The length up to the last byte that is not zero; `None` if all are.
+fn len_without_zeros(bytes: &[u8]) -> Option<u64> {
+    // Whole pieces first: nearly all of a segment is zeros. In words, because a comparison of slices
+    // goes byte by byte where the C library is musl.
+    let is_zero = |piece: &[u8]| {
+        let (words, end) = piece.as_chunks::<16>();
+        words.iter().all(|word| *word == [0; 16]) && end.iter().all(|byte| *byte == 0)
+    };
+    let last = bytes.chunks(block::ALIGN).rposition(|piece| !is_zero(piece))? * block::ALIGN;
+    let within = bytes.get(last..)?.iter().take(block::ALIGN).rposition(|byte| *byte != 0)?;
+    u64::try_from(last + within + 1).ok()
+}
+
+// What a start writes after a good verdict.
+
+/// Makes the log ready to go on at `position`; durable when it returns.
+fn mend(
+    scan: &mut Scan<'_>,
+    position: u64,
+    last: &Block,
+    torn: Option<Torn>,
+) -> Result<(), OpenError> {
+    // First: the spares that it finds may have to make room for the writes.
+    remove_the_rest(scan, position)?;
+    loop {
+        let torn_end = torn.map_or(position, |torn| position + torn.cut_bytes);
+        let written = zero(scan, position, torn_end).and_then(|()| write_again(scan, last));
+        // A file system that never writes in place needs room for that.
+        let is_full =
+            matches!(&written, Err(OpenError::Io { source, .. }) if disk::is_full(source));
+        let Some(number) = scan.spares.pop_if(|_| is_full) else { return written };
+        let path = segment::spare_path(number);
+        scan.disk.remove(&path).map_err(failed("remove", &path))?;
+    }
+}
+
+/// Makes the last good block durable.
+fn write_again(scan: &Scan<'_>, last: &Block) -> Result<(), OpenError> {
+    let start = scan.segment_start(last.checked.header.lsn);
+    let path = segment::segment_path(start);
+    let file = scan.file(start)?;
+    file.write_at(&last.bytes, last.checked.header.lsn - start).map_err(failed("write", &path))?;
+    file.sync().map_err(failed("sync", &path))
+}
+
+/// Zeroes the tail that was cut, in its segment: no header in it can count any
+/// more, and the next start finds a clean end.
+fn zero(scan: &Scan<'_>, from: u64, to: u64) -> Result<(), OpenError> {
+    if from == to {
+        return Ok(());
+    }
+    let start = scan.segment_start(from);
+    // A position at the end of the last segment has no file yet.
+    let Some(file) = scan.files.get(&start) else {
+        return Ok(());
+    };
+    let path = segment::segment_path(start);
+    let end = to.min(start + scan.config.segment_bytes);
+    let mut at = from;
+    while at < end {
+        let len = usize::try_from(LOOK_BYTES.min(end - at)).unwrap_or(0);
+        file.write_at(&vec![0; len], at - start).map_err(failed("write", &path))?;
+        at += LOOK_BYTES;
+    }
+    file.sync().map_err(failed("sync", &path))
+}
+
+/// Removes segments that begin behind `position` and in which a block was
+/// begun, and files that were never finished. A segment that only has its name
+/// yet is a spare again: on a full disk there might be no room for another one.
+/// For the same reason one that begins at `position` stays if it has a block.
+fn remove_the_rest(scan: &mut Scan<'_>, position: u64) -> Result<(), OpenError> {
+    let is_begun = scan.written_behind.contains(&position);
+    let behind = scan.files.split_off(&(position + u64::from(is_begun)));
+    for start in behind.into_keys() {
+        let path = segment::segment_path(start);
+        if scan.written_behind.contains(&start) {
+            scan.unfinished.push(path);
+            continue;
+        }
+        let number = scan.spares.last().map_or(0, |last| last + 1);
+        let spare = segment::spare_path(number);
+        scan.disk.rename(&path, &spare).map_err(failed("rename", &path))?;
+        scan.spares.push(number);
+    }
+    for path in std::mem::take(&mut scan.unfinished) {
+        scan.disk.remove(&path).map_err(failed("remove", &path))?;
+    }
+    // Also makes names durable that an earlier process could not.
+    scan.disk.sync_dir(segment::DIR).map_err(failed("sync", segment::DIR))
 }

@@ -1,16 +1,12 @@
 //! Segments and spares as files.
 
-use std::{io, sync::Arc};
+use std::io;
+use std::sync::Arc;
 
-use crate::log::{
-    data_dir::Identity,
-    disk::{self, Disk, File},
-    wal::{
-        Config, Fatal, LogId, Purged, Vote,
-        block::{self, Place},
-        frame::{Frame, SegmentHead},
-    },
-};
+use crate::log::disk::{self, Disk, File};
+use crate::log::wal::block::{self, Place};
+use crate::log::wal::frame::{Frame, SegmentHead};
+use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Vote};
 
 /// The directory of the log, below the root of the disk.
 pub const DIR: &str = "wal";

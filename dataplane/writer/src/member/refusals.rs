@@ -11,7 +11,7 @@ use crate::member::attachments::Full;
 use crate::state::{Appended, ControlRefused, Outcome, Refused};
 
 /// What a producer is told.
-pub(super) fn append_response(answer: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
+pub(crate) fn append_response(answer: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
     let answer = match answer {
         Ok(appended) => append_response::Answer::Appended(appended),
         Err(refusal) => append_response::Answer::Refused(refusal),
@@ -20,7 +20,7 @@ pub(super) fn append_response(answer: Result<pb::Appended, Refusal>) -> pb::Appe
 }
 
 /// `epoch` is the present one, for duplicates whose place is forgotten.
-pub(super) fn appended(outcome: Outcome, epoch: u32) -> Result<pb::Appended, Refusal> {
+pub(crate) fn appended(outcome: Outcome, epoch: u32) -> Result<pb::Appended, Refusal> {
     match outcome {
         Outcome::Appended(appended) => Ok(placed(appended, false)),
         Outcome::Duplicate(Some(appended)) => Ok(placed(appended, true)),
@@ -45,7 +45,7 @@ fn placed(appended: Appended, duplicate: bool) -> pb::Appended {
     }
 }
 
-pub(super) fn refusal(refused: Refused) -> Refusal {
+pub(crate) fn refusal(refused: Refused) -> Refusal {
     match refused {
         Refused::Voided => failure(Failure::Dropped),
         Refused::NoStream => {
@@ -110,17 +110,17 @@ pub(crate) fn failure(failure: Failure) -> Refusal {
     }
 }
 
-pub(super) fn exhausted(exhausted: Exhausted) -> Refusal {
+pub(crate) fn exhausted(exhausted: Exhausted) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, exhausted.to_string())
         .with_retry_after_ms(admission::RETRY_AFTER_MS)
 }
 
-pub(super) fn queue_full(full: QueueFull) -> Refusal {
+pub(crate) fn queue_full(full: QueueFull) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, full.to_string())
         .with_retry_after_ms(admission::RETRY_AFTER_MS)
 }
 
-pub(super) fn closed() -> Refusal {
+pub(crate) fn closed() -> Refusal {
     Refusal::new(
         Reason::Closed,
         "the stream is closed for appends, mostly because its Stream object is gone: create that again, or append to another stream",
@@ -130,7 +130,7 @@ pub(super) fn closed() -> Refusal {
 /// How long a pusher waits before it asks again whether another one has gone. Unit: milliseconds.
 const ATTACH_RETRY_AFTER_MS: u32 = 5_000;
 
-pub(super) fn attachments_full(full: Full) -> Refusal {
+pub(crate) fn attachments_full(full: Full) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, full.to_string())
         .with_retry_after_ms(ATTACH_RETRY_AFTER_MS)
 }
@@ -150,7 +150,7 @@ pub(crate) fn wal_full(usage: Usage) -> Refusal {
     Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
 }
 
-pub(super) fn stops() -> Refusal {
+pub(crate) fn stops() -> Refusal {
     Refusal::new(Reason::Unavailable, "the Writer stops; ask again")
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn recreated(name: &str, id: u64) -> Refusal {
     .with_detail(Detail::NewStreamId(id))
 }
 
-pub(super) fn invalid(message: impl Into<String>) -> Refusal {
+pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Invalid, message)
 }
 

@@ -16,11 +16,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use super::answer;
-use crate::api::messages::{Messages, Received};
-use crate::member::Member;
+use crate::api::limits::{Messages, Received};
 use crate::member::attachments::{Attached, Look};
 use crate::member::rights::{Access, Caller, Right};
+use crate::member::{Member, refusals};
 use crate::memory::{Account, HeldMemory, Share};
 use crate::metrics::Call;
 use crate::state::State;
@@ -90,7 +89,7 @@ pub(super) fn answers(
         let next = tokio::select! {
             biased;
             next = attachment.next() => next,
-            () = shutdown.cancelled() => Err(answer::stops()),
+            () = shutdown.cancelled() => Err(refusals::stops()),
         };
         let message = match next {
             Ok(Some(assignment)) => attach_response::Message::Assignment(assignment),
@@ -172,12 +171,12 @@ impl Attachment {
         match (request.message, &self.attached) {
             (Some(attach_request::Message::Hello(hello)), None) => {
                 if hello.subscription.is_empty() || hello.subscription.len() > NAME_BYTES_MAX {
-                    return Err(answer::invalid(format!(
+                    return Err(refusals::invalid(format!(
                         "a subscription's name has 1 to {NAME_BYTES_MAX} bytes"
                     )));
                 }
                 if !is_sha256(&hello.trust_bundle_sha256) {
-                    return Err(answer::invalid(
+                    return Err(refusals::invalid(
                         "trust_bundle_sha256 has 64 hexadecimal digits, or none without TLS",
                     ));
                 }
@@ -187,7 +186,7 @@ impl Attachment {
                     .read(|state, _| find(state, &self.caller, &hello.subscription).map(drop))?;
                 let subscription = hello.subscription.clone();
                 let attached = self.member.attachments.attach(hello, self.caller.clone());
-                let attached = attached.map_err(answer::attachments_full)?;
+                let attached = attached.map_err(refusals::attachments_full)?;
                 self.account.confirm_rights();
                 let leases = attached.changes();
                 self.attached = Some(Joined { subscription, attached, leases });
@@ -202,10 +201,10 @@ impl Attachment {
                 Ok(())
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
-                Err(answer::invalid("a pusher says hello once"))
+                Err(refusals::invalid("a pusher says hello once"))
             }
             (Some(attach_request::Message::Report(_)), None) | (None, _) => {
-                Err(answer::invalid("a pusher says hello first"))
+                Err(refusals::invalid("a pusher says hello first"))
             }
         }
     }

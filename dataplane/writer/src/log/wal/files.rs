@@ -4,9 +4,10 @@
 //! A segment that is not needed any more becomes a spare, as long as there are not too many: to use a
 //! file again costs one write of each byte, a new one is filled with zeros first.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
+use std::time::Duration;
 
-use crate::log::wal::{Config, Fatal, RESERVE_SEGMENTS, Room, core::SpareResult};
+use crate::log::wal::{Config, Fatal, RESERVE_SEGMENTS, Room};
 
 /// The first wait after there was no room.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -50,6 +51,17 @@ pub enum FileWorkKind {
     Remove(u64),
     /// Remove the spare with the number of this piece of work.
     Discard,
+}
+
+/// What became of a spare, or of another piece of work.
+#[derive(Debug)]
+pub enum SpareResult {
+    /// It can be used; the work is done.
+    Ready,
+    /// The disk is full.
+    NoRoom,
+    /// The disk refused.
+    Failed(Fatal),
 }
 
 impl FileWorkKind {

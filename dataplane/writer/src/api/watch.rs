@@ -13,10 +13,9 @@ use pyramid_protocol::{Position, StreamId, StreamName};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::answer;
-use super::streams::parse_name;
-use crate::member::Member;
+use crate::api::streams::parse_name;
 use crate::member::rights::Caller;
+use crate::member::{Member, refusals};
 use crate::memory::Account;
 use crate::state::view::Subscription;
 
@@ -50,7 +49,9 @@ pub(super) fn answers(
     request: &pb::WatchRequest,
 ) -> Result<impl Stream<Item = Result<pb::WatchResponse, Status>> + use<>, Refusal> {
     if request.streams.len() > WATCH_STREAMS_MAX {
-        return Err(answer::invalid(format!("a call watches at most {WATCH_STREAMS_MAX} streams")));
+        return Err(refusals::invalid(format!(
+            "a call watches at most {WATCH_STREAMS_MAX} streams"
+        )));
     }
     let names: BTreeSet<StreamName> =
         request.streams.iter().map(|name| parse_name(name)).collect::<Result<_, _>>()?;

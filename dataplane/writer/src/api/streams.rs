@@ -10,9 +10,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 use tokio::time::timeout;
 
-use super::answer;
-use crate::member::Member;
 use crate::member::rights::{Caller, Right};
+use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State, Stream};
 
@@ -47,7 +46,7 @@ pub(crate) fn stream_info(state: &State, live: &LiveIndex, stream: &Stream) -> p
 }
 
 pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| answer::invalid(format!("stream: {error}")))
+    name.parse().map_err(|error| refusals::invalid(format!("stream: {error}")))
 }
 
 /// The stream of this name, if the caller may do this with it; with an id, only if it has that id.
@@ -64,7 +63,9 @@ pub(super) fn resolve(
         Ok(Arc::clone(stream))
     })?;
     match stream_id {
-        Some(id) if id != stream.id.get() => Err(answer::recreated(name.as_str(), stream.id.get())),
+        Some(id) if id != stream.id.get() => {
+            Err(refusals::recreated(name.as_str(), stream.id.get()))
+        }
         Some(_) | None => Ok(stream),
     }
 }
@@ -83,7 +84,7 @@ pub(super) fn present<'a>(
 pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
     let other = name.parse().ok().and_then(|name| state.stream_by_name(&name));
     match other.filter(|other| caller.sees(other, state)) {
-        Some(other) => answer::recreated(name, other.id.get()),
+        Some(other) => refusals::recreated(name, other.id.get()),
         None => caller.no_stream(name),
     }
 }
@@ -94,7 +95,7 @@ pub(crate) async fn leaders_word(member: &Member) -> Result<(), Refusal> {
         .consensus
         .read_barrier()
         .await
-        .map_err(|_| answer::failure(crate::log::appender::Failure::NotLeader))
+        .map_err(|_| refusals::failure(crate::log::appender::Failure::NotLeader))
 }
 
 /// Waits until the stream reaches `min_next`, if it is given.
@@ -191,7 +192,9 @@ pub(super) async fn init_producer(
     leaders_word(member).await?;
     let stream = resolve(member, caller, Right::Append, &name, None)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
-        return Err(answer::invalid(format!("a producer's name has 1 to {NAME_BYTES_MAX} bytes")));
+        return Err(refusals::invalid(format!(
+            "a producer's name has 1 to {NAME_BYTES_MAX} bytes"
+        )));
     }
     for _ in 0..DRAWS_MAX {
         let command = Command::InitProducer(stored::InitProducer {
@@ -246,7 +249,7 @@ pub(super) async fn seal(
     let name = parse_name(&request.stream)?;
     leaders_word(member).await?;
     let stream = resolve(member, caller, Right::Manage, &name, request.stream_id)?;
-    let sealed = member.shipper.seal(stream.id, stream.next).await.map_err(answer::failure)?;
+    let sealed = member.shipper.seal(stream.id, stream.next).await.map_err(refusals::failure)?;
     Ok(pb::SealResponse { sealed_offset: Offset::get(sealed) })
 }
 
