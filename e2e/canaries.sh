@@ -16,7 +16,7 @@ run() {
 # The tests that must notice a bug.
 tests_for() {
     case $1 in
-        AcknowledgesBeforeFlush) echo power_cut:: ;;
+        AcknowledgesBeforeFlush) echo survives_power_cut ;;
         CutsDamagedData) echo wal::damage ;;
         PurgesBeforeCommit | CheckpointsBeforeFlush) echo checkpoint::keeper ;;
         CommitsOutOfOrder) echo state::tests::shipping ;;
@@ -29,7 +29,7 @@ tests_for() {
     esac
 }
 
-if ! run 0 power_cut:: wal::damage checkpoint::keeper state::tests:: negotiation::tests; then
+if ! run 0 survives_power_cut wal::damage checkpoint::keeper state::tests:: negotiation::tests; then
     tail -n 50 "$logs/0.log" >&2
     echo "the suites fail without a planted bug" >&2
     exit 1

@@ -3,20 +3,35 @@
 //! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
 //! `tests/corpus`, so that what was found stays found.
 
-mod applied;
-mod log;
+use std::io;
+use std::sync::{Arc, LazyLock};
+
+use bytes::{BufMut, Bytes};
+use prost::Message;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{Offset, StreamId};
+use sha2::{Digest, Sha256};
 
 use crate::log::data_dir::Identity;
+use crate::log::disk::{Disk, SimDisk};
+use crate::log::wal::block::{self, Header, Place};
+use crate::log::wal::frame::{self, Frame, SegmentHead};
+use crate::log::wal::{self, Config, LogEntry, Purged, Vote, Wal};
+use crate::objects::checkpoint::{self, Checkpoint};
+use crate::state::entry::{self, Entry, Kind, LogId, Op, Stamp};
+use crate::state::live_index::LiveIndex;
+use crate::state::{ControlOutcome, State};
 
 /// Takes any bytes. Panics if they break something.
 pub type Target = fn(&[u8]);
 
 /// All of this crate, by the names of their folders.
 pub const TARGETS: [(&str, Target); 5] = [
-    ("entry", applied::entry),
-    ("checkpoint", applied::checkpoint),
-    ("wal", log::written),
-    ("frames", log::frames),
+    ("entry", entry),
+    ("checkpoint", checkpoint),
+    ("wal", written),
+    ("frames", frames),
     ("identity", identity),
 ];
 
@@ -25,6 +40,455 @@ fn identity(bytes: &[u8]) {
     let file = [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat();
     if let Ok(identity) = Identity::decode(&file) {
         assert_eq!(identity.encode(), file);
+    }
+}
+
+// Files of the log: blocks with right checksums, whatever they say.
+
+const IDENTITY: Identity =
+    Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+
+/// Six pages.
+const SEGMENT_BYTES: u64 = 24 << 10;
+static ZEROS: [u8; 24 << 10] = [0; 24 << 10];
+const CONFIG: Config = Config {
+    segment_bytes: SEGMENT_BYTES,
+    block_bytes_max: 6 << 10,
+    entry_bytes_max: 6 << 10,
+    ..Config::new(1 << 20, 0)
+};
+
+/// Entries that are read back.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// Any frames with right checksums. What is read is written, and read again.
+fn frames(bytes: &[u8]) {
+    let mut rest = with_checksums(bytes);
+    let mut frames = Vec::new();
+    while let Ok(frame) = Frame::decode(&mut rest) {
+        frames.push(frame);
+    }
+    let place = Place {
+        lsn: 0,
+        prev_header_crc: 0,
+        open_count: 0,
+        term: 0,
+        is_first: true,
+        is_used: false,
+        is_idle: false,
+    };
+    let (seed, mut block) = (block::seed(&IDENTITY.wal_id), Vec::new());
+    let checked = block::encode(place, seed, frames.iter(), &mut block);
+    assert_eq!(Header::decode(&block, seed, 0), Some(checked));
+    let end = block::HEADER_LEN + usize::try_from(checked.header.body_len).expect("it is short");
+    let body = Bytes::from(block).slice(block::HEADER_LEN..end);
+    assert_eq!(block::decode_body(&checked.header, body), Ok(frames));
+}
+
+fn with_checksums(bytes: &[u8]) -> Bytes {
+    let mut bytes = bytes.to_vec();
+    let mut rest = bytes.as_mut_slice();
+    while let Some((head, behind)) = rest.split_first_chunk_mut::<{ frame::HEADER_LEN }>() {
+        let len = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        let Some(payload) = behind.get(..len) else { break };
+        head[24..28].fill(0);
+        let crc = crc32c::crc32c_append(crc32c::crc32c(head), payload);
+        head[24..28].copy_from_slice(&crc.to_le_bytes());
+        rest = behind.get_mut(len.next_multiple_of(frame::ALIGN)..).unwrap_or_default();
+    }
+    bytes.into()
+}
+
+/// A log of blocks that a program wrote in an order of the bytes' choice. A start refuses it, or finds
+/// what the next start finds too.
+fn written(bytes: &[u8]) {
+    let disk = Arc::new(SimDisk::new());
+    wal::create(&*disk, &CONFIG, &IDENTITY).expect("the disk is empty and has room");
+    Writing::new(&disk, bytes).all();
+    let open = |base| Wal::open_driven(Arc::clone(&disk) as Arc<dyn Disk>, CONFIG, &IDENTITY, base);
+    let Ok((wal, opened, _driver)) = open(None) else { return };
+    let (state, entries) = read(&wal);
+    // A checkpoint of what the log said itself.
+    let base = opened.last.filter(|_| !entries.is_empty()).map(|last| wal.base(last));
+    drop(wal);
+    for base in [None, base.as_ref()] {
+        let (wal, _, _driver) = open(base).expect("what was opened once is opened again");
+        assert_eq!(read(&wal).0, state, "another start finds another log");
+    }
+}
+
+fn read(wal: &Wal) -> (wal::LogState, Vec<LogEntry>) {
+    let state = wal.log_state();
+    let (Some(first), Some(last)) = (state.first_index, state.last) else {
+        return (state, Vec::new());
+    };
+    let range = first..last.index.saturating_add(1);
+    let entries = wal.entries(range, Some(READ_BYTES_MAX)).unwrap_or_default();
+    for (index, entry) in (first..).zip(&entries) {
+        assert_eq!(entry.id.index, index, "another entry than the one that was asked for");
+    }
+    (state, entries)
+}
+
+/// Writes blocks as the bytes say. What they do not say is as an honest program writes it.
+struct Writing<'a> {
+    disk: &'a SimDisk,
+    input: &'a [u8],
+    position: u64,
+    prev_header_crc: u32,
+    open_count: u32,
+    /// What the head of the next segment repeats.
+    said: SegmentHead,
+    last: LogId,
+}
+
+impl<'a> Writing<'a> {
+    fn new(disk: &'a SimDisk, input: &'a [u8]) -> Self {
+        let said = SegmentHead {
+            identity: IDENTITY,
+            vote: None,
+            committed: None,
+            purged: None,
+            opened_at: None,
+            open_count: 0,
+        };
+        let last = LogId { term: 1, index: 0 };
+        let mut writing =
+            Self { disk, input, position: 0, prev_header_crc: 0, open_count: 0, said, last };
+        // The same as the one that is there.
+        writing.block(&[Frame::SegmentHead(said)], 0);
+        writing
+    }
+
+    /// 0 at the end.
+    fn byte(&mut self) -> u8 {
+        let Some((first, rest)) = self.input.split_first() else { return 0 };
+        self.input = rest;
+        *first
+    }
+
+    /// Mostly a small one, else one at a border.
+    fn number(&mut self) -> u64 {
+        match self.byte() {
+            255 => u64::MAX,
+            254 => u64::MAX - 1,
+            253 => u64::MAX - 2,
+            252 => 1 << 63,
+            251 => u64::from(u32::MAX),
+            small => small.into(),
+        }
+    }
+
+    fn log_id(&mut self) -> LogId {
+        LogId { term: self.number(), index: self.number() }
+    }
+
+    fn all(&mut self) {
+        while !self.input.is_empty() && self.position < 4 * SEGMENT_BYTES {
+            let form = self.byte();
+            if form & 1 != 0 {
+                self.position = self.position.next_multiple_of(SEGMENT_BYTES);
+            }
+            let is_first = self.position.is_multiple_of(SEGMENT_BYTES);
+            let mut frames = Vec::new();
+            if is_first && form & 128 == 0 {
+                frames.push(Frame::SegmentHead(self.said));
+            }
+            for _ in 0..form >> 4 & 7 {
+                frames.push(self.frame());
+            }
+            self.block(&frames, form);
+        }
+    }
+
+    fn frame(&mut self) -> Frame {
+        match self.byte() % 16 {
+            1 => self.vote(),
+            2 => {
+                self.said.committed = Some(self.last);
+                Frame::Committed(self.last)
+            }
+            3 => Frame::Committed(self.log_id()),
+            4 => {
+                // Never behind the end: what is not there is not cut.
+                let LogId { term, index } = self.log_id();
+                self.last = LogId { term, index: index.min(self.last.index) };
+                Frame::TruncateAfter(Some(self.last))
+            }
+            5 => Frame::TruncateAfter(None),
+            6 => {
+                let purged = Purged { upto: self.log_id(), complete_at: self.number() };
+                self.said.purged = Some(purged);
+                Frame::Purged(purged)
+            }
+            7 => Frame::SegmentHead(SegmentHead {
+                vote: self.said.vote.filter(|_| self.byte() == 0),
+                committed: Some(self.log_id()),
+                purged: self.said.purged,
+                opened_at: Some(self.number()),
+                open_count: 1,
+                ..self.said
+            }),
+            8 => Frame::SegmentHead(SegmentHead { opened_at: Some(self.number()), ..self.said }),
+            9 => Frame::Idle,
+            10 => {
+                self.last = self.log_id();
+                self.entry()
+            }
+            11 => {
+                self.last.term = self.last.term.saturating_add(1);
+                self.next_entry()
+            }
+            _ => self.next_entry(),
+        }
+    }
+
+    fn vote(&mut self) -> Frame {
+        let (term, node_id) = (self.number(), self.number());
+        let vote = Vote { term, node_id, committed: self.byte() == 0 };
+        self.said.vote = Some(vote);
+        Frame::Vote(vote)
+    }
+
+    fn next_entry(&mut self) -> Frame {
+        self.last.index = self.last.index.saturating_add(1);
+        self.entry()
+    }
+
+    fn entry(&mut self) -> Frame {
+        let payload = vec![7; usize::from(self.byte())].into();
+        Frame::Entry(LogEntry { id: self.last, payload })
+    }
+
+    fn block(&mut self, frames: &[Frame], form: u8) {
+        let place = Place {
+            lsn: self.position,
+            prev_header_crc: self.prev_header_crc,
+            open_count: self.open_count,
+            term: self.said.vote.map_or(0, |vote| vote.term),
+            is_first: self.position.is_multiple_of(SEGMENT_BYTES),
+            is_used: form & 2 != 0,
+            is_idle: form & 4 != 0,
+        };
+        let mut block = Vec::new();
+        let seed = block::seed(&IDENTITY.wal_id);
+        let checked = block::encode(place, seed, frames.iter(), &mut block);
+        let start = self.position - self.position % SEGMENT_BYTES;
+        let path = format!("{}/{start:016x}.wal", wal::DIR);
+        let file = self.disk.open(&path).or_else(|_missing| {
+            let file = self.disk.create(&path)?;
+            file.write_at(&ZEROS, 0)?;
+            Ok::<_, io::Error>(file)
+        });
+        // Few and short entries: it is one page.
+        assert_eq!(block.len(), ZEROS.len() / 6);
+        file.and_then(|file| file.write_at(&block, self.position - start)).expect("there is room");
+        self.position += u64::try_from(block.len()).expect("a block is short");
+        // A block that a kill has cut off is followed by those of the next start.
+        if form & 8 == 0 {
+            self.prev_header_crc = checked.header_crc;
+        }
+        self.open_count += u32::from(form & 8 != 0);
+    }
+}
+
+// Entries and checkpoints: what is taken can be applied, and what was applied can be read again.
+
+const CLUSTER: [u8; 16] = [7; 16];
+const ORDERS: u64 = 11;
+/// Batches of a stream that are looked at.
+const BATCHES_MAX: usize = 1_000;
+
+/// Any payload. What is an entry has one form, and leaves a State of which an image can be read.
+fn entry(bytes: &[u8]) {
+    let payload = Bytes::copy_from_slice(bytes);
+    if let Ok(append) = entry::stored_append(&payload, 0) {
+        assert_eq!(u32::try_from(append.records.len()), Ok(append.op.data_len));
+    }
+    let kind = Kind::of(&payload);
+    let Ok(entry) = Entry::decode(&payload) else { return };
+    assert!(kind.is_ok() && entry.encode() == payload, "an entry has two forms");
+    assert_eq!(
+        entry::stamp_of(&payload).is_some(),
+        matches!(kind, Ok(Kind::Batch | Kind::Control))
+    );
+    // Without an order that fits it would have no effect.
+    let entry = match entry {
+        Entry::Batch { stamp, ops, data } => {
+            Entry::Batch { stamp: next_stamp(&BEFORE, stamp), ops, data }
+        }
+        Entry::Control { stamp, command } => {
+            Entry::Control { stamp: next_stamp(&BEFORE, stamp), command }
+        }
+        other @ (Entry::Blank | Entry::Membership(_)) => other,
+    };
+    let mut state = BEFORE.clone();
+    state.apply(next_id(&state), &entry);
+    assert_eq!(
+        State::decode(&state.encode()),
+        Ok(state),
+        "an entry leaves a State without an image"
+    );
+}
+
+/// A founded cluster with a stream that has a producer, a shipped, a sealed and a live range.
+static BEFORE: LazyLock<State> = LazyLock::new(|| {
+    let mut state = State::default();
+    let cluster_id = Bytes::from_static(&CLUSTER);
+    command(&mut state, Command::Bootstrap(stored::Bootstrap { cluster_id }));
+    let wrapped = stored::WrappedKey { kek_id: "k1".into(), wrapped: vec![9; 40].into() };
+    let create = stored::CreateStream {
+        object: Some(stored::ObjectRef { uid: "uid".into(), generation: 1, ..Default::default() }),
+        name: "orders".into(),
+        stream_id: ORDERS,
+        wrapped_key: Some(wrapped),
+        ..stored::CreateStream::default()
+    };
+    command(&mut state, Command::CreateStream(create));
+    let stored = stored::StreamKeyStored { stream_id: ORDERS, r: 1, ..Default::default() };
+    command(&mut state, Command::StreamKeyStored(stored));
+    let init = stored::InitProducer {
+        stream_id: ORDERS,
+        identity: "local".into(),
+        name: "p".into(),
+        resume_sequence: None,
+        new_id: 5,
+    };
+    command(&mut state, Command::InitProducer(init));
+    let stamp = next_stamp(&state, Stamp { time_ms: 1_000, ..Stamp::default() });
+    let ops = vec![append(30)];
+    state.apply(next_id(&state), &Entry::Batch { stamp, ops, data: Bytes::new() });
+    let intent = next_id(&state).index;
+    for base_offset in [0, 10] {
+        let next_offset = base_offset + 10;
+        let seal = stored::Seal { stream_id: ORDERS, base_offset, next_offset, uploader: 1 };
+        command(&mut state, Command::Seal(seal));
+    }
+    let chunk = stored::ChunkRef {
+        next_offset: 10,
+        intent,
+        head_sha256: vec![1; 32].into(),
+        wrapped_key: vec![2; 40].into(),
+        ..stored::ChunkRef::default()
+    };
+    let committed = stored::ChunkCommitted {
+        stream_id: ORDERS,
+        intent,
+        chunk: Some(chunk),
+        digest_before: vec![0; 32].into(),
+        digest_after: vec![1; 32].into(),
+    };
+    command(&mut state, Command::ChunkCommitted(committed));
+    state
+});
+
+fn command(state: &mut State, command: Command) {
+    let stamp = next_stamp(state, Stamp::default());
+    let applied = state.apply(next_id(state), &Entry::Control { stamp, command });
+    let refused = matches!(applied.control, Some(ControlOutcome::Refused(_)) | None);
+    assert!(!refused, "{:?}", applied.control);
+}
+
+fn next_id(state: &State) -> LogId {
+    state
+        .applied()
+        .map_or(LogId { term: 1, index: 1 }, |last| LogId { index: last.index + 1, ..last })
+}
+
+fn next_stamp(state: &State, stamp: Stamp) -> Stamp {
+    let term = next_id(state).term;
+    Stamp { term, number: state.last_number(term) + 1, ..stamp }
+}
+
+fn append(record_count: u32) -> Op {
+    Op {
+        stream_id: StreamId::new(ORDERS).expect("11 is an id"),
+        stream_revision: 1,
+        expectation: None,
+        producer: None,
+        record_count,
+        records_crc32c: 0,
+        data_pos: 0,
+        data_len: 0,
+    }
+}
+
+/// Any body under a right header and hash. What a start takes can be read, and goes on.
+fn checkpoint(bytes: &[u8]) {
+    let applied = stored::Checkpoint::decode(bytes).ok().and_then(|body| body.state);
+    let (term, index) = applied.map_or((1, 1), |state| (state.applied_term, state.applied_index));
+    let mut file = Vec::new();
+    file.put_slice(b"PYRCKPT1");
+    file.put_u64_le(1);
+    file.put_slice(&CLUSTER);
+    file.put_u64_le(term);
+    file.put_u64_le(index);
+    file.put_u64_le(4096);
+    file.put_u64_le(u64::MAX);
+    file.put_u64_le(u64::try_from(bytes.len()).expect("an input is short"));
+    file.put_slice(bytes);
+    let hash = Sha256::digest(&file);
+    file.put_slice(&hash);
+    let disk = SimDisk::new();
+    disk.create_dir("checkpoint").expect("the disk is empty");
+    let created = disk.create(&format!("checkpoint/{index:016x}.ckpt"));
+    created.and_then(|created| created.write_at(&file, 0)).expect("the disk has room");
+    let found = checkpoint::find(&disk, &CLUSTER).expect("it is of this version");
+    if let Some(found) = found.newest {
+        goes_on(found);
+    }
+}
+
+fn goes_on(found: Checkpoint) {
+    let (mut state, mut live) = (found.image.state, found.image.live);
+    let ids: Vec<StreamId> = state.streams().map(|stream| stream.id).collect();
+    for id in &ids {
+        batches_follow(&state, &live, *id);
+    }
+    // The last places are never reached, and the last numbers neither.
+    let term = state.applied().map_or(1, |last| last.term);
+    if state.applied().is_some_and(|last| last.index > u64::MAX - 9)
+        || state.last_number(term) == u64::MAX
+    {
+        return;
+    }
+    let ops = ids.iter().take(entry::OPS_MAX);
+    let ops = ops.filter_map(|id| {
+        let stream_revision = state.stream(*id)?.revision;
+        Some(Op { stream_id: *id, stream_revision, ..append(1) })
+    });
+    let (ops, stamp) = (ops.collect(), next_stamp(&state, Stamp::default()));
+    let applied = state.apply(next_id(&state), &Entry::Batch { stamp, ops, data: Bytes::new() });
+    live.apply(&applied);
+    for id in &ids {
+        batches_follow(&state, &live, *id);
+    }
+    let again = State::from_image(state.to_image());
+    assert_eq!(again.as_ref(), Ok(&state), "the next image cannot be read");
+    assert!(LiveIndex::from_image(live.to_image(), &state).is_ok(), "nor its live batches");
+}
+
+/// Live batches follow each other up to the end of the stream.
+fn batches_follow(state: &State, live: &LiveIndex, id: StreamId) {
+    let stream = state.stream(id).expect("it was listed");
+    // A replica that began with a snapshot does not know the batches before it.
+    let mut next = live.live_from(id).unwrap_or(stream.next);
+    assert!(next >= stream.shipped, "a batch is live and shipped");
+    let mut count = 0;
+    for batch in live.batches(id, Offset::START).take(BATCHES_MAX) {
+        assert_eq!(batch.base, next, "a gap between two batches");
+        next = batch.next();
+        count += 1;
+    }
+    assert!(next == stream.next || count == BATCHES_MAX, "live batches end elsewhere");
+    if let Some(unsealed) = live.unsealed(id) {
+        assert!(unsealed.base >= stream.sealed() && unsealed.next == stream.next);
+        let range = live.seal_range(id, 1_000).expect("there is something to seal");
+        assert!(
+            range.base == unsealed.base && range.base < range.next && range.next <= stream.next
+        );
+        assert_eq!(live.is_border(id, range.next), Some(true), "a seal cuts a batch");
     }
 }
 

@@ -4,8 +4,10 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
 use stored::command::Command;
 
@@ -440,4 +442,336 @@ fn digest(bytes: &[u8]) -> Result<[u8; DIGEST_LEN]> {
 
 pub(super) const fn invalid(what: &'static str) -> ControlRefused {
     ControlRefused::Invalid { what }
+}
+
+// What a stream keeps no longer, and the chunks that leave the object store because of it.
+//
+// Trimming moves the first offset. Chunks that lie below it as a whole are marked in the same step:
+// they leave the list that readers are told of, and their objects are deleted later.
+
+impl State {
+    pub(super) fn trim(
+        &mut self,
+        at: LogId,
+        command: &stored::Trim,
+        change: &mut Option<Change>,
+    ) -> Result {
+        let stream = self.alive(command.stream_id)?;
+        let first = Offset::new(command.first_offset);
+        if first > stream.next {
+            return Err(ControlRefused::BeyondNext { next: stream.next });
+        }
+        self.trim_to(at, stream.id, first, change)
+    }
+
+    pub(super) fn retain(
+        &mut self,
+        at: LogId,
+        command: &stored::Retain,
+        change: &mut Option<Change>,
+    ) -> Result {
+        let stream = self.alive(command.stream_id)?;
+        let first = stream.kept_from(self.running_ms);
+        self.trim_to(at, stream.id, first, change)
+    }
+
+    fn trim_to(
+        &mut self,
+        at: LogId,
+        id: StreamId,
+        first: Offset,
+        change: &mut Option<Change>,
+    ) -> Result {
+        let running_ms = self.running_ms;
+        let stream = self.alive(id.get())?;
+        if first <= stream.first {
+            return Ok(ControlOutcome::Trimmed { first: stream.first });
+        }
+        let stream = self.alive_mut(id)?;
+        stream.first = first;
+        stream.mark_trimmed(at.index, running_ms);
+        *change = Some(Change::Trimmed { stream_id: id });
+        Ok(ControlOutcome::Trimmed { first })
+    }
+
+    /// The proposer ensures that the waits before a deletion have passed: see `shipper`.
+    pub(super) fn chunks_deleted(
+        &mut self,
+        command: &stored::ChunksDeleted,
+        change: &mut Option<Change>,
+    ) -> Result {
+        let stream = self.alive(command.stream_id)?;
+        let id = stream.id;
+        let left = stream.marked.partition_point(|one| one.base_offset <= command.base_offset);
+        if left > 0 {
+            Arc::make_mut(&mut self.alive_mut(id)?.marked).drain(..left);
+            *change = Some(Change::ObjectsDeleted { stream_id: id });
+        }
+        Ok(ControlOutcome::ObjectsDeleted)
+    }
+}
+
+impl Stream {
+    /// Where the stream begins once all is trimmed that its settings keep no longer: whole chunks, the
+    /// oldest first. `running_ms` is the running time now: the age of a chunk counts from its seal. A
+    /// closed stream keeps all: its object may be gone, and nothing goes because an object is not
+    /// there.
+    #[must_use]
+    pub fn kept_from(&self, running_ms: u64) -> Offset {
+        if self.closed {
+            return self.first;
+        }
+        let StreamSettings { retention_ms, retention_bytes, .. } = self.settings;
+        let mut first = self.first;
+        let mut left_bytes = self.chunks.total_len();
+        for chunk in self.chunks.iter() {
+            left_bytes = left_bytes.saturating_sub(chunk.total_len);
+            let old_ms = chunk.sealed_running_ms.saturating_add(retention_ms);
+            let is_old = retention_ms > 0 && old_ms <= running_ms;
+            let is_too_much = retention_bytes > 0 && left_bytes >= retention_bytes;
+            if !is_old && !is_too_much {
+                break;
+            }
+            first = first.max(Offset::new(chunk.next_offset));
+        }
+        first
+    }
+
+    /// Whether State refers to this object of the stream: nobody else may delete it.
+    #[must_use]
+    pub fn refers_to(&self, base: Offset, intent: u64, r: u64) -> bool {
+        let named = (base.get(), intent, r);
+        self.has_chunk(base, intent, r)
+            || self.marked.iter().any(|one| (one.base_offset, one.intent, one.r) == named)
+    }
+
+    /// Whether this object is a committed chunk of the stream, which readers need.
+    #[must_use]
+    pub fn has_chunk(&self, base: Offset, intent: u64, r: u64) -> bool {
+        let chunk = self.chunks.from(base).next();
+        chunk.is_some_and(|chunk| {
+            (chunk.base_offset, chunk.intent, chunk.r) == (base.get(), intent, r)
+        })
+    }
+
+    /// Marks the chunks that lie below the first offset as a whole.
+    pub(super) fn mark_trimmed(&mut self, index: u64, marked_ms: u64) {
+        let trimmed = self.chunks.take_below(self.first);
+        if !trimmed.is_empty() {
+            Arc::make_mut(&mut self.marked).extend(trimmed.into_iter().map(|chunk| {
+                let stored::ChunkRef { base_offset, intent, r, .. } = chunk;
+                stored::MarkedChunk { base_offset, intent, r, index, marked_ms }
+            }));
+        }
+    }
+}
+
+// Which KEK wraps, and what is wrapped again because of it.
+
+impl State {
+    /// The KEK that wraps, as the log was told last; empty: it was not told yet.
+    #[must_use]
+    pub fn kek_id(&self) -> &str {
+        &self.kek_id
+    }
+
+    /// Log index of the newest entry that changed which KEK is needed for what. Snapshots from before
+    /// may be sealed under an older one, or hold keys that are; what is left of streams that were
+    /// deleted until then may be under an older one, too.
+    #[must_use]
+    pub fn keys_changed_index(&self) -> u64 {
+        self.keys_changed_index
+    }
+
+    pub(super) fn use_kek(&mut self, at: LogId, command: &stored::UseKek) -> Result {
+        if command.kek_id.is_empty() {
+            return Err(invalid("no id of a KEK"));
+        }
+        if self.kek_id != command.kek_id {
+            self.kek_id.clone_from(&command.kek_id);
+            self.keys_changed_index = at.index;
+        }
+        Ok(ControlOutcome::KekUsed)
+    }
+
+    pub(super) fn rewrap_stream_key(
+        &mut self,
+        at: LogId,
+        command: &stored::RewrapStreamKey,
+    ) -> Result {
+        let stream = self.alive(command.stream_id)?;
+        let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
+        if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
+            return Err(invalid("length of the wrapped key"));
+        }
+        // One was stored meanwhile, or the one before is not deleted yet.
+        let is_same_kind = stream.key_object_r.is_some() == command.key_object_r.is_some();
+        if !is_same_kind || stream.replaced_key_r.is_some() {
+            return Err(ControlRefused::OtherKeyObject);
+        }
+        let id = stream.id;
+        let stream = self.alive_mut(id)?;
+        stream.replaced_key_r = stream.key_object_r;
+        stream.key_object_r = command.key_object_r;
+        stream.key_object_kek_id.clear();
+        stream.wrapped_key = wrapped_key;
+        self.keys_changed_index = at.index;
+        Ok(ControlOutcome::KeyRewrapped)
+    }
+
+    pub(super) fn key_object_deleted(
+        &mut self,
+        command: &stored::KeyObjectDeleted,
+        change: &mut Option<Change>,
+    ) -> Result {
+        let stream = self.alive(command.stream_id)?;
+        let id = stream.id;
+        if stream.replaced_key_r.is_some() {
+            self.alive_mut(id)?.replaced_key_r = None;
+            *change = Some(Change::ObjectsDeleted { stream_id: id });
+        }
+        Ok(ControlOutcome::ObjectsDeleted)
+    }
+}
+
+impl Stream {
+    /// Whether a KEK is needed for this stream: for its key, or for one of its key objects.
+    #[must_use]
+    pub fn needs_kek(&self, kek_id: &str) -> bool {
+        let sealing = match self.key_object_kek_id.as_str() {
+            "" => &self.wrapped_key.kek_id,
+            sealing => sealing,
+        };
+        self.wrapped_key.kek_id == kek_id || (self.key_object_r.is_some() && sealing == kek_id)
+    }
+
+    /// Whether its key is wrapped and its key object sealed by this KEK, and by no other.
+    #[must_use]
+    pub fn is_under(&self, kek_id: &str) -> bool {
+        let sealing = &self.key_object_kek_id;
+        self.wrapped_key.kek_id == kek_id
+            && self.replaced_key_r.is_none()
+            && (sealing.is_empty() || sealing == kek_id)
+    }
+}
+
+// Which incarnation of `cluster.json` is this log's own.
+//
+// Each start of a Writer draws a new one. It is an entry of the log first, and is written to the
+// object store afterwards. A Writer that ends between the two leaves both as own ones, and the next
+// start settles which one counts.
+
+/// Length of an incarnation. Unit: bytes.
+pub const INCARNATION_LEN: usize = 16;
+
+/// What `cluster.json` may say while the objects are this log's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Incarnation {
+    /// What it says once all is written.
+    pub current: [u8; INCARNATION_LEN],
+    /// What it may still say: set until `current` was read back. Never the same as `current`.
+    pub before: Option<[u8; INCARNATION_LEN]>,
+}
+
+impl Incarnation {
+    /// This one, read back.
+    #[must_use]
+    pub fn confirmed(self) -> Self {
+        Self { before: None, ..self }
+    }
+
+    /// The two fields of a command or an image; `None`: another length, or twice the same.
+    pub(super) fn from_bytes(current: &[u8], before: &[u8]) -> Option<Self> {
+        let current = current.try_into().ok()?;
+        let before = if before.is_empty() { None } else { Some(before.try_into().ok()?) };
+        (before != Some(current)).then_some(Self { current, before })
+    }
+
+    /// The same two fields.
+    #[must_use]
+    pub fn to_bytes(self) -> (Bytes, Bytes) {
+        let bytes = |id: [u8; INCARNATION_LEN]| Bytes::copy_from_slice(&id);
+        (bytes(self.current), self.before.map_or_else(Bytes::new, bytes))
+    }
+}
+
+impl State {
+    /// An incarnation follows the one that is there if it takes its place, or is the same, read back.
+    /// One that was not read back yet is never passed over: the object store may say it. Only with
+    /// `force` it takes the place of any other.
+    pub(super) fn set_incarnation(&mut self, command: &stored::SetIncarnation) -> Result {
+        let new = Incarnation::from_bytes(&command.incarnation, &command.before)
+            .ok_or(invalid("bytes of the incarnation"))?;
+        let follows = self.incarnation.is_none_or(|held| {
+            new == held
+                || new == held.confirmed()
+                || (held.before.is_none() && new.before == Some(held.current))
+        });
+        if !follows && !command.force {
+            return Err(ControlRefused::OtherIncarnation);
+        }
+        self.incarnation = Some(new);
+        Ok(ControlOutcome::IncarnationSet)
+    }
+
+    /// What `cluster.json` may say while the objects are this log's; `None`: nothing was written yet.
+    #[must_use]
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.incarnation
+    }
+
+    /// Whether the log refers to an object in the object store, or did until it was deleted.
+    #[must_use]
+    pub fn has_objects(&self) -> bool {
+        // A key object is stored before any chunk.
+        self.snapshot.is_some()
+            || self.streams.iter().any(|stream| stream.key_object_r.is_some())
+            || self.streams.all_deleting().any(|(_, deleting)| deleting.object_count > 0)
+    }
+}
+
+// [`State::snapshot`]: the newest image of State in the object store.
+
+impl State {
+    /// The newest snapshot that was published. Entries up to its index may be purged.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<&Arc<stored::SnapshotDescriptor>> {
+        self.snapshot.as_ref()
+    }
+
+    pub(super) fn snapshot_published(
+        &mut self,
+        at: LogId,
+        command: &stored::SnapshotPublished,
+    ) -> Result {
+        let snapshot = command.snapshot.as_ref().ok_or(invalid("no snapshot"))?;
+        check_snapshot(snapshot).map_err(invalid)?;
+        // Its records were seen to be shipped in a state that was applied before this entry.
+        if snapshot.complete_at >= at.index || snapshot.epoch > self.epoch {
+            return Err(invalid("a snapshot of what was not applied"));
+        }
+        if let Some(newest) = self.snapshot.as_deref()
+            && (snapshot.epoch, snapshot.index) <= (newest.epoch, newest.index)
+        {
+            return Err(ControlRefused::OlderSnapshot { newest: newest.index });
+        }
+        self.snapshot = Some(Arc::new(snapshot.clone()));
+        Ok(ControlOutcome::SnapshotPublished)
+    }
+}
+
+/// What must hold of each descriptor, whoever wrote it.
+pub(super) fn check_snapshot(
+    snapshot: &stored::SnapshotDescriptor,
+) -> std::result::Result<(), &'static str> {
+    if snapshot.sha256.len() != SHA256_LEN {
+        return Err("length of the hash of the snapshot");
+    }
+    if snapshot.membership.is_none() || snapshot.membership_index > snapshot.index {
+        return Err("membership of the snapshot");
+    }
+    if snapshot.complete_at < snapshot.index {
+        return Err("a snapshot that is complete before its last entry");
+    }
+    Ok(())
 }

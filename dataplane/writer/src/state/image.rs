@@ -12,11 +12,9 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
-use super::control::{WRAPPED_KEY_LEN, check_subscription, object};
+use super::control::{WRAPPED_KEY_LEN, check_snapshot, check_subscription, object};
 use super::producers::{Producer, Producers};
-use super::shards::{Deleting, Shards};
-use super::snapshots::check_snapshot;
-use super::stream::{DIGEST_LEN, Stream};
+use super::stream::{DIGEST_LEN, Deleting, Shards, Stream};
 use super::subscriptions::Subscriptions;
 use super::{Chunks, Incarnation, State};
 use crate::state::entry::{FEATURE_LEVEL_MAX, LogId};

@@ -21,17 +21,19 @@
 //!
 //! A `clone` is an image: it shares all streams until they change.
 
-mod block;
-mod image;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::LiveBlock;
 use pyramid_protocol::{Offset, StreamId};
 
-use crate::state::{Applied, Change, Written};
-use block::{BLOCK_LEN, Block};
+use crate::state::{Applied, Change, ImageError, State, Written};
 
 /// Blocks of batches that one Seal covers at most: about a million batches. In a chunk, and while
 /// it is built, a batch takes more than its record bytes.
@@ -436,5 +438,220 @@ impl Stream {
     }
 }
 
-#[cfg(test)]
-mod tests;
+// [`Block`]: a run of batches of one stream, packed.
+
+/// Batches per block: how many rows a lookup reads at most, and how many share a skip point.
+const BLOCK_LEN: u32 = 128;
+
+/// At most [`BLOCK_LEN`] batches: the first as it is, the others as rows. See the module above.
+#[derive(Clone, Debug, PartialEq)]
+struct Block {
+    first: Border,
+    rows: Arc<Vec<u8>>,
+    count: u32,
+}
+
+impl Block {
+    fn new(first: Border) -> Self {
+        Self { first, rows: Arc::default(), count: 1 }
+    }
+
+    fn first(&self) -> &LiveBatch {
+        &self.first.batch
+    }
+
+    fn first_border(&self) -> &Border {
+        &self.first
+    }
+
+    fn is_full(&self) -> bool {
+        self.count == BLOCK_LEN
+    }
+
+    /// Adds `batch` behind `last`, which is the newest one here.
+    fn push(&mut self, last: &LiveBatch, batch: &LiveBatch) {
+        let index_step = batch.index - last.index;
+        let rows = Arc::make_mut(&mut self.rows);
+        put(rows, index_step);
+        if index_step == 0 {
+            put(rows, u64::from(batch.op - last.op - 1));
+        } else {
+            put(rows, batch.time_ms - last.time_ms);
+            put(rows, batch.op.into());
+        }
+        put(rows, batch.record_count.into());
+        put(rows, batch.len_bytes.into());
+        self.count += 1;
+        if self.count == BLOCK_LEN {
+            rows.shrink_to_fit();
+        }
+    }
+
+    fn to_image(&self) -> LiveBlock {
+        let Border { batch, bytes_before } = self.first;
+        LiveBlock {
+            base_offset: batch.base.get(),
+            record_count: batch.record_count,
+            index: batch.index,
+            op: batch.op,
+            time_ms: batch.time_ms,
+            len_bytes: batch.len_bytes,
+            bytes_before,
+            batch_count: self.count,
+            rows: Bytes::copy_from_slice(&self.rows),
+        }
+    }
+
+    /// `None` if the rows are not those of so many batches.
+    fn from_image(image: &LiveBlock) -> Option<Self> {
+        let batch = LiveBatch {
+            base: Offset::new(image.base_offset),
+            record_count: image.record_count,
+            index: image.index,
+            op: image.op,
+            time_ms: image.time_ms,
+            len_bytes: image.len_bytes,
+        };
+        let first = Border { batch, bytes_before: image.bytes_before };
+        let block = Self { first, rows: Arc::new(image.rows.to_vec()), count: image.batch_count };
+        let count = u32::try_from(block.borders().count()).ok()?;
+        (count == image.batch_count && count <= BLOCK_LEN).then_some(block)
+    }
+
+    /// All batches, in order.
+    fn borders(&self) -> Borders<'_> {
+        Borders { next: Some(self.first), rows: &self.rows }
+    }
+
+    /// What lies behind the block itself.
+    fn memory_bytes(&self) -> usize {
+        size_of::<Vec<u8>>() + self.rows.capacity()
+    }
+}
+
+/// The batches of a block.
+struct Borders<'a> {
+    next: Option<Border>,
+    rows: &'a [u8],
+}
+
+impl Iterator for Borders<'_> {
+    type Item = Border;
+
+    fn next(&mut self) -> Option<Border> {
+        let border = self.next?;
+        self.next = self.row(&border);
+        Some(border)
+    }
+}
+
+impl Borders<'_> {
+    /// Reads the batch behind `before`.
+    fn row(&mut self, before: &Border) -> Option<Border> {
+        let rows = &mut self.rows;
+        let last = &before.batch;
+        let index_step = take(rows)?;
+        let (time_step, op) = if index_step == 0 {
+            (0, (u64::from(last.op) + 1).checked_add(take(rows)?)?)
+        } else {
+            (take(rows)?, take(rows)?)
+        };
+        let batch = LiveBatch {
+            base: Offset::new(last.next().get()),
+            record_count: take(rows)?.try_into().ok()?,
+            index: last.index.checked_add(index_step)?,
+            op: op.try_into().ok()?,
+            time_ms: last.time_ms.checked_add(time_step)?,
+            len_bytes: take(rows)?.try_into().ok()?,
+        };
+        let bytes_before = before.bytes_before.checked_add(last.len_bytes.into())?;
+        Some(Border { batch, bytes_before })
+    }
+}
+
+/// Writes a number as LEB128: seven bits a byte, the lowest first.
+fn put(rows: &mut Vec<u8>, mut number: u64) {
+    loop {
+        let [low, ..] = number.to_le_bytes();
+        number >>= 7;
+        if number == 0 {
+            rows.push(low & 0x7f);
+            return;
+        }
+        rows.push(low | 0x80);
+    }
+}
+
+/// Reads a number; `None` at the end of the rows, and if it has no end.
+fn take(rows: &mut &[u8]) -> Option<u64> {
+    let mut number = 0_u64;
+    for shift in (0..u64::BITS).step_by(7) {
+        let (byte, rest) = rows.split_first()?;
+        *rows = rest;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+// Images of the live index, for checkpoints.
+//
+// Only the blocks are written. Where the live and the unsealed batches begin follows from State, which
+// lies beside them.
+
+impl LiveIndex {
+    /// The image as messages.
+    #[must_use]
+    pub fn to_image(&self) -> Vec<stored::LiveStream> {
+        let streams = self.streams.iter();
+        let images = streams.map(|(id, stream)| stored::LiveStream {
+            stream_id: id.get(),
+            blocks: stream.blocks.iter().map(Block::to_image).collect(),
+        });
+        images.collect()
+    }
+
+    /// The index of an image that was taken together with `state`.
+    ///
+    /// # Errors
+    ///
+    /// If it is none, or one of another state.
+    pub fn from_image(images: Vec<stored::LiveStream>, state: &State) -> Result<Self, ImageError> {
+        let mut index = Self::default();
+        for image in images {
+            let number = image.stream_id;
+            let wrong = || ImageError { what: format!("live batches of stream {number}") };
+            let id = StreamId::new(number).ok_or_else(wrong)?;
+            let held = state.stream(id).ok_or_else(wrong)?;
+            let mut stream = Stream::from_blocks(&image.blocks).ok_or_else(wrong)?;
+            stream.live = stream.border_at(held.shipped).ok_or_else(wrong)?;
+            stream.unsealed = stream.border_at(held.sealed());
+            if stream.last.next() != held.next {
+                return Err(wrong());
+            }
+            index.len_bytes += stream.live_bytes();
+            index.memory_bytes += stream.memory_bytes();
+            index.streams.insert(id, Arc::new(stream));
+        }
+        Ok(index)
+    }
+}
+
+impl Stream {
+    /// All batches count as live and unsealed.
+    fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
+        let blocks: VecDeque<Block> =
+            images.iter().map(Block::from_image).collect::<Option<_>>()?;
+        let live = *blocks.front()?.first_border();
+        let last = blocks.back()?.borders().last()?;
+        Some(Self {
+            blocks,
+            last: last.batch,
+            end_bytes: last.bytes_before + u64::from(last.batch.len_bytes),
+            live,
+            unsealed: Some(live),
+        })
+    }
+}

@@ -1,12 +1,13 @@
 //! The Admin service.
 
 use pyramid_protocol::OperatorTerm;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
-use pyramid_protocol::pb::v1::{self as pb, DataState, Effect, Reason, Refusal};
+use pyramid_protocol::pb::v1::{DataState, Effect, Reason, Refusal};
 use tokio::time::sleep;
 use tonic::Request;
 
-use crate::writer::{
+use crate::harness::{
     CLUSTER, DEADLINE, Folder, POLL_INTERVAL, Writer, append, offsets, refusal, subscription,
 };
 

@@ -1,16 +1,23 @@
 //! Append sessions: order, checks at the door and in apply, and what breaks a session.
 
+use std::collections::HashMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::limits::{APPEND_RECORDS_MAX, RESERVED_HEADER_PREFIX};
+use pyramid_client::append::{AppendSession, Options, Pending};
+use pyramid_client::{Client, connection};
+use pyramid_protocol::limits::{
+    APPEND_RECORDS_MAX, PRODUCERS_PER_STREAM_MAX, RESERVED_HEADER_PREFIX,
+};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
-use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
+use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::harness::{DEADLINE, Folder, Session, append, offsets, records, verdict};
 use crate::machine::Machine;
-use crate::session::Session;
-use crate::writer::{DEADLINE, Folder, append, offsets, records, verdict};
+use crate::ops::shows;
 
 const BROKEN: (Reason, Effect, bool) = (Reason::SessionBroken, Effect::NoEffect, true);
 
@@ -393,4 +400,498 @@ async fn a_stop_refuses_what_is_held_back_without_effect() {
         ends_without_effect(&mut session).await;
     };
     timeout(DEADLINE, async { tokio::join!(stopped, answers) }).await.unwrap();
+}
+
+// After a refusal a session writes nothing more to the same stream, also what was sent already.
+
+/// An append of `count` records from a producer.
+fn numbered(
+    stream: &str,
+    (id, epoch): (u64, u32),
+    sequence: u64,
+    count: usize,
+) -> pb::AppendRequest {
+    let producer = Some(pb::Producer { id, epoch, sequence });
+    pb::AppendRequest { producer, ..append(stream, &vec!["x"; count]) }
+}
+
+/// Why an append to `stream` is refused, the append, and one that the stream would take instead. The
+/// stream has one record, and a producer in its second epoch that has written nothing.
+fn refusals(
+    stream: &str,
+    stream_id: u64,
+    producer_id: u64,
+) -> Vec<(Reason, pb::AppendRequest, pb::AppendRequest)> {
+    let plain = append(stream, &["x"]);
+    let expecting = |epoch, offset| pb::AppendRequest {
+        epoch,
+        expected_next_offset: Some(offset),
+        ..plain.clone()
+    };
+    let other_id = pb::AppendRequest { stream_id: Some(stream_id ^ 1), ..plain.clone() };
+    let damaged = pb::AppendRequest { records_crc32c: Some(1), ..plain.clone() };
+    let of = |epoch, sequence| numbered(stream, (producer_id, epoch), sequence, 1);
+    vec![
+        (Reason::OutOfOrder, of(2, 5), of(2, 0)),
+        (Reason::Fenced, of(1, 0), of(2, 0)),
+        (Reason::UnknownProducer, of(3, 0), of(2, 0)),
+        (Reason::OutOfOrder, of(2, 5), plain.clone()),
+        (Reason::WrongOffset, expecting(0, 7), plain.clone()),
+        (Reason::WrongOffset, expecting(0, 7), expecting(0, 1)),
+        (Reason::Unavailable, expecting(9, 1), plain.clone()),
+        (Reason::StreamRecreated, other_id, plain.clone()),
+        (Reason::Invalid, damaged, plain),
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_sent_after_a_refused_append_is_written() {
+    let machine = Machine::new();
+    let mut writer = machine.found(&[]).await;
+    for number in 0.. {
+        let stream = format!("s{number}");
+        let stream_id = writer.put_stream(&stream).await.stream_id;
+        writer.append(&stream, &["first"]).await;
+        writer.init_producer(&stream, "p", None).await.unwrap();
+        let producer = writer.init_producer(&stream, "p", None).await.unwrap();
+        let case = refusals(&stream, stream_id, producer.id).into_iter().nth(number);
+        let Some((reason, refused, later)) = case else { break };
+        let what = format!("{refused:?}, then {later:?}");
+
+        let mut session = writer.session().await;
+        for request in [&refused, &later, &later] {
+            session.send(request.clone()).await;
+        }
+        assert_eq!(session.answer().await.unwrap_err().reason(), reason, "{what}");
+        for _ in 0..2 {
+            let answer = session.answer().await;
+            assert!(answer.is_err(), "written: {what}");
+            assert_eq!(verdict(answer), BROKEN, "{what}");
+        }
+        assert_eq!(writer.info(&stream).await.next_offset, 1, "{what}");
+        let again = writer.session().await.append(later).await;
+        assert_eq!(offsets(again), (1, 2), "{what}");
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_in_other_batches_leaves_no_hole() {
+    let machine = Machine::new();
+    let mut writer = machine.found(&[]).await;
+    writer.put_stream("a").await;
+    let producer = writer.init_producer("a", "p", None).await.unwrap();
+    let of = |sequence, count| numbered("a", (producer.id, producer.epoch), sequence, count);
+    let mut session = writer.session().await;
+    assert_eq!(offsets(session.append(of(0, 2)).await), (0, 2));
+    assert_eq!(offsets(session.append(of(2, 2)).await), (2, 4));
+
+    let mut session = writer.session().await;
+    for request in [of(0, 2), of(2, 1), of(3, 1), of(4, 1)] {
+        session.send(request).await;
+    }
+    assert!(session.answer().await.unwrap().duplicate);
+    assert_eq!(verdict(session.answer().await), (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(verdict(session.answer().await), BROKEN);
+    assert_eq!(verdict(session.answer().await), BROKEN);
+    assert_eq!(writer.info("a").await.next_offset, 4);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_stream_stays_refused_when_the_cause_is_gone() {
+    let machine = Machine::new();
+    let mut writer = machine.found(&[]).await;
+    for stream in ["plain", "numbered", "deleted"] {
+        writer.put_stream(stream).await;
+    }
+    let producer = writer.init_producer("numbered", "p", None).await.unwrap();
+    let numbered = numbered("numbered", (producer.id, producer.epoch), 0, 1);
+    let requests = [append("plain", &["x"]), numbered, append("deleted", &["x"])];
+    let mut session = writer.session().await;
+    assert_eq!(offsets(session.append(requests[2].clone()).await), (0, 1));
+    writer.set_closed("plain", true).await;
+    writer.set_closed("numbered", true).await;
+    writer.delete_stream("deleted").await;
+    let reasons = [Reason::Closed, Reason::Closed, Reason::NotFound];
+    for (request, reason) in requests.iter().zip(reasons) {
+        let answer = session.append(request.clone()).await;
+        assert_eq!(verdict(answer), (reason, Effect::NoEffect, false));
+    }
+
+    writer.set_closed("plain", false).await;
+    writer.set_closed("numbered", false).await;
+    writer.put_stream("deleted").await;
+    for request in &requests {
+        assert_eq!(verdict(session.append(request.clone()).await), BROKEN);
+        assert_eq!(writer.info(&request.stream).await.next_offset, 0);
+    }
+    writer.stop().await;
+}
+
+// The client library gives up a call while the disk stalls, and the Writer reads it to its end later.
+
+/// The files of the log have room for large entries, and no chunk is full: all records stay live.
+const FLAGS: [&str; 4] = ["--segment-bytes", "16777216", "--chunk-bytes", "67108864"];
+
+const STREAMS: [&str; 4] = ["a", "b", "c", "d"];
+
+/// Appends of 1 MB: more than the Writer reads of a session without answers, and HTTP/2 lets a client
+/// send ahead.
+const FILLING: usize = 30;
+
+/// An append on its way. No other append to its stream has this value.
+struct Sent {
+    stream: &'static str,
+    value: String,
+    answer: Pending,
+}
+
+/// Sends an append for each number.
+async fn send(
+    session: &AppendSession,
+    stream: &'static str,
+    numbers: Range<usize>,
+    padding: &str,
+) -> Vec<Sent> {
+    let mut sent = Vec::new();
+    for number in numbers {
+        let value = format!("{number}{padding}");
+        let answer = session.append(append(stream, &[&value])).await;
+        sent.push(Sent { stream, value, answer });
+    }
+    sent
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_append_that_was_reported_as_not_sent_is_never_written() {
+    let machine = Machine::new();
+    let config = machine.folder.config(&FLAGS);
+    let (mut writer, tenants) = machine.found_for_many(config).await;
+    for stream in STREAMS {
+        writer.put_stream(stream).await;
+    }
+    let client = Client::new(connection::Options {
+        connect: tenants.writer_connector(),
+        ..connection::Options::tcp(vec!["in-memory:1".to_owned()])
+    });
+    let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
+    let timeout = options.timeout;
+    let session = AppendSession::new(client.unwrap(), options);
+
+    machine.disk.set_stalled(true);
+    let large = "x".repeat(1_000_000);
+    let first = pb::AppendRequest { expected_next_offset: Some(0), ..append("a", &["first"]) };
+    let answer = session.append(first).await;
+    let mut sent = vec![Sent { stream: "a", value: "first".to_owned(), answer }];
+    sent.extend(send(&session, "a", 0..1, "").await);
+    sent.extend(send(&session, "b", 0..FILLING, &large).await);
+    sent.extend(send(&session, "c", 0..3, "").await);
+    // These have time for another call when the ones before them run out of it.
+    sleep(Duration::from_secs(1)).await;
+    sent.extend(send(&session, "d", 0..3, "").await);
+    sent.extend(send(&session, "b", FILLING..FILLING + 4, &large).await);
+    sleep(timeout - Duration::from_millis(500)).await;
+    machine.disk.set_stalled(false);
+
+    let mut answers = Vec::new();
+    for Sent { stream, value, answer } in sent {
+        answers.push((stream, value, answer.await));
+    }
+    drop(session);
+    shows(&writer, "open_calls{call=\"append\"}", 0.0).await;
+    let mut written = HashMap::new();
+    for stream in STREAMS {
+        written.insert(stream, writer.values(stream, 0).await);
+    }
+    for (stream, value, answer) in &answers {
+        let of_value = written[stream].iter().filter(|(_, found)| found == value);
+        let offsets: Vec<_> = of_value.map(|(offset, _)| Some(*offset)).collect();
+        let what = format!("{} in {stream}: {answer:?}", value.trim_end_matches('x'));
+        match answer.as_ref().map_err(Refusal::effect) {
+            Ok(appended) => assert_eq!(offsets, [appended.first_offset], "{what}"),
+            Err(Effect::NoEffect) => assert!(offsets.is_empty(), "{what}, at {offsets:?}"),
+            Err(Effect::Unknown | Effect::Unspecified) => {
+                assert!(offsets.len() <= 1, "{what}, at {offsets:?}");
+            }
+        }
+    }
+    let effects = |of: &str| {
+        let answers = answers.iter().filter(|(stream, ..)| *stream == of);
+        answers.map(|(.., answer)| answer.as_ref().err().map(Refusal::effect)).collect::<Vec<_>>()
+    };
+    assert_eq!(effects("a"), [Some(Effect::Unknown); 2]);
+    assert_eq!(effects("c"), [Some(Effect::NoEffect); 3]);
+    assert_eq!(effects("d"), [None; 3]);
+    writer.stop().await;
+}
+
+// What a producer is told whose append is not taken: the text says what to do.
+
+/// The record bytes of `count` records with a value of `len` bytes.
+fn encoded(count: usize, len: usize) -> Bytes {
+    let value = [&[0x0a][..], &varint(len), &vec![b'x'; len]].concat();
+    [&[0x2a][..], &varint(value.len()), &value].concat().repeat(count).into()
+}
+
+fn varint(number: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    prost::encoding::encode_varint(number as u64, &mut bytes);
+    bytes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_refusal_of_an_append_says_what_to_do() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    writer.append("a", &["x"]).await;
+    let first = writer.init_producer("a", "p", None).await.unwrap();
+    let second = writer.init_producer("a", "p", None).await.unwrap();
+    let good = append("a", &["x"]);
+    let with_records = |records| pb::AppendRequest { records, ..good.clone() };
+    let of = |id, epoch, sequence| {
+        let producer = Some(pb::Producer { id, epoch, sequence });
+        pb::AppendRequest { producer, ..good.clone() }
+    };
+    let expecting = pb::AppendRequest { expected_next_offset: Some(7), ..good.clone() };
+    for (request, reason, says) in [
+        (append("missing", &["x"]), Reason::NotFound, "there is no stream \"missing\""),
+        (append(&"n".repeat(513), &["x"]), Reason::Invalid, "; choose a shorter one"),
+        (
+            expecting,
+            Reason::WrongOffset,
+            "the stream ends at 1, not at the expected offset; read and decide",
+        ),
+        (
+            with_records(encoded(1, 1 << 20)),
+            Reason::Invalid,
+            "record 0 is 1048580 bytes, but the limit is 1048576 bytes; split it, or store",
+        ),
+        (
+            with_records(encoded(3, 1_000_000)),
+            Reason::Invalid,
+            "3000024 bytes, but the limit is 2097152 bytes; split it",
+        ),
+        (with_records(encoded(4097, 1)), Reason::Invalid, "more than 4096 records; split it"),
+        (
+            with_records(Bytes::from_static(b"tea")),
+            Reason::Invalid,
+            "encode it with code generated",
+        ),
+        (of(first.id, first.epoch, 0), Reason::Fenced, "took over with epoch 2; stop"),
+        (of(second.id, second.epoch, 5), Reason::OutOfOrder, "this producer is 0; send from there"),
+        (of(9, 1, 0), Reason::UnknownProducer, "read the stream's end, then call InitProducer"),
+    ] {
+        let refusal = writer.session().await.append(request).await.unwrap_err();
+        assert_eq!(refusal.reason(), reason, "{refusal:?}");
+        assert!(refusal.message.contains(says), "{says:?}: {refusal:?}");
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_producer_too_many_is_told_how_to_do_without() {
+    let machine = Machine::new();
+    let mut writer = machine.found(&[]).await;
+    writer.put_stream("a").await;
+    for number in 0..PRODUCERS_PER_STREAM_MAX {
+        writer.init_producer("a", &number.to_string(), None).await.unwrap();
+    }
+    let refusal = writer.init_producer("a", "one more", None).await.unwrap_err();
+    assert_eq!(refusal.reason(), Reason::TooManyProducers);
+    assert!(refusal.message.contains("has 1024 producers, which is the most"), "{refusal:?}");
+    assert!(refusal.message.contains("; use their names again, or append without"), "{refusal:?}");
+    assert!(writer.init_producer("a", "7", None).await.is_ok(), "a name that is there");
+    writer.append("a", &["without a producer"]).await;
+    writer.stop().await;
+}
+
+// Exactly-once appends.
+
+fn from_producer(
+    producer: &pb::InitProducerResponse,
+    sequence: u64,
+    values: &[&str],
+) -> pb::AppendRequest {
+    let (id, epoch) = (producer.id, producer.epoch);
+    let producer = Some(pb::Producer { id, epoch, sequence });
+    pb::AppendRequest { producer, ..append("a", values) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_is_known_goes_on_in_a_new_epoch() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    let first = writer.init_producer("a", "p", None).await.unwrap();
+    let expected = pb::InitProducerResponse {
+        id: first.id,
+        epoch: 1,
+        next_sequence: 0,
+        known: false,
+        in_flight_max: 16,
+        written_crc32c: Some(0),
+    };
+    assert_eq!(first, expected);
+    let mut session = writer.session().await;
+    assert_eq!(offsets(session.append(from_producer(&first, 0, &["x", "y"])).await), (0, 2));
+    assert_eq!(offsets(session.append(from_producer(&first, 2, &["z"])).await), (2, 3));
+    let second = writer.init_producer("a", "p", Some(3)).await.unwrap();
+    let expected = pb::InitProducerResponse {
+        epoch: 2,
+        next_sequence: 3,
+        known: true,
+        written_crc32c: Some(crc32c::crc32c(&append("a", &["x", "y", "z"]).records)),
+        ..expected
+    };
+    assert_eq!(second, expected);
+    let other = writer.init_producer("a", "q", None).await.unwrap();
+    assert_ne!(other.id, first.id);
+
+    let fenced = writer.session().await.append(from_producer(&first, 3, &["!"])).await;
+    assert_eq!(verdict(fenced), (Reason::Fenced, Effect::NoEffect, false));
+    let mut session = writer.session().await;
+    assert_eq!(offsets(session.append(from_producer(&second, 3, &["!"])).await), (3, 4));
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_producer_that_is_not_held_is_never_begun_silently() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    for resume in [0, 7] {
+        let refusal = writer.init_producer("a", "p", Some(resume)).await.unwrap_err();
+        assert_eq!(
+            (refusal.reason(), refusal.effect(), refusal.retry),
+            (Reason::UnknownProducer, Effect::NoEffect, false)
+        );
+    }
+    let unknown = pb::InitProducerResponse { id: 5, epoch: 1, ..Default::default() };
+    for sequence in [0, 3] {
+        let answer = writer.session().await.append(from_producer(&unknown, sequence, &["x"])).await;
+        assert_eq!(verdict(answer), (Reason::UnknownProducer, Effect::NoEffect, false));
+    }
+    for (stream, name) in [("a", String::new()), ("a", "n".repeat(257)), ("missing", "p".into())] {
+        let refusal = writer.init_producer(stream, &name, None).await.unwrap_err();
+        let expected = if stream == "a" { Reason::Invalid } else { Reason::NotFound };
+        assert_eq!(refusal.reason(), expected);
+    }
+    assert!(writer.init_producer("a", &"n".repeat(256), None).await.is_ok());
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_gets_the_answer_of_the_first_attempt_also_after_a_restart() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    let producer = writer.init_producer("a", "p", None).await.unwrap();
+    let first =
+        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    let retried = pb::Appended { duplicate: true, ..first };
+    let again =
+        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    assert_eq!(again, retried);
+    writer.stop().await;
+
+    let mut writer = folder.start(&[]).await;
+    let again =
+        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    assert_eq!(again, retried);
+    writer.set_closed("a", true).await;
+    let again =
+        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    assert_eq!(again, retried, "a closed stream still knows what was written");
+    let answer = writer.session().await.append(from_producer(&producer, 2, &["z"])).await;
+    assert_eq!(verdict(answer), (Reason::Closed, Effect::NoEffect, false));
+    assert_eq!(writer.info("a").await.next_offset, 2);
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_or_a_step_back_is_refused_with_the_expected_sequence() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    let producer = writer.init_producer("a", "p", None).await.unwrap();
+    let mut session = writer.session().await;
+    assert!(session.append(from_producer(&producer, 0, &["0", "1"])).await.is_ok());
+    for (sequence, values) in [(3, &["x"][..]), (1, &["x"]), (0, &["x"]), (0, &["x", "y", "z"])] {
+        let request = from_producer(&producer, sequence, values);
+        let refusal = writer.session().await.append(request).await.unwrap_err();
+        assert_eq!(
+            (refusal.reason(), refusal.effect(), refusal.detail),
+            (Reason::OutOfOrder, Effect::NoEffect, Some(Detail::ExpectedSequence(2)))
+        );
+    }
+    session.send(from_producer(&producer, 2, &["2"])).await;
+    session.send(from_producer(&producer, 4, &["4"])).await;
+    session.send(from_producer(&producer, 3, &["3"])).await;
+    assert_eq!(offsets(session.answer().await), (2, 3));
+    assert_eq!(verdict(session.answer().await), (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(verdict(session.answer().await), (Reason::SessionBroken, Effect::NoEffect, true));
+    assert_eq!(writer.info("a").await.next_offset, 3);
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_sixteen_appends_are_remembered() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    let producer = writer.init_producer("a", "p", None).await.unwrap();
+    let mut session = writer.session().await;
+    for sequence in 0..17 {
+        session.send(from_producer(&producer, sequence, &["x"])).await;
+    }
+    for sequence in 0..17 {
+        assert_eq!(offsets(session.answer().await), (sequence, sequence + 1));
+    }
+    let again = session.append(from_producer(&producer, 1, &["x"])).await.unwrap();
+    assert_eq!((again.first_offset, again.next_offset, again.duplicate), (Some(1), Some(2), true));
+    let again = session.append(from_producer(&producer, 0, &["x"])).await.unwrap();
+    assert_eq!((again.first_offset, again.next_offset, again.duplicate), (None, None, true));
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_producer_waits_for_the_one_before_it() {
+    let folder = Folder::new();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    let producer = writer.init_producer("a", "p", None).await.unwrap();
+    let mut session = writer.session().await;
+    session.send(append("a", &["0"])).await;
+    session.send(from_producer(&producer, 0, &["1"])).await;
+    session.send(from_producer(&producer, 5, &["no"])).await;
+    session.send(append("a", &["never: it must not overtake the refused one"])).await;
+    assert_eq!(offsets(session.answer().await), (0, 1));
+    assert_eq!(offsets(session.answer().await), (1, 2));
+    assert_eq!(verdict(session.answer().await), (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(verdict(session.answer().await), (Reason::SessionBroken, Effect::NoEffect, true));
+    assert_eq!(writer.info("a").await.next_offset, 2);
+    writer.stop().await;
+}
+
+// The machine of a replica loses its power directly after an answer.
+
+#[tokio::test(start_paused = true)]
+async fn acknowledged_record_survives_power_cut() {
+    let mut machine = Machine::new();
+    let mut writer = machine.found(&[]).await;
+    writer.put_stream("a").await;
+    for records in 1..=3 {
+        writer.append("a", &["x"]).await;
+        // The clock has not moved since the answer, so nothing is written later than that.
+        let disk = machine.disk.after_power_cut(|_| false);
+        // Tasks of the old process may outlive it for a moment.
+        machine.disk.crash_at(machine.disk.operations());
+        writer.running.abort();
+        machine.disk = disk;
+        writer = machine.start(&[]).await;
+        assert_eq!(writer.values("a", 0).await.len(), records);
+    }
+    writer.stop().await;
 }

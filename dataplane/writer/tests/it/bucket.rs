@@ -11,8 +11,8 @@ use pyramid_storage::{ClusterId, MemoryStore, ObjectNames, cluster_file};
 use pyramid_writer::replica;
 use tokio::time::{Instant, sleep};
 
+use crate::harness::{CLUSTER, Writer, eventually};
 use crate::machine::Machine;
-use crate::writer::{CLUSTER, Writer, eventually};
 
 /// A start that need not wait for another Writer takes less, and one that does takes more.
 const AT_ONCE: Duration = Duration::from_secs(5);

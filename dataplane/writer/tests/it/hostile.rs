@@ -1,22 +1,29 @@
 //! Clients that attack both ports. They are such as may do everything: worse than any stranger.
 
-mod program;
-mod raw;
-
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 
 use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::Reason;
+use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
-use pyramid_protocol::pb::v1::{self as pb, Reason};
-use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
+use rand::rngs::StdRng;
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedWriteHalf;
+use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
 
-use self::program::Program;
-use self::raw::{
-    CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, INITIAL_WINDOW_SIZE, PING,
-    PREFACE, RST_STREAM, Raw, SETTINGS, call, frame, header, message,
+use crate::harness::{
+    CLUSTER, DEADLINE, Folder, POLL_INTERVAL, PROGRAM_SEGMENTS, Session, append, read, values,
 };
-use crate::session::Session;
-use crate::writer::{CLUSTER, DEADLINE, Folder, append};
 
 const APPEND: &str = "/pyramid.v1.Writer/Append";
 const READ: &str = "/pyramid.v1.Writer/Read";
@@ -182,7 +189,7 @@ async fn readers_that_take_nothing_stop_nobody() {
         }
     }
     let mut request = Vec::new();
-    prost::Message::encode(&crate::writer::read("bystander", 0), &mut request).unwrap();
+    prost::Message::encode(&read("bystander", 0), &mut request).unwrap();
     let calls = |count: u32| -> Vec<u8> {
         let one = |number: u32| {
             let stream = 2 * number + 1;
@@ -460,8 +467,338 @@ async fn random_messages_on_every_method_do_no_harm() {
             raw.until("all are answered", |raw| raw.answered() >= calls).await;
             assert!(!raw.has_ended(), "{path}");
         };
-        let attack = async { tokio::time::timeout(2 * DEADLINE, attack).await.expect("in time") };
+        let attack = async { timeout(2 * DEADLINE, attack).await.expect("in time") };
         program.under(&path, attack).await;
     }
     program.check(GROWN_KIB_MAX);
+}
+
+// The real program, which ends when anything in it panics, and somebody who uses it meanwhile.
+
+/// What the bystander uses.
+const STREAM: &str = "bystander";
+
+/// Rounds that the bystander makes at least while it is attacked.
+const ROUNDS_MIN: u32 = 3;
+
+/// A founded replica with a stream for the bystander. Killed when dropped.
+pub(crate) struct Program {
+    child: Child,
+    errors: PathBuf,
+    pub(crate) writer: String,
+    pub(crate) admin: String,
+    pub(crate) calls: WriterClient<Channel>,
+    rss_before_kib: u64,
+}
+
+impl Program {
+    pub(crate) async fn start(folder: &Folder) -> Self {
+        let path = |name: &str| folder.path().join(name).display().to_string();
+        let errors = folder.path().join("errors");
+        let mut child = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"))
+            .args(["--data-dir", &path("data"), "--kek-file", &path("kek")])
+            .args(["--object-store", &format!("file:{}", path("objects"))])
+            .args(["--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"])
+            .args(["--ops-listen", "127.0.0.1:0"])
+            .args(PROGRAM_SEGMENTS)
+            .args(["--memory-bytes-max", "268435456"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(std::fs::File::create(&errors).unwrap())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let ready = timeout(DEADLINE, lines.next_line()).await.expect("it is ready in time");
+        let ready = ready.unwrap().expect("it says where it listens");
+        let address = |key: &str| -> String {
+            let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
+            found.unwrap_or_else(|| panic!("{key} in {ready}")).to_owned()
+        };
+        let (writer, admin) = (address("writer="), address("admin="));
+        let to = |address: &str| channel(Arc::new(TcpConnect), address).unwrap();
+        let mut operator = AdminClient::new(to(&admin));
+        let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
+        let founding = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
+        operator.bootstrap(founding).await.unwrap();
+        let object = Some(pb::ObjectRef { uid: "u".into(), generation: 1, ..Default::default() });
+        let stream = pb::PutStream { object, name: STREAM.into(), ..Default::default() };
+        let put = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };
+        operator.put_streams(put).await.unwrap();
+        let mut calls = WriterClient::new(to(&writer));
+        round(&mut calls).await;
+        let rss_before_kib = rss_kib(&child);
+        Self { child, errors, writer, admin, calls, rss_before_kib }
+    }
+
+    /// Attacks while somebody else appends and reads, and goes on with it afterwards.
+    pub(crate) async fn under<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
+        let rounds = AtomicU32::new(0);
+        let attacked = AtomicU32::new(0);
+        let using = async {
+            let mut calls = self.calls.clone();
+            while attacked.load(Ordering::Relaxed) == 0
+                || rounds.load(Ordering::Relaxed) < ROUNDS_MIN
+            {
+                round(&mut calls).await;
+                rounds.fetch_add(1, Ordering::Relaxed);
+                sleep(POLL_INTERVAL).await;
+            }
+            round(&mut calls).await;
+        };
+        let attack = async {
+            let result = attack.await;
+            attacked.store(1, Ordering::Relaxed);
+            result
+        };
+        let (result, ()) = tokio::join!(attack, using);
+        let (rounds, grown_kib) = (rounds.into_inner(), self.grown_kib());
+        crate::tell(&format!("{what}: {rounds} rounds meanwhile, {grown_kib} KiB more"));
+        result
+    }
+
+    /// How much more memory it has than before all attacks.
+    pub(crate) fn grown_kib(&self) -> u64 {
+        rss_kib(&self.child).saturating_sub(self.rss_before_kib)
+    }
+
+    /// It lives, nothing has panicked, and it has not grown by more than this.
+    pub(crate) fn check(mut self, grown_kib_max: u64) {
+        let grown = self.grown_kib();
+        assert_eq!(self.child.try_wait().unwrap(), None, "{}", errors(&self.errors));
+        let errors = errors(&self.errors);
+        assert!(!errors.contains("panicked"), "{errors}");
+        assert!(grown <= grown_kib_max, "grown by {grown} KiB");
+    }
+}
+
+fn errors(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap()
+}
+
+/// Appends one record and reads it.
+async fn round(calls: &mut WriterClient<Channel>) {
+    let once = async {
+        let mut session = Session::open(calls).await;
+        let offset = session.append(append(STREAM, &["x"])).await.unwrap().first_offset.unwrap();
+        let mut items = calls.read(read(STREAM, offset)).await.unwrap().into_inner();
+        while let Some(response) = items.message().await.unwrap() {
+            if values(&response.item.unwrap()) == [(offset, "x".to_owned())] {
+                return;
+            }
+        }
+        panic!("the record is not read");
+    };
+    timeout(DEADLINE, once).await.expect("appends and reads go on");
+}
+
+fn rss_kib(child: &Child) -> u64 {
+    let status = format!("/proc/{}/status", child.id().expect("it lives"));
+    let status = std::fs::read_to_string(status).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    line.split_whitespace().next().unwrap().parse().unwrap()
+}
+
+// HTTP/2 by hand, so that it can be done wrong.
+
+pub(crate) const DATA: u8 = 0;
+pub(crate) const HEADERS: u8 = 1;
+pub(crate) const RST_STREAM: u8 = 3;
+pub(crate) const SETTINGS: u8 = 4;
+pub(crate) const PING: u8 = 6;
+pub(crate) const GOAWAY: u8 = 7;
+pub(crate) const CONTINUATION: u8 = 9;
+
+pub(crate) const END_STREAM: u8 = 1;
+pub(crate) const END_HEADERS: u8 = 4;
+
+pub(crate) const INITIAL_WINDOW_SIZE: u16 = 4;
+
+/// What begins every HTTP/2 connection.
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// A frame that came.
+#[derive(Clone, Debug)]
+pub(crate) struct Frame {
+    pub(crate) kind: u8,
+    pub(crate) stream: u32,
+    pub(crate) payload: Vec<u8>,
+}
+
+/// What came, and whether the server has ended the connection.
+#[derive(Default)]
+struct Heard {
+    frames: Vec<Frame>,
+    ended: bool,
+}
+
+/// One connection.
+pub(crate) struct Raw {
+    io: OwnedWriteHalf,
+    heard: Arc<Mutex<Heard>>,
+    _reading: JoinSet<()>,
+}
+
+impl Raw {
+    /// Connects and says nothing.
+    pub(crate) async fn connect(address: &str) -> Self {
+        let stream = TcpStream::connect(address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let (mut from, io) = stream.into_split();
+        let heard = Arc::new(Mutex::new(Heard::default()));
+        let mut reading = JoinSet::new();
+        let hears = Arc::clone(&heard);
+        reading.spawn(async move {
+            let mut head = [0; 9];
+            while from.read_exact(&mut head).await.is_ok() {
+                let len =
+                    usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
+                let mut payload = vec![0; len];
+                if from.read_exact(&mut payload).await.is_err() {
+                    break;
+                }
+                let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
+                let frame = Frame { kind: head[3], stream, payload };
+                hears.lock().unwrap().frames.push(frame);
+            }
+            hears.lock().unwrap().ended = true;
+        });
+        Self { io, heard, _reading: reading }
+    }
+
+    /// Connects and says hello with these settings.
+    pub(crate) async fn open(address: &str, settings: &[(u16, u32)]) -> Self {
+        let mut raw = Self::connect(address).await;
+        let mut payload = Vec::new();
+        for (key, value) in settings {
+            payload.extend(key.to_be_bytes());
+            payload.extend(value.to_be_bytes());
+        }
+        let mut hello = PREFACE.to_vec();
+        hello.extend(frame(SETTINGS, 0, 0, &payload));
+        assert!(raw.send(&hello).await);
+        raw
+    }
+
+    /// Whether the server has taken the bytes. It need not take more after it has announced the end
+    /// of the connection.
+    pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
+        if self.has_ended() {
+            return false;
+        }
+        let Self { io, heard, .. } = self;
+        let is_closing = || {
+            let heard = heard.lock().unwrap();
+            heard.ended || heard.frames.iter().any(|frame| frame.kind == GOAWAY)
+        };
+        let closing = async {
+            while !is_closing() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let sending = async {
+            tokio::select! {
+                biased;
+                sent = io.write_all(bytes) => sent.is_ok(),
+                () = closing => false,
+            }
+        };
+        timeout(DEADLINE, sending).await.unwrap_or(false)
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.heard.lock().unwrap().ended
+    }
+
+    /// How many frames of this kind have come.
+    pub(crate) fn count(&self, kind: u8) -> usize {
+        self.heard.lock().unwrap().frames.iter().filter(|frame| frame.kind == kind).count()
+    }
+
+    /// On how many streams an answer has begun.
+    pub(crate) fn answered(&self) -> usize {
+        let heard = self.heard.lock().unwrap();
+        let begun = heard.frames.iter().filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
+        begun.map(|frame| frame.stream).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The first frame of this kind on this stream, if it has come.
+    pub(crate) fn first(&self, kind: u8, stream: u32) -> Option<Frame> {
+        let heard = self.heard.lock().unwrap();
+        heard.frames.iter().find(|frame| (frame.kind, frame.stream) == (kind, stream)).cloned()
+    }
+
+    /// Waits for something that can be seen in what came.
+    pub(crate) async fn until(&self, what: &str, look: impl Fn(&Self) -> bool) {
+        let seen = async {
+            while !look(self) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let what = || format!("{what}: {:?}", self.heard.lock().unwrap().frames);
+        timeout(DEADLINE, seen).await.unwrap_or_else(|_| panic!("{}", what()));
+    }
+
+    /// Waits until the server has ended the connection.
+    pub(crate) async fn ended(&self) {
+        self.until("the end of the connection", Self::has_ended).await;
+    }
+
+    /// Waits until the server has answered a ping: all that was sent before is taken.
+    pub(crate) async fn ping(&mut self) {
+        let before = self.count(PING);
+        assert!(self.send(&frame(PING, 0, 0, &[7; 8])).await);
+        self.until("the answer to a ping", |raw| raw.count(PING) > before).await;
+    }
+}
+
+pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    let mut bytes = vec![len[1], len[2], len[3], kind, flags];
+    bytes.extend(stream.to_be_bytes());
+    bytes.extend(payload);
+    bytes
+}
+
+/// A header as HPACK has it without a table.
+pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
+    let mut bytes = vec![0];
+    for text in [name, value] {
+        // The length, in seven bits and more.
+        let mut len = text.len();
+        if len < 127 {
+            bytes.push(u8::try_from(len).unwrap());
+        } else {
+            bytes.push(127);
+            len -= 127;
+            while len >= 128 {
+                bytes.push(u8::try_from(len % 128).unwrap() | 128);
+                len /= 128;
+            }
+            bytes.push(u8::try_from(len).unwrap());
+        }
+        bytes.extend(text.as_bytes());
+    }
+    bytes
+}
+
+/// The headers of a gRPC call.
+pub(crate) fn call(path: &str) -> Vec<u8> {
+    let headers = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":path", path),
+        (":authority", "writer"),
+        ("content-type", "application/grpc"),
+        ("te", "trailers"),
+    ];
+    headers.iter().flat_map(|(name, value)| header(name, value)).collect()
+}
+
+/// A message as gRPC frames it.
+pub(crate) fn message(bytes: &[u8]) -> Vec<u8> {
+    let mut framed = vec![0];
+    framed.extend(u32::try_from(bytes.len()).unwrap().to_be_bytes());
+    framed.extend(bytes);
+    framed
 }

@@ -1,18 +1,28 @@
 //! What happens when too much comes: bytes in flight, and the log's budget.
 
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
-use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
-use pyramid_storage::object_store::FaultRates;
+use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal};
+use pyramid_storage::object_store::{Condition, Error, FaultRates, Listing, Object, Version};
+use pyramid_storage::{ObjectKey, ObjectStore};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::admission::Limits;
+use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
 use tokio::time::{sleep, timeout};
 
+use crate::harness::{
+    CLUSTER, DEADLINE, Folder, POLL_INTERVAL, PROGRAM_SEGMENTS, Session, Writer, append, read,
+    refusal, subscription,
+};
 use crate::machine::Machine;
+use crate::ops::shows;
 use crate::rights::{A, rights};
-use crate::session::Session;
-use crate::writer::{DEADLINE, Writer, append, read, refusal, subscription};
 
 /// A budget of less than one file of the log.
 const SMALL_BUDGET: [&str; 4] = ["--wal-bytes-max", "3000000", "--segment-bytes", "16777216"];
@@ -109,7 +119,7 @@ async fn thousands_of_reads_of_one_account_leave_room_for_its_appends() {
 }
 
 async fn wal_percent(writer: &mut Writer) -> u64 {
-    let info = writer.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
+    let info = writer.admin.get_info(GetInfoRequest {}).await.unwrap().into_inner();
     info.wal_bytes * 100 / info.wal_bytes_max
 }
 
@@ -182,7 +192,7 @@ async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
     assert!(wal_percent(&mut writer).await >= 90);
     check_full(&writer.init_producer("a", "p", None).await.unwrap_err());
     check_full(&writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err());
-    let cluster_id = super::writer::CLUSTER.to_vec().into();
+    let cluster_id = CLUSTER.to_vec().into();
     let object = Some(pb::ObjectRef { uid: "u".into(), generation: 1, ..Default::default() });
     let stream = pb::PutStream { object, name: "c".into(), ..Default::default() };
     let request = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };
@@ -218,5 +228,297 @@ async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
     writer.seal("a").await;
     expected.push((expected.len() as u64, "x".to_owned()));
     assert_eq!(writer.values("a", 0).await, expected);
+    writer.stop().await;
+}
+
+// The disk of the log has no room for another file.
+
+/// What an append costs in the budget of bytes in flight, besides its records.
+const ADMITTED_OVERHEAD_BYTES: usize = 512;
+
+/// Whether there is room for a file that the log makes ahead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Room {
+    /// Whoever makes one waits.
+    Unknown,
+    Enough,
+    None,
+    /// Enough, but the volume does not answer how much.
+    Silent,
+}
+
+/// What the test decides.
+#[derive(Clone, Debug)]
+struct Ahead(Arc<(Mutex<Room>, Condvar)>);
+
+impl Ahead {
+    fn new(room: Room) -> Self {
+        Self(Arc::new((Mutex::new(room), Condvar::new())))
+    }
+
+    fn is(&self, room: Room) {
+        *self.0.0.lock().unwrap() = room;
+        self.0.1.notify_all();
+    }
+
+    fn check(&self) -> io::Result<()> {
+        let (room, changed) = &*self.0;
+        let known = changed.wait_while(room.lock().unwrap(), |room| *room == Room::Unknown);
+        match *known.unwrap() {
+            Room::None => Err(io::ErrorKind::StorageFull.into()),
+            Room::Enough | Room::Unknown | Room::Silent => Ok(()),
+        }
+    }
+
+    /// Waits until the volume answers.
+    fn answer(&self) {
+        let (room, changed) = &*self.0;
+        drop(changed.wait_while(room.lock().unwrap(), |room| *room == Room::Silent));
+    }
+}
+
+/// A disk with room for all but, maybe, another file of the log.
+#[derive(Debug)]
+struct Narrow(Arc<dyn Disk>, Ahead);
+
+impl Disk for Narrow {
+    fn create(&self, path: &str) -> io::Result<Arc<dyn File>> {
+        if path.starts_with("wal/spare") {
+            self.1.check()?;
+        }
+        self.0.create(path)
+    }
+
+    fn open(&self, path: &str) -> io::Result<Arc<dyn File>> {
+        self.0.open(path)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        self.0.remove(path)
+    }
+
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        self.0.list(dir)
+    }
+
+    fn create_dir(&self, dir: &str) -> io::Result<()> {
+        self.0.create_dir(dir)
+    }
+
+    fn sync_dir(&self, dir: &str) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+
+    fn volume(&self) -> io::Result<Volume> {
+        self.1.answer();
+        let volume = self.0.volume()?;
+        let is_full = *self.1.0.0.lock().unwrap() == Room::None;
+        Ok(Volume { free_bytes: if is_full { 0 } else { volume.free_bytes }, ..volume })
+    }
+
+    fn lock(&self) -> io::Result<Box<dyn Lock>> {
+        self.0.lock()
+    }
+}
+
+/// An object store on the disk of the log. While that is full, there is room for an object once the log has no
+/// spare files.
+#[derive(Debug)]
+struct SameVolume {
+    store: Arc<dyn ObjectStore>,
+    disk: Arc<dyn Disk>,
+    ahead: Ahead,
+}
+
+fn spares(disk: &dyn Disk) -> usize {
+    let names = disk.list("wal").unwrap_or_default();
+    names.iter().filter(|name| name.starts_with("spare")).count()
+}
+
+#[async_trait::async_trait]
+impl ObjectStore for SameVolume {
+    async fn put(
+        &self,
+        key: &ObjectKey,
+        bytes: Bytes,
+        condition: Condition,
+    ) -> Result<Version, Error> {
+        if self.ahead.check().is_err() && spares(&*self.disk) > 0 {
+            return Err(Error::NoRoom { action: "put", key: key.to_string() });
+        }
+        self.store.put(key, bytes, condition).await
+    }
+
+    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
+        self.store.get(key, range).await
+    }
+
+    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
+        self.store.list(prefix, after).await
+    }
+
+    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
+        self.store.delete(key).await
+    }
+
+    async fn locate(
+        &self,
+        key: &ObjectKey,
+        range: Range<u64>,
+        life: Duration,
+    ) -> Result<String, Error> {
+        self.store.locate(key, range, life).await
+    }
+}
+
+async fn start(folder: &Folder, ahead: &Ahead) -> Writer {
+    let started = folder.try_start_with(folder.config(&PROGRAM_SEGMENTS), |parts| {
+        parts.disk = Arc::new(Narrow(Arc::clone(&parts.disk), ahead.clone()));
+    });
+    started.await.expect("the replica starts")
+}
+
+/// Appends values of this length in sessions of their own until one is refused; how many were not.
+async fn append_until_refused(writer: &mut Writer, value_bytes: usize) -> u64 {
+    let value = "x".repeat(value_bytes);
+    for count in 0.. {
+        if let Err(refusal) = writer.session().await.append(append("a", &[&value])).await {
+            assert_eq!(refusal.reason(), Reason::WalFull, "{refusal:?}");
+            return count;
+        }
+    }
+    unreachable!("a disk without an end")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_without_room_for_another_file_refuses_appends_and_does_all_else() {
+    let (folder, ahead) = (Folder::new(), Ahead::new(Room::Unknown));
+    let mut writer = start(&folder, &ahead).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    // The only file has 16 MiB, of which appends leave one.
+    let large = append("a", &[&"x".repeat(1_000_000)]);
+    let mut session = writer.session().await;
+    for _ in 0..20 {
+        session.send(large.clone()).await;
+    }
+    let mut written = 15;
+    for _ in 0..written {
+        session.answer().await.unwrap();
+    }
+    let waiting = 5 * (large.records.len() + ADMITTED_OVERHEAD_BYTES);
+    shows(&writer, "in_flight_bytes", waiting as f64).await;
+    ahead.is(Room::None);
+    for reason in [Reason::WalFull].into_iter().chain([Reason::SessionBroken; 4]) {
+        assert_eq!(session.answer().await.unwrap_err().reason(), reason);
+    }
+    written += append_until_refused(&mut writer, 1 << 10).await;
+
+    for starts in 0..3 {
+        if starts > 0 {
+            writer.stop().await;
+            writer = start(&folder, &ahead).await;
+        }
+        assert_eq!(writer.values("a", 0).await.len() as u64, written, "after {starts} starts");
+        assert_eq!(writer.seal("a").await.next_offset, written);
+        written += append_until_refused(&mut writer, 1).await;
+    }
+    ahead.is(Room::Enough);
+    let goes_on = async {
+        while writer.session().await.append(append("a", &["x"])).await.is_err() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(DEADLINE, goes_on).await.expect("appends are taken again");
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chunk_without_room_gets_that_of_spare_files() {
+    let (folder, ahead) = (Folder::new(), Ahead::new(Room::Enough));
+    let mut disk = None;
+    let started = folder.try_start_with(folder.config(&[]), |parts| {
+        let narrow: Arc<dyn Disk> = Arc::new(Narrow(Arc::clone(&parts.disk), ahead.clone()));
+        let (store, ahead) = (Arc::clone(&parts.store), ahead.clone());
+        parts.store = Arc::new(SameVolume { store, disk: Arc::clone(&narrow), ahead });
+        parts.disk = Arc::clone(&narrow);
+        disk = Some(narrow);
+    });
+    let mut writer = started.await.expect("the replica starts");
+    let disk = disk.expect("the replica has a disk");
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    writer.append("a", &["x"]).await;
+    let made = async {
+        while spares(&*disk) < 2 {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(DEADLINE, made).await.expect("the log has spare files");
+    ahead.is(Room::None);
+    assert_eq!(writer.seal("a").await.next_offset, 1);
+    assert_eq!(spares(&*disk), 0);
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_volume_that_does_not_answer_delays_neither_get_info_nor_appends() {
+    let (folder, ahead) = (Folder::new(), Ahead::new(Room::Enough));
+    let mut writer = start(&folder, &ahead).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    ahead.is(Room::Silent);
+    let info = timeout(DEADLINE, writer.admin.get_info(GetInfoRequest {})).await;
+    let appended = timeout(DEADLINE, writer.append("a", &["x"])).await;
+    // First, so that a failure ends the test.
+    ahead.is(Room::Enough);
+    let info = info.expect("the Writer answers").unwrap().into_inner();
+    assert!(info.free_disk_bytes > 0);
+    appended.expect("the append is answered");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_drops_an_entry_that_a_full_volume_refuses() {
+    let machine = Machine::new();
+    let mut writer = machine.found(&[]).await;
+    writer.put_stream("a").await;
+    writer.append("a", &["x"]).await;
+    // Until the log has written all that it writes by itself.
+    sleep(Duration::from_secs(1)).await;
+    machine.disk.copy_on_write();
+    machine.disk.set_capacity(Some(0));
+    let mut session = writer.session().await;
+    session.send(append("a", &["y"])).await;
+    let answered = timeout(Duration::from_secs(1), session.answer()).await;
+    assert!(answered.is_err(), "the entry waits for room: {answered:?}");
+    writer.stop().await;
+
+    machine.disk.set_capacity(None);
+    let mut writer = machine.start(&[]).await;
+    assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_drops_a_vote_that_a_full_volume_refuses() {
+    let machine = Machine::new();
+    machine.found(&[]).await.stop().await;
+    let disk = &machine.disk;
+    let names = disk.list("wal").unwrap();
+    for spare in names.iter().filter(|name| name.starts_with("spare")) {
+        disk.lose(&format!("wal/{spare}")).unwrap();
+    }
+    disk.copy_on_write();
+    // A start writes the last block again, without the zeros at its end. The next one does not fit.
+    let Volume { total_bytes, free_bytes } = disk.volume().unwrap();
+    disk.set_capacity(Some(total_bytes - free_bytes + 4095));
+    let (writer, _served, _tenants) = machine.spawn(machine.folder.config(&[]));
+    sleep(Duration::from_secs(1)).await;
+    assert!(!writer.running.is_finished(), "it waits for its vote");
     writer.stop().await;
 }

@@ -17,9 +17,8 @@ use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::harness::{CLUSTER, Door, Folder, Nobody, Tenants, Writer, pipes};
 use crate::ops::OpsPort;
-use crate::tenants::{Door, Nobody, Tenants, pipes};
-use crate::writer::{CLUSTER, Folder, Writer};
 
 /// Wall clock when a test begins, since 1970.
 const BEGAN: Duration = Duration::from_secs(1_800_000_000);

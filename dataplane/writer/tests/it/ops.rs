@@ -20,11 +20,11 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::certificates::certificates;
-use crate::machine::Machine;
-use crate::writer::{
-    CLUSTER, DEADLINE, Folder, Writer, append, eventually, read, records, subscription,
+use crate::harness::{
+    CLUSTER, DEADLINE, Folder, Writer, append, certificates, eventually, read, records,
+    subscription,
 };
+use crate::machine::Machine;
 
 /// How the port of health and metrics is reached.
 pub(crate) struct OpsPort {

@@ -1,17 +1,18 @@
 //! Reads: live, from chunks, across both, and as they move from the one to the other.
 
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset};
 use pyramid_storage::Fetcher;
 use pyramid_storage::chunk::{ChunkReader, Start as ChunkStart};
 use tokio::time::timeout;
 use tonic::Streaming;
 
+use crate::harness::{DEADLINE, Folder, Writer, append, offsets, read, values};
 use crate::machine::Machine;
-use crate::writer::{DEADLINE, Folder, Writer, append, offsets, read, values};
 
 /// Nine records in four batches.
 const APPENDS: [&[&str]; 4] = [&["0", "1"], &["2"], &["3", "4", "5", "6"], &["7", "8"]];

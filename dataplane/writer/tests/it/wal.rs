@@ -1,14 +1,27 @@
 //! The write-ahead log.
 
-mod compared;
 mod crash;
 mod damage;
 mod full;
-mod golden;
-mod model;
-mod task;
-mod threads;
 mod workload;
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_protocol::SystemEntropy;
+use pyramid_writer::log::data_dir::{Contents, DataDir, Identity};
+use pyramid_writer::log::disk::{OperationKind, RealDisk, SimDisk};
+use pyramid_writer::log::wal::{
+    self, Config, Driver, Error, Fatal, LogEntry, LogId, Purged, Vote, Wal,
+};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use self::workload::{Expected, new_disk, open};
 
 /// `PYRAMID_WORKLOADS` of a full run.
 const WORKLOADS_FULL: u64 = 500;
@@ -20,4 +33,307 @@ fn cases(usual: u64, full: u64) -> u64 {
     let workloads = text.to_str().and_then(|text| text.parse::<u64>().ok());
     let workloads = workloads.expect("PYRAMID_WORKLOADS is a number");
     (full * workloads / WORKLOADS_FULL).max(1)
+}
+
+// A segment, byte by byte: a byte changed is a format changed.
+
+const FIRST: &str = "wal/0000000000000000.wal";
+
+const IDENTITY: Identity = Identity {
+    cluster_id: *b"a cluster's name",
+    node_id: 0x0102_0304_0506_0708,
+    disk_id: *b"the volume's id.",
+    wal_id: *b"the log's own id",
+};
+
+fn config() -> Config {
+    Config {
+        segment_bytes: 24 << 10,
+        block_bytes_max: 8 << 10,
+        entry_bytes_max: 4 << 10,
+        ..Config::new(1 << 20, 1 << 16)
+    }
+}
+
+fn entry(term: u64, index: u64, payload: &'static str) -> LogEntry {
+    LogEntry { id: LogId { term, index }, payload: Bytes::from_static(payload.as_bytes()) }
+}
+
+/// Every type of frame, in five blocks.
+fn write(disk: &SimDisk) {
+    wal::create(disk, &config(), &IDENTITY).unwrap();
+    let (wal, _, mut driver) = open_golden(disk);
+    let done = || Box::new(|result: std::io::Result<()>| result.unwrap());
+    let vote = Vote { term: 3, node_id: IDENTITY.node_id, committed: true };
+    wal.save_vote(vote, done()).unwrap();
+    wal.append(vec![entry(3, 0, ""), entry(3, 1, "one"), entry(3, 2, "twelve bytes")], done())
+        .unwrap();
+    driver.turn(Duration::ZERO);
+    wal.truncate_after(Some(LogId { term: 3, index: 1 }), done()).unwrap();
+    wal.append(vec![entry(4, 2, "another two")], done()).unwrap();
+    wal.save_committed(LogId { term: 4, index: 2 }).unwrap();
+    driver.turn(Duration::ZERO);
+    driver.turn(Duration::from_millis(2));
+    wal.purge(Purged { upto: LogId { term: 3, index: 0 }, complete_at: 9 }, done()).unwrap();
+    driver.turn(Duration::from_millis(3));
+}
+
+fn open_golden(disk: &SimDisk) -> (Wal, wal::Opened, Driver) {
+    Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None).unwrap()
+}
+
+#[test]
+fn a_segment_is_the_golden_file() {
+    let disk = SimDisk::new();
+    write(&disk);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/segment_v1.bin");
+    if std::env::var_os("UPDATE_GENERATED").is_some() {
+        std::fs::write(&path, disk.contents(FIRST).unwrap()).unwrap();
+    }
+    let golden = std::fs::read(&path).unwrap();
+    assert!(disk.contents(FIRST).unwrap() == golden, "the bytes of a segment have changed");
+
+    let fresh = SimDisk::new();
+    wal::create(&fresh, &config(), &IDENTITY).unwrap();
+    fresh.damage(FIRST, |bytes| *bytes = golden).unwrap();
+    let (wal, opened, _driver) = open_golden(&fresh);
+    assert_eq!((opened.report.blocks, opened.report.entries), (5, 4));
+    let found = Expected::read(&wal, &opened);
+    let expected = Expected {
+        vote: Some(Vote { term: 3, node_id: IDENTITY.node_id, committed: true }),
+        committed: Some(LogId { term: 4, index: 2 }),
+        purged: Some(Purged { upto: LogId { term: 3, index: 0 }, complete_at: 9 }),
+        entries: [entry(3, 1, "one"), entry(4, 2, "another two")]
+            .map(|entry| (entry.id.index, entry))
+            .into(),
+    };
+    assert_eq!(found, expected);
+}
+
+// What the log held when it was opened, until its volume was compared with the bucket.
+
+fn append(wal: &Wal, driver: &mut Driver, indexes: std::ops::RangeInclusive<u64>) {
+    for index in indexes {
+        // Three of them fill a segment.
+        let payload = Bytes::from(vec![1; 7 << 10]);
+        let entry = LogEntry { id: LogId { term: 1, index }, payload };
+        wal.append(vec![entry], Box::new(|result| result.unwrap())).unwrap();
+        driver.turn(Duration::ZERO);
+    }
+}
+
+fn opened_at(disk: &SimDisk) -> Option<u64> {
+    open(disk).unwrap().1.opened_at
+}
+
+#[test]
+fn the_first_open_since_the_last_comparison_counts() {
+    let disk = new_disk();
+    let mut seen = Vec::new();
+    for (indexes, is_compared) in
+        [(1..=2, false), (3..=5, false), (6..=9, true), (10..=14, false), (15..=15, false)]
+    {
+        let (wal, opened, mut driver) = open(&disk).unwrap();
+        seen.push(opened.opened_at);
+        if is_compared {
+            wal.compared(Box::new(|result| result.unwrap())).unwrap();
+        }
+        append(&wal, &mut driver, indexes);
+    }
+    assert_eq!(seen, [None, Some(2), Some(2), Some(9), Some(9)]);
+}
+
+#[test]
+fn whoever_is_told_that_a_comparison_counts_finds_it_so_after_a_power_cut() {
+    let disk = new_disk();
+    let (wal, _, mut driver) = open(&disk).unwrap();
+    append(&wal, &mut driver, 1..=2);
+    drop((wal, driver));
+
+    let (wal, opened, mut driver) = open(&disk).unwrap();
+    assert_eq!(opened.opened_at, Some(2));
+    append(&wal, &mut driver, 3..=4);
+    let told = Arc::new(AtomicBool::new(false));
+    let tell = Arc::clone(&told);
+    let on_flushed = Box::new(move |result: std::io::Result<()>| {
+        tell.store(result.is_ok(), Ordering::Relaxed);
+    });
+    wal.compared(on_flushed).unwrap();
+    assert!(!told.load(Ordering::Relaxed));
+    assert_eq!(opened_at(&disk.after_power_cut(|_| false)), Some(2));
+    driver.turn(Duration::ZERO);
+    assert!(told.load(Ordering::Relaxed));
+    assert_eq!(opened_at(&disk.after_power_cut(|_| false)), Some(4));
+
+    // Nothing is left to be forgotten, so nothing is written.
+    let operations = disk.operations();
+    wal.compared(Box::new(|result| result.unwrap())).unwrap();
+    driver.turn(Duration::ZERO);
+    assert_eq!(disk.operations(), operations);
+}
+
+// As one task on a paused clock, as a simulation runs it.
+
+fn small_entry(index: u64) -> LogEntry {
+    LogEntry { id: LogId { term: 1, index }, payload: Bytes::from_static(b"payload") }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_flushes_writes_the_idle_block_and_then_rests() {
+    let disk = new_disk();
+    let (wal, _, driver) = open(&disk).unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(driver.run(Duration::ZERO));
+    let mut flushed = wal.flushed();
+    let (told, was_told) = oneshot::channel();
+    let began = Instant::now();
+    wal.append(vec![small_entry(1)], Box::new(move |result| told.send(result.is_ok()).unwrap()))
+        .unwrap();
+    assert!(was_told.await.unwrap());
+    flushed.wait_for(|last| *last == Some(small_entry(1).id)).await.unwrap();
+    assert_eq!(began.elapsed(), Duration::ZERO, "no timer delays a flush");
+
+    let writes = || {
+        let trace = disk.trace().into_iter();
+        trace.filter(|op| op.kind == OperationKind::Write && op.path.starts_with("wal/0")).count()
+    };
+    let before = writes();
+    tokio::time::advance(Duration::from_millis(1)).await;
+    assert_eq!(writes(), before);
+    for _ in 0..100 {
+        tokio::time::advance(Duration::from_millis(1)).await;
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(writes(), before + 1, "one idle block, then nothing");
+
+    drop((wal, flushed));
+    tasks.join_next().await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_sync_is_told_to_everybody_who_waits() {
+    let disk = new_disk();
+    let (wal, _, driver) = open(&disk).unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(driver.run(Duration::ZERO));
+    tokio::task::yield_now().await;
+    disk.fail_at(disk.operations() + 1, std::io::ErrorKind::Other);
+    let (told, was_told) = oneshot::channel();
+    wal.append(vec![small_entry(1)], Box::new(move |result| told.send(result.is_err()).unwrap()))
+        .unwrap();
+    let fatal = wal.fatal().await;
+    assert!(was_told.await.unwrap());
+    assert!(matches!(&fatal, Fatal::Io { action: "sync", .. }), "{fatal}");
+    assert_eq!(*wal.flushed().borrow(), None);
+    let refused = wal.append(vec![small_entry(2)], Box::new(|_| ()));
+    assert!(matches!(refused, Err(Error::Stopped)));
+    tasks.join_next().await.unwrap().unwrap();
+    assert!(wal.close().is_err());
+}
+
+// On a real directory, with its threads.
+
+/// Each is a write and a sync of its own.
+const ENTRIES: u64 = 400;
+
+fn real_config() -> Config {
+    Config {
+        segment_bytes: 1 << 20,
+        block_bytes_max: 1 << 16,
+        entry_bytes_max: 1 << 16,
+        ..Config::new(64 << 20, 1 << 16)
+    }
+}
+
+fn varied_entry(index: u64) -> LogEntry {
+    let len = usize::try_from(index * 37 % 9000).unwrap();
+    LogEntry {
+        id: LogId { term: 1 + index / 100, index },
+        payload: Bytes::from(vec![u8::try_from(index % 251).unwrap(); len]),
+    }
+}
+
+#[test]
+fn what_was_flushed_is_there_after_a_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let open = || DataDir::open(Arc::new(RealDisk::open(root.path()).unwrap())).unwrap();
+    let mut dir = open();
+    let identity = dir.found([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
+    let (wal, opened) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
+    assert_eq!((opened.last, opened.vote), (None, None));
+
+    let (told, flushes) = mpsc::channel();
+    let vote = Vote { term: 9, node_id: 1, committed: true };
+    wal.save_vote(vote, Box::new(|result| result.unwrap())).unwrap();
+    for index in 1..=ENTRIES {
+        let told = told.clone();
+        let on_flushed = Box::new(move |result: std::io::Result<()>| {
+            result.unwrap();
+            told.send(index).unwrap();
+        });
+        // Both ways to write, in turns.
+        if index % 3 == 0 {
+            wal.append(vec![varied_entry(index)], on_flushed).unwrap();
+        } else {
+            wal.append_here(vec![varied_entry(index)], on_flushed).unwrap();
+        }
+        assert_eq!(
+            wal.entry(varied_entry(index).id).unwrap(),
+            varied_entry(index),
+            "readable at once"
+        );
+    }
+    let order: Vec<u64> = (1..=ENTRIES).map(|_| flushes.recv().unwrap()).collect();
+    assert_eq!(order, (1..=ENTRIES).collect::<Vec<_>>());
+    assert_eq!(*wal.flushed().borrow(), Some(varied_entry(ENTRIES).id));
+    let committed = varied_entry(ENTRIES - 10).id;
+    wal.save_committed(committed).unwrap();
+    let purged = Purged { upto: varied_entry(10).id, complete_at: 17 };
+    wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+    let state = wal.log_state();
+    wal.close().unwrap();
+    wal.close().unwrap();
+    drop((wal, dir));
+
+    let dir = open();
+    assert_eq!(dir.contents(), Contents::Member(identity));
+    let (wal, opened) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
+    assert_eq!(opened.report.torn, None);
+    assert_eq!(
+        (opened.vote, opened.committed, opened.purged, opened.last, opened.first_index),
+        (Some(vote), Some(committed), Some(purged), Some(varied_entry(ENTRIES).id), Some(11))
+    );
+    assert_eq!(wal.log_state(), state);
+    let all: Vec<LogEntry> = (11..=ENTRIES).map(varied_entry).collect();
+    assert_eq!(wal.entries(0..u64::MAX, None).unwrap(), all);
+    let mut prefixes = Vec::new();
+    while prefixes.len() < all.len() {
+        let next = 11 + u64::try_from(prefixes.len()).unwrap();
+        let some = wal.entries(next..5000, Some(20_000)).unwrap();
+        assert!(!some.is_empty() && some.len() < all.len() / 2, "{} entries", some.len());
+        prefixes.extend(some);
+    }
+    assert_eq!(prefixes, all);
+    assert!(wal.usage().used_bytes > real_config().segment_bytes, "in more than one file");
+    wal.close().unwrap();
+}
+
+#[test]
+fn who_appends_here_is_told_before_the_call_ends() {
+    let root = tempfile::tempdir().unwrap();
+    let mut dir = DataDir::open(Arc::new(RealDisk::open(root.path()).unwrap())).unwrap();
+    let identity = dir.found([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
+    let (wal, _) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
+    // The thread of the log may be writing as well; its own blocks end soon.
+    let is_told_at_once = (1..=100).any(|index| {
+        let (told, flushed) = mpsc::channel();
+        wal.append_here(vec![varied_entry(index)], Box::new(move |done| told.send(done).unwrap()))
+            .unwrap();
+        let done = flushed.try_recv().ok();
+        let at_once = done.is_some();
+        done.unwrap_or_else(|| flushed.recv().unwrap()).unwrap();
+        at_once
+    });
+    assert!(is_told_at_once);
+    wal.close().unwrap();
 }

@@ -1,8 +1,16 @@
+use bytes::Bytes;
 use pyramid_protocol::Offset;
+use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command as stored_command;
+use stored::command::Command;
 
 use super::fixture::*;
-use crate::state::{Appended, Grown, Outcome, Refused, Written};
+use crate::state::entry::{Entry, LogId, Op, Stamp};
+use crate::state::{
+    Appended, ControlOutcome, ControlRefused, Grown, IDENTITY_BYTES_MAX, Outcome, ProducerReady,
+    Refused, State, Written,
+};
 
 fn appended(first: u64, next: u64, epoch: u32, time_ms: u64) -> Appended {
     Appended { first: Offset::new(first), next: Offset::new(next), epoch, time_ms }
@@ -11,7 +19,7 @@ fn appended(first: u64, next: u64, epoch: u32, time_ms: u64) -> Appended {
 #[test]
 fn offsets_go_on_without_a_gap_and_say_where_each_batch_lies() {
     let mut log = Log::with_orders(0);
-    assert!(matches!(log.command(create("second", 12)), crate::state::ControlOutcome::Created));
+    assert!(matches!(log.command(create("second", 12)), ControlOutcome::Created));
     log.time_ms += 5;
     let at = log.next_id();
     let applied = log.batch(&[op(ORDERS, 3), op(12, 1), op(99, 1), op(ORDERS, 2)]);
@@ -119,8 +127,7 @@ fn an_expectation_of_a_later_epoch_is_not_judged() {
 fn a_closed_stream_takes_nothing_until_it_is_opened() {
     let mut log = Log::with_orders(1);
     log.command(set_closed(ORDERS, true));
-    let of_revision =
-        |stream_revision| crate::state::entry::Op { stream_revision, ..op(ORDERS, 1) };
+    let of_revision = |stream_revision| Op { stream_revision, ..op(ORDERS, 1) };
     let stale = |revision| Outcome::Refused(Refused::StaleRevision { revision });
     assert_eq!(log.not_written(of_revision(1)), stale(2));
     assert_eq!(log.not_written(of_revision(2)), Outcome::Refused(Refused::Closed));
@@ -148,16 +155,15 @@ fn checks_are_made_in_the_order_that_is_written_down() {
     let stale = Outcome::Refused(Refused::StaleRevision { revision: 2 });
     assert_eq!(log.not_written(wrong), stale);
     // Closed before producer and expectation.
-    let wrong = crate::state::entry::Op { stream_revision: 2, ..wrong };
+    let wrong = Op { stream_revision: 2, ..wrong };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Closed));
     // Producer before expectation.
     log.command(set_closed(ORDERS, false));
-    let wrong = crate::state::entry::Op { stream_revision: 3, ..wrong };
+    let wrong = Op { stream_revision: 3, ..wrong };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Fenced { epoch: 1 }));
-    let wrong =
-        crate::state::entry::Op { stream_revision: 3, ..expecting(from(wrong, 1, 2), 9, 0) };
+    let wrong = Op { stream_revision: 3, ..expecting(from(wrong, 1, 2), 9, 0) };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::EpochAhead { epoch: 0 }));
-    let right = crate::state::entry::Op { expectation: None, ..wrong };
+    let right = Op { expectation: None, ..wrong };
     assert_eq!(log.appended(right), 7);
 }
 
@@ -171,4 +177,385 @@ fn a_stream_ends_at_the_largest_offset() {
     });
     assert_eq!(log.not_written(op(ORDERS, 4)), Outcome::Refused(Refused::UsedUp));
     assert_eq!(log.appended(op(ORDERS, 3)), u64::MAX - 3);
+}
+
+fn batch(stamp: Stamp) -> Entry {
+    Entry::Batch { stamp, ops: vec![op(ORDERS, 1), op(99, 1)], data: Bytes::new() }
+}
+
+/// Applies an entry that must be void, and checks that it had no effect but its place in the log.
+fn is_void(log: &Log, stamp: Stamp) {
+    let mut voided = log.clone();
+    let applied = voided.apply(&batch(stamp));
+    assert!(applied.voided, "{stamp:?} was taken");
+    assert_eq!(applied.outcomes, [Outcome::Refused(Refused::Voided); 2]);
+    assert_eq!((applied.written, applied.grown, applied.change), (vec![], vec![], None));
+    let mut blank = log.clone();
+    blank.apply(&Entry::Blank);
+    assert_eq!(voided, blank, "{stamp:?} had an effect");
+
+    let mut voided = log.clone();
+    let command = create("other", 12);
+    let applied = voided.apply(&Entry::Control { stamp, command });
+    assert!(applied.voided);
+    assert_eq!(applied.control, Some(ControlOutcome::Refused(ControlRefused::Voided)));
+    assert_eq!(applied.change, None);
+    assert_eq!(voided, blank, "{stamp:?} had an effect");
+}
+
+#[test]
+fn an_entry_behind_a_dropped_one_is_void() {
+    let mut log = Log::with_orders(1);
+    let next = log.next_stamp();
+    for number in [0, 1, next.number - 1, next.number + 1, u64::MAX] {
+        is_void(&log, Stamp { number, time_ms: u64::MAX, running_ms: u64::MAX, ..next });
+    }
+    // The appender goes on from State, and the numbers close up.
+    log.apply(&batch(Stamp { number: next.number + 1, ..next }));
+    assert!(!log.apply(&batch(next)).voided);
+    assert_eq!(log.ends(ORDERS).2, 2);
+}
+
+#[test]
+fn an_entry_of_another_term_than_the_log_gave_it_is_void() {
+    let mut log = Log::with_orders(1);
+    log.term = 3;
+    for (term, number) in [(1, 4), (2, 1), (2, 4), (4, 1)] {
+        is_void(&log, Stamp { term, number, time_ms: START_MS, running_ms: 0 });
+    }
+    assert!(
+        !log.apply(&batch(Stamp { term: 3, number: 1, time_ms: START_MS, running_ms: 0 })).voided
+    );
+}
+
+#[test]
+fn a_new_term_counts_from_one() {
+    let mut log = Log::with_orders(1);
+    assert_eq!(log.state.last_number(1), 3);
+    log.term = 2;
+    assert_eq!(log.state.last_number(2), 0);
+    for number in [0, 2, 4] {
+        is_void(&log, Stamp { term: 2, number, time_ms: START_MS, running_ms: 0 });
+    }
+    log.apply(&Entry::Blank);
+    assert!(
+        !log.apply(&batch(Stamp { term: 2, number: 1, time_ms: START_MS, running_ms: 0 })).voided
+    );
+    assert!(
+        !log.apply(&batch(Stamp { term: 2, number: 2, time_ms: START_MS, running_ms: 0 })).voided
+    );
+    assert_eq!((log.state.last_number(2), log.state.last_number(1)), (2, 0));
+}
+
+#[test]
+fn log_time_never_goes_back() {
+    let mut log = Log::with_orders(1);
+    log.time_ms = START_MS - 1;
+    log.appended(op(ORDERS, 1));
+    assert_eq!(log.state.time_ms(), START_MS);
+    assert_eq!(log.state.stream(id(ORDERS)).unwrap().last_time_ms, START_MS);
+    log.time_ms = START_MS + 1;
+    let set = log.command(Command::SetTime(stored::SetTime::default()));
+    assert_eq!(set, ControlOutcome::TimeSet { time_ms: START_MS + 1 });
+    assert_eq!(log.state.time_ms(), START_MS + 1);
+    // Time is of the log; the stream has that of its newest append.
+    assert_eq!(log.state.stream(id(ORDERS)).unwrap().last_time_ms, START_MS);
+}
+
+#[test]
+fn running_time_never_goes_back_and_does_not_follow_log_time() {
+    let mut log = Log::with_orders(0);
+    for (running_ms, expected_ms) in [(100, 100), (40, 100), (101, 101)] {
+        log.running_ms = running_ms;
+        log.time_ms += 1_000_000;
+        log.term += 1;
+        log.appended(op(ORDERS, 1));
+        assert_eq!(log.state.running_ms(), expected_ms);
+    }
+}
+
+#[test]
+fn a_membership_is_kept_with_its_entry_and_who_left_is_never_forgotten() {
+    let membership = |ids: &[u64]| stored::Membership {
+        configurations: vec![stored::Voters { node_ids: ids.to_vec() }],
+        nodes: ids.iter().map(|id| stored::Node { id: *id, ..stored::Node::default() }).collect(),
+    };
+    let mut state = State::default();
+    assert_eq!(state.membership(), None);
+    let mut at = LogId { term: 0, index: 0 };
+    for (ids, removed) in
+        [(&[1, 2, 3][..], &[][..]), (&[2, 3], &[1]), (&[2, 4], &[1, 3]), (&[2, 4], &[1, 3])]
+    {
+        state.apply(at, &Entry::Membership(membership(ids)));
+        let (entry, present) = state.membership().unwrap();
+        assert_eq!((entry, &**present), (at, &membership(ids)));
+        assert!(state.removed_node_ids().iter().eq(removed));
+        assert_eq!(state.applied(), Some(at));
+        at.index += 1;
+    }
+}
+
+#[test]
+fn an_entry_out_of_place_stops_the_replica() {
+    let log = Log::with_orders(1);
+    let last = log.state.applied().unwrap();
+    for (term, index) in [(1, last.index), (1, last.index + 2), (0, last.index + 1)] {
+        let mut state = log.state.clone();
+        let applied =
+            std::panic::catch_unwind(move || state.apply(LogId { term, index }, &Entry::Blank));
+        assert!(applied.is_err(), "took ({term}, {index}) behind {last:?}");
+    }
+}
+
+const P: u64 = 70;
+
+fn from(count: u32, epoch: u32, sequence: u64) -> Op {
+    from_producer(op(ORDERS, count), P, epoch, sequence)
+}
+
+fn duplicate_at(first: u64, next: u64) -> Outcome {
+    let (first, next) = (Offset::new(first), Offset::new(next));
+    Outcome::Duplicate(Some(Appended { first, next, epoch: 0, time_ms: START_MS }))
+}
+
+fn out_of_order(expected: u64) -> Outcome {
+    Outcome::Refused(Refused::OutOfOrder { expected })
+}
+
+/// One whose name was never used. All records of these tests have the checksum 0.
+fn ready(id: u64, epoch: u32, next_sequence: u64) -> ProducerReady {
+    ProducerReady { id, epoch, next_sequence, known: false, written_crc32c: Some(0) }
+}
+
+#[test]
+fn sequences_count_records() {
+    let mut log = Log::with_orders(4);
+    let new = ready(P, 1, 0);
+    assert_eq!(log.producer("p", P), new);
+    assert_eq!(log.appended(from(3, 1, 0)), 4);
+    for gap_or_old in [1, 2, 4, 100, u64::MAX] {
+        assert_eq!(log.not_written(from(1, 1, gap_or_old)), out_of_order(3));
+    }
+    assert_eq!(log.appended(from(1, 1, 3)), 7);
+}
+
+#[test]
+fn a_batch_sent_again_gets_its_first_offsets() {
+    let mut log = Log::with_orders(4);
+    log.producer("p", P);
+    log.appended(from(3, 1, 0));
+    log.appended(op(ORDERS, 1));
+    log.time_ms += 1000;
+    log.appended(from(2, 1, 3));
+    assert_eq!(log.not_written(from(3, 1, 0)), duplicate_at(4, 7));
+    // Another count is another append, that was never written.
+    for count in [1, 2, 4] {
+        assert_eq!(log.not_written(from(count, 1, 0)), out_of_order(5));
+    }
+}
+
+#[test]
+fn sixteen_batches_are_remembered() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    let max = PRODUCER_BATCHES_MAX as u64;
+    for sequence in 0..max {
+        log.appended(from(1, 1, sequence));
+    }
+    assert_eq!(log.not_written(from(1, 1, 0)), duplicate_at(0, 1));
+    log.appended(from(1, 1, max));
+    assert_eq!(log.not_written(from(1, 1, 0)), Outcome::Duplicate(None));
+    assert_eq!(log.not_written(from(1, 1, 1)), duplicate_at(1, 2));
+    // What reaches into the remembered batches is none of those forgotten.
+    assert_eq!(log.not_written(from(2, 1, 0)), out_of_order(max + 1));
+    log.appended(from(2, 1, max + 1));
+    assert_eq!(log.not_written(from(2, 1, 0)), Outcome::Duplicate(None));
+}
+
+#[test]
+fn a_new_epoch_fences_the_old_one_and_the_sequence_goes_on() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    log.appended(from(2, 1, 0));
+    assert_eq!(log.producer("p", 71), ProducerReady { known: true, ..ready(P, 2, 2) });
+    let fenced = Outcome::Refused(Refused::Fenced { epoch: 2 });
+    // What the old epoch wrote is still its own; all else of it is fenced, at every sequence.
+    assert_eq!(log.not_written(from(2, 1, 0)), duplicate_at(0, 2));
+    for sequence in [0, 1, 2, 3] {
+        assert_eq!(log.not_written(from(1, 1, sequence)), fenced);
+    }
+    // The new epoch may send it again, and nothing else below its next sequence.
+    assert_eq!(log.not_written(from(2, 2, 0)), duplicate_at(0, 2));
+    assert_eq!(log.not_written(from(1, 2, 0)), out_of_order(2));
+    assert_eq!(log.not_written(from(2, 3, 0)), Outcome::Refused(Refused::UnknownProducer));
+    assert_eq!(log.appended(from(1, 2, 2)), 2);
+    // An older epoch does not even learn that its batch is long forgotten.
+    for sequence in 3..20 {
+        log.appended(from(1, 2, sequence));
+    }
+    assert_eq!(log.not_written(from(2, 1, 0)), fenced);
+    assert_eq!(log.not_written(from(2, 2, 0)), Outcome::Duplicate(None));
+}
+
+#[test]
+fn other_records_with_a_used_sequence_are_no_duplicate() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    let with = |op: Op, records_crc32c| Op { records_crc32c, ..op };
+    log.appended(with(from(2, 1, 0), 7));
+    let other = Outcome::Refused(Refused::OtherRecords { expected: 2 });
+    assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(log.not_written(with(from(2, 1, 0), 8)), other);
+    log.producer("p", 71);
+    assert_eq!(log.not_written(with(from(2, 2, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(log.not_written(with(from(2, 2, 0), 8)), other);
+    // An older epoch learns only of its own appends.
+    assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
+    let fenced = Outcome::Refused(Refused::Fenced { epoch: 2 });
+    assert_eq!(log.not_written(with(from(2, 1, 0), 8)), fenced);
+}
+
+#[test]
+fn a_producer_that_is_not_held_is_unknown_at_every_sequence() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    log.command(create("second", 12));
+    let unknown = Outcome::Refused(Refused::UnknownProducer);
+    for sequence in [0, 1, u64::MAX] {
+        let append = from_producer(op(ORDERS, 1), 71, 1, sequence);
+        assert_eq!(log.not_written(append), unknown);
+        // Producers belong to one stream.
+        assert_eq!(log.not_written(from_producer(op(12, 1), P, 1, sequence)), unknown);
+        // An epoch that was never given out.
+        assert_eq!(log.not_written(from(1, 2, sequence)), unknown);
+    }
+}
+
+#[test]
+fn a_retry_of_a_written_record_is_known_also_when_the_stream_is_closed() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    log.appended(from(1, 1, 0));
+    log.command(set_closed(ORDERS, true));
+    for stream_revision in [1, 2] {
+        let again = Op { stream_revision, ..from(1, 1, 0) };
+        assert_eq!(log.not_written(again), duplicate_at(0, 1));
+    }
+}
+
+#[test]
+fn an_append_may_repeat_within_one_entry() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    let applied = log.batch(&[from(1, 1, 0), from(1, 1, 0), from(1, 1, 1)]);
+    assert!(matches!(applied.outcomes[0], Outcome::Appended(_)));
+    assert_eq!(applied.outcomes[1], duplicate_at(0, 1));
+    assert!(matches!(applied.outcomes[2], Outcome::Appended(_)));
+    assert_eq!(applied.written.len(), 2);
+}
+
+#[test]
+fn a_name_that_was_used_before_and_is_not_held_never_starts_at_zero() {
+    let mut log = Log::with_orders(0);
+    for resume in [0, 5] {
+        let refused = log.refused(init_producer(ORDERS, "p", P, Some(resume)));
+        assert_eq!(refused, ControlRefused::UnknownProducer);
+    }
+    log.producer("p", P);
+    for (resume, epoch) in [(0, 2), (5, 3)] {
+        let outcome = log.command(init_producer(ORDERS, "p", 71, Some(resume)));
+        let known = ProducerReady { known: true, ..ready(P, epoch, 0) };
+        assert_eq!(outcome, ControlOutcome::ProducerReady(known));
+    }
+}
+
+#[test]
+fn a_name_belongs_to_its_identity() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    let mut other = init_producer(ORDERS, "p", 71, None);
+    if let stored_command::InitProducer(init) = &mut other {
+        init.identity = "spiffe://somebody/else".into();
+    }
+    assert_eq!(log.command(other), ControlOutcome::ProducerReady(ready(71, 1, 0)));
+}
+
+#[test]
+fn an_id_that_is_held_is_drawn_again() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    assert_eq!(log.refused(init_producer(ORDERS, "q", P, None)), ControlRefused::IdUsed);
+    assert!(!log.producer("q", 71).known);
+}
+
+#[test]
+fn names_and_ids_of_producers_have_limits() {
+    let mut log = Log::with_orders(0);
+    for (name, new_id) in
+        [(String::new(), 1), ("n".repeat(257), 1), ("n".into(), 0), ("n".into(), 1 << 53)]
+    {
+        let refused = log.refused(init_producer(ORDERS, &name, new_id, None));
+        assert!(matches!(refused, ControlRefused::Invalid { .. }), "{name} {new_id}: {refused:?}");
+    }
+    log.producer(&"n".repeat(256), (1 << 53) - 1);
+    log.producer("n", 1);
+    for (len, good) in [(0, false), (IDENTITY_BYTES_MAX, true), (IDENTITY_BYTES_MAX + 1, false)] {
+        let mut command = init_producer(ORDERS, "who", 2, None);
+        if let stored_command::InitProducer(init) = &mut command {
+            init.identity = "i".repeat(len);
+        }
+        let outcome = log.command(command);
+        assert_eq!(matches!(outcome, ControlOutcome::ProducerReady(_)), good, "identity of {len}");
+    }
+    let refused = log.refused(init_producer(99, "n", 3, None));
+    assert_eq!(refused, ControlRefused::NotFound);
+}
+
+#[test]
+fn a_stream_has_1024_producers_until_one_was_idle_for_a_day() {
+    let mut log = Log::with_orders(0);
+    let max = PRODUCERS_PER_STREAM_MAX as u64;
+    for number in 1..=max {
+        log.producer(&format!("p{number}"), number);
+    }
+    let one_more = |log: &mut Log| log.command(init_producer(ORDERS, "more", 5000, None));
+    let full = ControlOutcome::Refused(ControlRefused::TooManyProducers);
+    // Producer 1 is used once more, so 2 has been idle longest from then on.
+    log.running_ms = 1;
+    log.appended(from_producer(op(ORDERS, 1), 1, 1, 0));
+    log.running_ms = PRODUCER_IDLE_MS - 1;
+    assert_eq!(one_more(&mut log), full);
+    let refused = log.refused(init_producer(ORDERS, "more", 5000, None));
+    assert_eq!(refused, ControlRefused::TooManyProducers);
+    // A jump of the wall clock is not idle time.
+    log.time_ms += 100 * PRODUCER_IDLE_MS;
+    assert_eq!(one_more(&mut log), full);
+    // A refusal makes no room: an id that is held, a name that must be known.
+    log.running_ms += 1;
+    assert_eq!(log.refused(init_producer(ORDERS, "more", 7, None)), ControlRefused::IdUsed);
+    let resumed = log.refused(init_producer(ORDERS, "more", 5000, Some(0)));
+    assert_eq!(resumed, ControlRefused::UnknownProducer);
+    assert!(matches!(one_more(&mut log), ControlOutcome::ProducerReady(_)));
+    let producers = &log.state.stream(id(ORDERS)).unwrap().producers;
+    assert_eq!(producers.len(), PRODUCERS_PER_STREAM_MAX);
+    assert!(producers.by_id(1).is_some() && producers.by_id(2).is_none());
+    let dropped = log.not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
+    assert_eq!(dropped, Outcome::Refused(Refused::UnknownProducer));
+}
+
+#[test]
+fn sequences_and_epochs_end_at_their_largest_value() {
+    let mut log = Log::with_orders(0);
+    log.producer("p", P);
+    log.appended(from(1, 1, 0));
+    let mut log = log.recovered(|image| {
+        let producer = &mut image.streams[0].producers[0];
+        producer.epoch = u32::MAX;
+        producer.next_sequence = u64::MAX - 2;
+        producer.batches[0].first_sequence = u64::MAX - 3;
+    });
+    let (epoch, sequence) = (u32::MAX, u64::MAX - 2);
+    assert_eq!(log.refused(init_producer(ORDERS, "p", 71, None)), ControlRefused::UsedUp);
+    assert_eq!(log.not_written(from(3, epoch, sequence)), Outcome::Refused(Refused::UsedUp));
+    assert_eq!(log.appended(from(2, epoch, sequence)), 1);
 }

@@ -1,3 +1,4 @@
+use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{StreamRights, StreamSettings};
 use pyramid_protocol::{Offset, StreamName};
@@ -5,7 +6,8 @@ use stored::command::Command;
 
 use super::fixture::*;
 use crate::state::{
-    Change, ControlOutcome, ControlRefused, Deleting, FIRST_DIGEST, Outcome, Refused,
+    Change, ControlOutcome, ControlRefused, Deleting, FIRST_DIGEST, Incarnation, Outcome, Refused,
+    State,
 };
 
 fn is_invalid(log: &mut Log, command: Command) {
@@ -416,4 +418,209 @@ fn an_image_stays_as_it_was() {
     log.command(delete(ORDERS));
     assert_eq!(log.not_written(op(ORDERS, 1)), Outcome::Refused(Refused::NoStream));
     assert_eq!(image.stream(id(ORDERS)).unwrap(), &held);
+}
+
+fn use_kek(kek_id: &str) -> Command {
+    Command::UseKek(stored::UseKek { kek_id: kek_id.into() })
+}
+
+fn rewrap(kek_id: &str, key_object_r: Option<u64>) -> Command {
+    let wrapped_key =
+        Some(stored::WrappedKey { kek_id: kek_id.into(), wrapped: vec![8; 40].into() });
+    Command::RewrapStreamKey(stored::RewrapStreamKey {
+        stream_id: ORDERS,
+        wrapped_key,
+        key_object_r,
+    })
+}
+
+fn key_object_deleted() -> Command {
+    Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id: ORDERS })
+}
+
+#[test]
+fn the_log_knows_which_kek_wraps_and_when_that_changed() {
+    let mut log = Log::founded();
+    assert!(matches!(log.refused(use_kek("")), ControlRefused::Invalid { .. }));
+    let at = log.next_id().index;
+    assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
+    assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
+    assert_eq!((log.state.kek_id(), log.state.keys_changed_index()), ("a", at));
+    assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
+}
+
+#[test]
+fn a_stream_is_created_only_under_the_kek_that_wraps() {
+    let mut log = Log::founded();
+    log.command(use_kek("new"));
+    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::OtherKek);
+    log.command(use_kek("kek"));
+    assert_eq!(log.command(create("orders", ORDERS)), ControlOutcome::Created);
+}
+
+#[test]
+fn a_key_is_under_another_kek_when_its_old_key_object_is_gone() {
+    let mut log = Log::with_orders(1);
+    let is_under = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().is_under(kek);
+    let needs = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().needs_kek(kek);
+    assert!(is_under(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
+    assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefused::OtherKeyObject);
+    assert_eq!(log.command(rewrap("new", None)), ControlOutcome::KeyRewrapped);
+    assert!(is_under(&log, "new") && !needs(&log, "kek"));
+
+    // Sealed before the new one was in use.
+    let (stream_id, r, kek_id) = (ORDERS, 3, "kek".to_owned());
+    log.command(Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id }));
+    assert!(!is_under(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
+    assert_eq!(log.refused(rewrap("new", None)), ControlRefused::OtherKeyObject);
+    let at = log.next_id().index;
+    log.command(rewrap("new", Some(4)));
+    let stream = log.state.stream(id(ORDERS)).unwrap();
+    assert_eq!((stream.key_object_r, stream.replaced_key_r), (Some(4), Some(3)));
+    assert_eq!(log.state.keys_changed_index(), at);
+    assert!(!is_under(&log, "new") && !needs(&log, "kek"));
+    assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
+    assert_eq!(log.refused(rewrap("newer", Some(5))), ControlRefused::OtherKeyObject);
+    let applied = log.control(key_object_deleted());
+    assert_eq!(applied.change, Some(Change::ObjectsDeleted { stream_id: id(ORDERS) }));
+    assert_eq!(log.control(key_object_deleted()).change, None);
+    assert!(is_under(&log, "new"));
+}
+
+#[test]
+fn what_is_left_of_a_deleted_stream_may_need_an_older_kek() {
+    for (kek_id, is_older) in [("kek", false), ("new", true)] {
+        let mut log = Log::with_orders(1);
+        let before = log.next_id().index;
+        log.command(use_kek(kek_id));
+        let at = log.next_id().index;
+        log.command(delete(ORDERS));
+        assert_eq!(log.state.keys_changed_index(), if is_older { at } else { before });
+    }
+}
+
+fn held(log: &Log) -> Option<(u8, Option<u8>)> {
+    let Incarnation { current, before } = log.state.incarnation()?;
+    Some((current[0], before.map(|before| before[0])))
+}
+
+#[test]
+fn a_new_incarnation_takes_the_place_of_the_last_one_and_both_are_own_until_it_is_read_back() {
+    let mut log = Log::founded();
+    assert_eq!(held(&log), None);
+    for (current, before) in [
+        (1, None),
+        (1, None),
+        // Read back before, so it may be replaced.
+        (2, Some(1)),
+        (2, Some(1)),
+        (2, None),
+        (3, Some(2)),
+    ] {
+        let outcome = log.command(set_incarnation(current, before));
+        assert_eq!(outcome, ControlOutcome::IncarnationSet, "{current} {before:?}");
+        assert_eq!(held(&log), Some((current, before)));
+    }
+    // The object store may say 2 or 3: neither is passed over.
+    for (current, before) in [(4, Some(3)), (4, Some(2)), (2, None), (3, Some(1)), (4, None)] {
+        let refused = log.refused(set_incarnation(current, before));
+        assert_eq!(refused, ControlRefused::OtherIncarnation, "{current} {before:?}");
+    }
+    assert_eq!(log.command(set_incarnation(3, None)), ControlOutcome::IncarnationSet);
+    assert_eq!(held(&log), Some((3, None)));
+    assert_eq!(log.refused(set_incarnation(1, None)), ControlRefused::OtherIncarnation);
+}
+
+#[test]
+fn the_first_incarnation_may_take_the_place_of_one_that_the_log_never_held() {
+    let mut log = Log::founded();
+    assert_eq!(log.command(set_incarnation(2, Some(1))), ControlOutcome::IncarnationSet);
+    assert_eq!(held(&log), Some((2, Some(1))));
+}
+
+#[test]
+fn an_incarnation_has_16_bytes_and_does_not_take_its_own_place() {
+    let mut log = Log::founded();
+    for (current, before) in [(0, 0), (15, 0), (17, 0), (16, 1), (16, 16)] {
+        let bytes = |len: usize| Bytes::from(vec![1; len]);
+        let (incarnation, before) = (bytes(current), bytes(before));
+        for force in [false, true] {
+            let (incarnation, before) = (incarnation.clone(), before.clone());
+            let set = stored::SetIncarnation { incarnation, before, force };
+            let refused = log.refused(Command::SetIncarnation(set));
+            assert!(matches!(refused, ControlRefused::Invalid { .. }));
+        }
+    }
+}
+
+#[test]
+fn a_forced_incarnation_replaces_any_other() {
+    let mut log = Log::founded();
+    log.command(set_incarnation(2, Some(1)));
+    for (current, before) in [(4, Some(3)), (5, None)] {
+        let Command::SetIncarnation(set) = set_incarnation(current, before) else {
+            unreachable!("it was made as one")
+        };
+        let set = Command::SetIncarnation(stored::SetIncarnation { force: true, ..set });
+        assert_eq!(log.command(set), ControlOutcome::IncarnationSet);
+        assert_eq!(held(&log), Some((current, before)));
+    }
+}
+
+#[test]
+fn the_log_refers_to_objects_until_those_of_the_last_stream_are_deleted() {
+    let mut log = Log::with_orders(1);
+    let mut seen = vec![log.state.has_objects()];
+    let deleted = stored::StreamObjectsDeleted { stream_id: ORDERS };
+    for command in [key_stored(ORDERS, 3), delete(ORDERS), Command::StreamObjectsDeleted(deleted)] {
+        log.command(command);
+        seen.push(log.state.has_objects());
+    }
+    assert_eq!(seen, [false, true, true, false]);
+}
+
+fn published(index: u64, complete_at: u64) -> stored::SnapshotDescriptor {
+    stored::SnapshotDescriptor {
+        term: 1,
+        index,
+        sha256: vec![4; 32].into(),
+        complete_at,
+        membership: Some(stored::Membership::default()),
+        ..stored::SnapshotDescriptor::default()
+    }
+}
+
+fn publish(snapshot: stored::SnapshotDescriptor) -> Command {
+    Command::SnapshotPublished(stored::SnapshotPublished { snapshot: Some(snapshot) })
+}
+
+#[test]
+fn the_newest_snapshot_is_known_and_an_older_one_refused() {
+    let mut log = Log::with_orders(1);
+    log.appended(op(ORDERS, 1));
+    assert_eq!(log.state.snapshot(), None);
+    assert_eq!(log.command(publish(published(2, 3))), ControlOutcome::SnapshotPublished);
+    for index in [1, 2] {
+        let refused = log.refused(publish(published(index, 4)));
+        assert_eq!(refused, ControlRefused::OlderSnapshot { newest: 2 });
+    }
+    assert_eq!(log.command(publish(published(3, 4))), ControlOutcome::SnapshotPublished);
+    let restored = State::decode(&log.state.encode()).unwrap();
+    assert_eq!(restored.snapshot().map(|newest| (**newest).clone()), Some(published(3, 4)));
+}
+
+#[test]
+fn a_snapshot_of_what_was_not_applied_is_refused() {
+    let mut log = Log::with_orders(1);
+    let next = log.next_id().index;
+    let invalid = |refused| matches!(refused, ControlRefused::Invalid { .. });
+    assert!(invalid(log.refused(publish(published(1, next)))));
+    assert!(invalid(log.refused(publish(published(3, 2)))));
+    let later_epoch = stored::SnapshotDescriptor { epoch: 1, ..published(1, 2) };
+    assert!(invalid(log.refused(publish(later_epoch))));
+    assert!(invalid(log.refused(publish(stored::SnapshotDescriptor {
+        sha256: vec![4; 31].into(),
+        ..published(1, 2)
+    }))));
+    assert_eq!(log.state.snapshot(), None);
 }

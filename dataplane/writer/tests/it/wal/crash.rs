@@ -3,18 +3,16 @@
 
 use std::sync::Arc;
 
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-
 use pyramid_writer::log::disk::{OperationKind, SimDisk};
 use pyramid_writer::log::wal::Wal;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
-use crate::tell;
-
-use super::{
-    cases,
-    model::Expected,
-    workload::{IDENTITY, Step, World, config, generate, generate_purging, new_disk, open},
+use super::cases;
+use super::workload::{
+    Expected, IDENTITY, Step, World, config, generate, generate_purging, new_disk, open,
 };
+use crate::tell;
 
 const STEPS: usize = 16;
 

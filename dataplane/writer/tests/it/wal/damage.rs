@@ -1,18 +1,18 @@
 //! Damage at rest: each class of bytes, and the verdict that it must get.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
+use Verdict::{Cuts, Quarantines, RefusesForeign, RefusesNewer, ServesAll};
 use bytes::Bytes;
-use pyramid_writer::log::{
-    data_dir::Identity,
-    disk::{Disk as _, SimDisk},
-    wal::{self, LogEntry, LogId, OpenError, Vote, Wal},
-};
-
-use crate::tell;
+use pyramid_writer::log::data_dir::Identity;
+use pyramid_writer::log::disk::{Disk as _, SimDisk};
+use pyramid_writer::log::wal::{self, LogEntry, LogId, OpenError, Vote, Wal};
 
 use super::cases;
 use super::workload::{IDENTITY, config, new_disk, open};
+use crate::tell;
 
 /// What a start makes of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +28,6 @@ enum Verdict {
     /// A newer program's; nothing was written.
     RefusesNewer(u64),
 }
-
-use Verdict::{Cuts, Quarantines, RefusesForeign, RefusesNewer, ServesAll};
 
 const FIRST: &str = "wal/0000000000000000.wal";
 const SECOND: &str = "wal/0000000000006000.wal";

@@ -1,19 +1,13 @@
 //! A full disk and a used-up budget.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_writer::log::{
-    disk::{Disk as _, OperationKind, SimDisk, Volume},
-    wal::{Config, Driver, Fatal, LogEntry, LogId, Purged, Turn, Wal},
-};
+use pyramid_writer::log::disk::{Disk as _, OperationKind, SimDisk, Volume};
+use pyramid_writer::log::wal::{Config, Driver, Fatal, LogEntry, LogId, Purged, Turn, Wal};
 
 use super::workload::{IDENTITY, config, new_disk};
 

@@ -1,33 +1,38 @@
 //! A whole replica in a temporary folder, over real sockets, real disk and real files.
 
-use std::net::SocketAddr;
-use std::path::Path;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::net::{Accept, Accepted, BoxIo, Connect, Peer, TcpConnect, channel};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
-use pyramid_protocol::pb::v1::put_stream_result;
+use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
-use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
-use pyramid_protocol::{Batch, Records, SystemEntropy};
+use pyramid_protocol::pb::v1::{Effect, Reason, Refusal, put_stream_result};
+use pyramid_protocol::{Batch, Records, SpiffeId, SystemClock, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore};
+use pyramid_tls::authority::{Request, Usage};
+use pyramid_tls::{Authority, write_directory};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::raft::Timing;
 use pyramid_writer::replica::{self, Environment};
 use tempfile::TempDir;
-use tokio::sync::oneshot;
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::ops::OpsPort;
-use crate::session::Session;
-use crate::tenants::{Door, Nobody, Tenant, Tenants};
 
 /// Ends a wait without hope. However slow a machine is, nothing here takes this long.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
@@ -503,4 +508,173 @@ where
         }
     };
     timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("{what} did not happen in time"))
+}
+
+// A session of appends, as a client has it.
+
+pub(crate) struct Session {
+    pub(crate) requests: mpsc::Sender<pb::AppendRequest>,
+    pub(crate) answers: Streaming<pb::AppendResponse>,
+}
+
+impl Session {
+    pub(crate) async fn open(calls: &mut WriterClient<Channel>) -> Self {
+        let (requests, received) = mpsc::channel(1024);
+        let answers = calls.append(ReceiverStream::new(received)).await.unwrap().into_inner();
+        Self { requests, answers }
+    }
+
+    pub(crate) async fn append(
+        &mut self,
+        request: pb::AppendRequest,
+    ) -> Result<pb::Appended, Refusal> {
+        self.send(request).await;
+        self.answer().await
+    }
+
+    pub(crate) async fn send(&mut self, request: pb::AppendRequest) {
+        self.requests.send(request).await.unwrap();
+    }
+
+    pub(crate) async fn answer(&mut self) -> Result<pb::Appended, Refusal> {
+        let answer = timeout(DEADLINE, self.answers.message()).await.expect("an answer comes");
+        match answer.unwrap().expect("the session goes on").answer.unwrap() {
+            Answer::Appended(appended) => Ok(appended),
+            Answer::Refused(refusal) => Err(refusal),
+        }
+    }
+}
+
+// Callers with identities: connections in memory, each of which says who is at its other end.
+
+/// Bytes on their way in one direction of a connection.
+const PIPE_BYTES: usize = 1 << 16;
+
+type Knock = (DuplexStream, Option<SpiffeId>);
+
+/// The operator of these tests' trust domain.
+pub(crate) const OPERATOR: &str = "spiffe://td/operator";
+
+/// Opens connections to one replica.
+pub(crate) struct Tenants {
+    writer: mpsc::Sender<Knock>,
+    admin: mpsc::Sender<Knock>,
+}
+
+/// One of them, on its own connections.
+#[derive(Clone)]
+pub(crate) struct Tenant {
+    pub(crate) calls: WriterClient<Channel>,
+    pub(crate) admin: AdminClient<Channel>,
+}
+
+impl Tenants {
+    /// With what the doors of both ports are made of.
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Knock>, mpsc::Receiver<Knock>) {
+        let (writer, writers) = mpsc::channel(16);
+        let (admin, admins) = mpsc::channel(16);
+        (Self { writer, admin }, writers, admins)
+    }
+
+    /// Somebody with this identity.
+    pub(crate) fn tenant(&self, identity: &str) -> Tenant {
+        self.connect(Some(&identity.parse().unwrap()))
+    }
+
+    /// Somebody without TLS.
+    pub(crate) fn local(&self) -> Tenant {
+        self.connect(None)
+    }
+
+    /// Opens connections without TLS to the `Writer` service.
+    pub(crate) fn writer_connector(&self) -> Arc<dyn Connect> {
+        Arc::new(Pipe { door: self.writer.clone(), identity: None })
+    }
+
+    fn connect(&self, identity: Option<&SpiffeId>) -> Tenant {
+        let to = |door: &mpsc::Sender<Knock>| {
+            let connect = Pipe { door: door.clone(), identity: identity.cloned() };
+            channel(Arc::new(connect), "in-memory:1").unwrap()
+        };
+        Tenant {
+            calls: WriterClient::new(to(&self.writer)),
+            admin: AdminClient::new(to(&self.admin)),
+        }
+    }
+}
+
+/// What takes connections in memory, and what opens them without an identity.
+pub(crate) fn pipes() -> (Door, Arc<dyn Connect>) {
+    let (door, knocks) = mpsc::channel(16);
+    (Door::new(Box::new(Nobody), knocks), Arc::new(Pipe { door, identity: None }))
+}
+
+struct Pipe {
+    door: mpsc::Sender<Knock>,
+    identity: Option<SpiffeId>,
+}
+
+#[tonic::async_trait]
+impl Connect for Pipe {
+    async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
+        let (here, there) = duplex(PIPE_BYTES);
+        let knock = (there, self.identity.clone());
+        self.door.send(knock).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        Ok(Box::new(here))
+    }
+}
+
+/// Takes connections of sockets and those in memory.
+pub(crate) struct Door {
+    sockets: Box<dyn Accept>,
+    pipes: Mutex<mpsc::Receiver<Knock>>,
+}
+
+impl Door {
+    pub(crate) fn new(sockets: Box<dyn Accept>, pipes: mpsc::Receiver<Knock>) -> Self {
+        Self { sockets, pipes: Mutex::new(pipes) }
+    }
+}
+
+#[tonic::async_trait]
+impl Accept for Door {
+    async fn accept(&self) -> io::Result<Accepted> {
+        let mut pipes = self.pipes.lock().await;
+        tokio::select! {
+            accepted = self.sockets.accept() => accepted,
+            Some((io, identity)) = pipes.recv() => {
+                let peer = Peer { address: "in memory".to_owned(), identity, ..Peer::default() };
+                Ok(Accepted::new(Box::new(io), peer))
+            }
+        }
+    }
+}
+
+/// Takes no connection.
+pub(crate) struct Nobody;
+
+#[tonic::async_trait]
+impl Accept for Nobody {
+    async fn accept(&self) -> io::Result<Accepted> {
+        std::future::pending().await
+    }
+}
+
+// TLS directories for the real program and for its clients.
+
+/// TLS directories of a Writer and of a user.
+pub(crate) fn certificates(folder: &Folder) -> [PathBuf; 2] {
+    let life = Duration::from_secs(3600);
+    let authority = Authority::generate("td", 2 * life, &SystemClock).unwrap();
+    let issue = |name: &str, identity, usage| {
+        let ip_addresses = vec![Ipv4Addr::LOCALHOST.into()];
+        let request = Request { identity, usage, dns_names: vec![], ip_addresses, life };
+        let issued = authority.issue(&request, &SystemClock).unwrap();
+        let path = folder.path().join(name);
+        write_directory(&path, &issued, authority.bundle_pem()).unwrap();
+        path
+    };
+    let writer = SpiffeId::writer("td", "a", "main").unwrap();
+    let user = SpiffeId::service_account("td", "a", "user").unwrap();
+    [issue("tls-writer", writer, Usage::ServerAndClient), issue("tls-user", user, Usage::Client)]
 }

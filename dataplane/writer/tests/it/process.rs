@@ -1,0 +1,742 @@
+//! Starts that must not succeed, and ends: the exit code and the one line that says what to do.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead, BufReader, Read};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::{FileExt, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::admin_client::AdminClient;
+use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_protocol::pb::v1::attach_request::Message as ToWriter;
+use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
+use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_protocol::pb::v1::{DataState, Reason};
+use pyramid_protocol::{SpiffeId, SystemClock, SystemEntropy};
+use pyramid_storage::Keks;
+use pyramid_tls::authority::{Issued, Request, Usage};
+use pyramid_tls::{Authority, Tls, write_directory};
+use pyramid_writer::log::disk::SimDisk;
+use pyramid_writer::replica::Environment;
+use tokio::io::AsyncBufReadExt as _;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use crate::harness::{
+    CLUSTER, DEADLINE, Folder, POLL_INTERVAL, PROGRAM_SEGMENTS, Session, Writer, append,
+    certificates, eventually, offsets, read, subscription, values,
+};
+use crate::ops::{OpsPort, get};
+
+/// The real program.
+fn program(folder: &Path, flags: &[&str]) -> Command {
+    let path = |name: &str| folder.join(name).display().to_string();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
+    command.args(["--data-dir", &path("data"), "--kek-file", &path("kek")]);
+    if !flags.contains(&"--object-store") {
+        command.args(["--object-store", &format!("file:{}", path("objects"))]);
+    }
+    command.args(["--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
+    command.args(["--ops-listen", "127.0.0.1:0"]);
+    command.args(PROGRAM_SEGMENTS).args(["--log", "off"]);
+    command.args(flags).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// Exit code and what it printed, for a program that ends by itself.
+async fn ends(mut command: Command) -> (Option<i32>, String) {
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    assert_eq!(output.stdout, b"", "it was never ready");
+    (output.status.code(), String::from_utf8(output.stderr).unwrap())
+}
+
+fn line(text: impl std::fmt::Display) -> String {
+    format!("pyramid-writer: {text}\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_keys_nothing_starts() {
+    let folder = Folder::new();
+    let kek = folder.path().join("kek");
+    fs::remove_file(&kek).unwrap();
+    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let expected = line(format_args!(
+        "--kek-file {0}: read the key file {0}; nothing is stored without encryption, so name a \
+         file with at least one line \"id = 64 hexadecimal digits\", or a directory with a key of 32 \
+         bytes in the file \"1\": No such file or directory (os error 2)",
+        kek.display()
+    ));
+    assert_eq!((code, printed), (Some(78), expected));
+    assert!(!folder.path().join("data").join("identity").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_of_another_cluster_are_refused_at_the_start() {
+    let folder = Folder::new();
+    let kek = folder.path().join("kek");
+    let right = fs::read(&kek).unwrap();
+    let mut writer = folder.found(&[]).await;
+    writer.put_stream("a").await;
+    writer.append("a", &["x"]).await;
+    writer.stop().await;
+    for id in ["kek-1", "another"] {
+        fs::write(&kek, Keks::generate(id, &SystemEntropy).as_bytes()).unwrap();
+        let error = folder.try_start(&[]).await.map(|_| ()).unwrap_err();
+        assert_eq!(error.exit_code(), 78);
+        assert_eq!(error.to_string(), format!("--kek-file {}", kek.display()));
+    }
+    // A newer key besides the old one is how keys are changed.
+    let newer = Keks::generate("kek-2", &SystemEntropy);
+    fs::write(&kek, [&right[..], newer.as_bytes()].concat()).unwrap();
+    let mut writer = folder.start(&[]).await;
+    assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
+    writer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_has_one_process() {
+    let folder = Folder::new();
+    let writer = folder.found(&[]).await;
+    let error = folder.try_start(&[]).await.map(|_| ()).unwrap_err();
+    assert_eq!(error.exit_code(), 73);
+    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let expected = line(
+        "open the data directory: the data directory is in use by another process; stop that one \
+         first, or give this one a directory of its own",
+    );
+    assert_eq!((code, printed), (Some(73), expected));
+    writer.stop().await;
+    folder.start(&[]).await.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_no_object_store_is_named() {
+    let folder = Folder::new();
+    for url in ["gs://bucket", "file:"] {
+        let (code, printed) = ends(program(folder.path(), &["--object-store", url])).await;
+        let expected = line(format_args!(
+            "--object-store {url}: give file:DIR with a directory for the objects, or s3://BUCKET"
+        ));
+        assert_eq!((code, printed), (Some(78), expected));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clients_certificate_is_none_for_a_writer() {
+    let folder = Folder::new();
+    let [writer, user] = certificates(&folder);
+    let (code, printed) = ends(program(folder.path(), &["--tls", user.to_str().unwrap()])).await;
+    let expected = line(format_args!(
+        "--tls {0}: {0}: tls.crt of spiffe://td/ns/a/sa/user is not that of a Writer that serves; \
+         give the Writer's own directory",
+        user.display()
+    ));
+    assert_eq!((code, printed), (Some(78), expected));
+    folder.start(&["--tls", writer.to_str().unwrap()]).await.stop().await;
+}
+
+/// A stopped replica whose log has a block of 4 KiB for each of ten appends at its end.
+async fn stopped() -> Folder {
+    let folder = Folder::new();
+    let mut writer = folder.found(&PROGRAM_SEGMENTS).await;
+    writer.put_stream("a").await;
+    for _ in 0..10 {
+        writer.append("a", &[&"x".repeat(3_000)]).await;
+    }
+    writer.stop().await;
+    folder
+}
+
+fn segment(folder: &Folder) -> File {
+    let path = folder.path().join("data/wal/0000000000000000.wal");
+    File::options().read(true).write(true).open(path).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_of_what_was_acknowledged_is_quarantined() {
+    let folder = stopped().await;
+    let segment = segment(&folder);
+    // In the middle of the records of one of the appends.
+    let mut bytes = vec![0; 1 << 20];
+    segment.read_exact_at(&mut bytes, 0).unwrap();
+    let at = bytes.windows(1_000).position(|run| run == [b'x'; 1_000]).unwrap() + 500;
+    segment.write_all_at(b"y", at as u64).unwrap();
+    let (code, printed) = ends(program(folder.path(), &[])).await;
+    assert_eq!(code, Some(75));
+    let begin = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
+    let end = "the files were left as they are; replace this replica, or restore the volume if it is \
+               the only one\n";
+    assert!(printed.starts_with(begin) && printed.ends_with(end), "{printed}");
+    assert_eq!(printed.lines().count(), 1, "{printed}");
+    let mut after = vec![0; 1 << 20];
+    segment.read_exact_at(&mut after, 0).unwrap();
+    bytes[at] = b'y';
+    assert!(bytes == after, "the files were left as they are");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_of_another_replica_is_refused() {
+    let (folder, other) = (stopped().await, stopped().await);
+    let wal = |folder: &Folder| folder.path().join("data/wal/0000000000000000.wal");
+    fs::copy(wal(&other), wal(&folder)).unwrap();
+    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let expected = line(
+        "open the write-ahead log: wal/0000000000000000.wal belongs to another replica; mount the \
+         volume that belongs to this one",
+    );
+    assert_eq!((code, printed), (Some(76), expected));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_an_older_format_is_refused() {
+    let folder = stopped().await;
+    let path = folder.path().join("data/identity");
+    let mut identity = fs::read(&path).unwrap();
+    identity[8] = 1;
+    let checksum = crc32c::crc32c(&identity[..72]);
+    identity[72..76].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&path, &identity).unwrap();
+    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let expected = line(
+        "open the data directory: the data directory has format 1, and this program reads format 3; \
+         start the version that wrote it; only a new cluster can begin with an empty directory",
+    );
+    assert_eq!((code, printed), (Some(78), expected));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_that_fails_ends_the_replica_and_no_acknowledged_record() {
+    let folder = Folder::new();
+    let disk = SimDisk::new();
+    let on = |disk: &SimDisk| {
+        let disk = Arc::new(disk.clone());
+        move |parts: &mut Environment| parts.disk = disk
+    };
+    let mut writer = folder.try_start_with(folder.config(&[]), on(&disk)).await.unwrap();
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    let mut session = writer.session().await;
+    assert_eq!(offsets(session.append(append("a", &["kept"])).await), (0, 1));
+    // Several, because an idle block may be written between this look and the first fault.
+    let next = disk.operations();
+    for operation in next..next + 100 {
+        disk.fail_at(operation, io::ErrorKind::Other);
+    }
+    // The next block fails: that of an append, or the idle one before it.
+    let mut acknowledged = 1;
+    let requests = async { while session.requests.send(append("a", &["x"])).await.is_ok() {} };
+    let answers = async {
+        while let Ok(Some(answer)) = session.answers.message().await {
+            match answer.answer.unwrap() {
+                Answer::Appended(_) => acknowledged += 1,
+                Answer::Refused(refusal) => assert_ne!(refusal.reason(), Reason::Invalid),
+            }
+        }
+    };
+    tokio::select! {
+        () = answers => {}
+        () = requests => {}
+    }
+    let error = writer.ended().await.unwrap_err();
+    assert_eq!(error.exit_code(), 74, "{error:?}");
+    assert!(disk.failures_hit() >= 1);
+
+    let disk = disk.after_power_cut(|_| false);
+    let mut writer = folder.try_start_with(folder.config(&[]), on(&disk)).await.unwrap();
+    let kept = writer.values("a", 0).await;
+    assert!(kept.len() >= acknowledged, "{acknowledged} were acknowledged, {} kept", kept.len());
+    assert_eq!(kept[0], (0, "kept".to_owned()));
+    writer.stop().await;
+}
+
+/// Ends the program with the test, whatever becomes of the test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // It has ended already when the test went well.
+        self.0.kill().unwrap_or_default();
+        self.0.wait().map(|_| ()).unwrap_or_default();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_stops_the_program_cleanly_and_nothing_is_lost() {
+    let folder = stopped().await;
+    let mut running = Running(program(folder.path(), &[]).spawn().unwrap());
+    let mut out = BufReader::new(running.0.stdout.take().unwrap());
+    let mut err = running.0.stderr.take().unwrap();
+    let id = running.0.id().to_string();
+    let ended = tokio::task::spawn_blocking(move || {
+        let mut ready = String::new();
+        out.read_line(&mut ready).unwrap();
+        assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+        let code = running.0.wait().unwrap().code();
+        let (mut rest, mut errors) = (String::new(), String::new());
+        out.read_to_string(&mut rest).unwrap();
+        err.read_to_string(&mut errors).unwrap();
+        (ready, code, rest + &errors)
+    });
+    let (ready, code, printed) = ended.await.unwrap();
+    assert!(ready.starts_with("ready writer=127.0.0.1:"), "{ready}");
+    assert!(ready.contains(" admin=127.0.0.1:"), "{ready}");
+    assert_eq!((code, printed.as_str()), (Some(0), ""));
+    let mut writer = folder.start(&PROGRAM_SEGMENTS).await;
+    assert_eq!(writer.info("a").await.next_offset, 10);
+    let info = writer.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
+    assert_eq!(info.data_state(), DataState::Member);
+    writer.stop().await;
+}
+
+// The real program as a pod runs it: keys and certificates mounted as Secrets, TLS on both ports,
+// founded by the operator, stopped by a signal.
+
+/// A mounted Secret, as the kubelet makes it and changes it.
+struct Secret {
+    path: PathBuf,
+    version: u32,
+}
+
+impl Secret {
+    fn mount(path: PathBuf, files: &[(&str, &[u8])]) -> Self {
+        fs::create_dir(&path).unwrap();
+        let mut secret = Self { path, version: 0 };
+        secret.change(files);
+        secret
+    }
+
+    fn change(&mut self, files: &[(&str, &[u8])]) {
+        self.version += 1;
+        let version = format!("..2026_11_25.{}", self.version);
+        let target = self.path.join(&version);
+        fs::create_dir(&target).unwrap();
+        for (name, content) in files {
+            let file = target.join(name);
+            fs::write(&file, content).unwrap();
+            fs::set_permissions(&file, Permissions::from_mode(0o440)).unwrap();
+        }
+        let next = self.path.join("..data_tmp");
+        symlink(&version, &next).unwrap();
+        fs::rename(&next, self.path.join("..data")).unwrap();
+        for (name, _) in files {
+            let shown = self.path.join(name);
+            if !shown.exists() {
+                symlink(Path::new("..data").join(name), shown).unwrap();
+            }
+        }
+    }
+}
+
+struct Pod {
+    child: tokio::process::Child,
+    authority: Authority,
+    tls: Secret,
+    admin: AdminClient<Channel>,
+    user: WriterClient<Channel>,
+    /// On a connection of its own: answers on their way are lost when a connection ends while its client
+    /// still sends.
+    appender: WriterClient<Channel>,
+    ops: OpsPort,
+}
+
+fn issue(authority: &Authority, identity: SpiffeId, usage: Usage) -> Issued {
+    let ip_addresses = vec![Ipv4Addr::LOCALHOST.into()];
+    let life = Duration::from_secs(3600);
+    let request = Request { identity, usage, dns_names: vec![], ip_addresses, life };
+    authority.issue(&request, &SystemClock).unwrap()
+}
+
+fn of_writer(authority: &Authority) -> Issued {
+    let identity = SpiffeId::writer("td", "a", "main").unwrap();
+    issue(authority, identity, Usage::ServerAndClient)
+}
+
+fn files<'a>(issued: &'a Issued, authority: &'a Authority) -> [(&'static str, &'a [u8]); 3] {
+    [
+        ("tls.key", issued.key_pem.as_bytes()),
+        ("tls.crt", issued.chain_pem.as_bytes()),
+        ("ca.crt", authority.bundle_pem().as_bytes()),
+    ]
+}
+
+/// A connection as somebody.
+fn connect(folder: &Folder, authority: &Authority, identity: SpiffeId, address: &str) -> Channel {
+    let name = identity.as_str().replace('/', "-");
+    let directory = folder.path().join(name);
+    let issued = issue(authority, identity, Usage::Client);
+    write_directory(&directory, &issued, authority.bundle_pem()).unwrap();
+    let tls = Tls::open(&directory, Arc::new(SystemClock)).unwrap();
+    channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address).unwrap()
+}
+
+impl Pod {
+    async fn start(folder: &Folder) -> Self {
+        let life = Duration::from_secs(7200);
+        let authority = Authority::generate("td", life, &SystemClock).unwrap();
+        let path = |name: &str| folder.path().join(name);
+        let tls = Secret::mount(path("tls"), &files(&of_writer(&authority), &authority));
+        let keks = Secret::mount(path("keks"), &[("1", &[1; 32]), ("2", &[2; 32])]);
+        let flag = |name: &str, value: &Path| format!("--{name}={}", value.display());
+        let mut child = tokio::process::Command::new(env!("CARGO_BIN_EXE_pyramid-writer"))
+            .arg(flag("data-dir", &path("data")))
+            .arg(flag("kek-file", &keks.path))
+            .arg(flag("tls", &tls.path))
+            .arg(format!("--object-store=file:{}", path("objects").display()))
+            .args(["--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0"])
+            .args(["--ops-listen=127.0.0.1:0", "--segment-bytes=16777216", "--log=off"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap()).lines();
+        let ready = timeout(DEADLINE, lines.next_line()).await.expect("it is ready in time");
+        let ready = ready.unwrap().expect("it says where it listens");
+        let address = |key: &str| -> String {
+            let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
+            found.unwrap_or_else(|| panic!("{key} in {ready}")).to_owned()
+        };
+        let operator = SpiffeId::operator("td").unwrap();
+        let user = SpiffeId::service_account("td", "a", "user").unwrap();
+        let admin = connect(folder, &authority, operator, &address("admin="));
+        let user = connect(folder, &authority, user, &address("writer="));
+        let appender = SpiffeId::service_account("td", "a", "appender").unwrap();
+        let appender = connect(folder, &authority, appender, &address("writer="));
+        Self {
+            child,
+            tls,
+            admin: AdminClient::new(admin),
+            user: WriterClient::new(user),
+            appender: WriterClient::new(appender),
+            ops: OpsPort::tcp(address("ops=")),
+            authority,
+        }
+    }
+
+    async fn info(&mut self) -> pb::GetInfoResponse {
+        self.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
+    }
+
+    /// Started, alive, ready.
+    async fn probes(&self) -> [u16; 3] {
+        let mut statuses = [0; 3];
+        for (status, path) in statuses.iter_mut().zip(["/startupz", "/healthz", "/readyz"]) {
+            *status = get(&self.ops, path).await.unwrap().0;
+        }
+        statuses
+    }
+
+    /// Founds it, with a stream and a subscription for every service account of a namespace.
+    async fn found(&mut self) {
+        let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
+        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
+        self.admin.bootstrap(request).await.unwrap();
+        let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
+        let rights =
+            pb::StreamRights { appenders: every(), readers: every(), ..Default::default() };
+        let stream = pb::PutStream {
+            object: Some(pb::ObjectRef { uid: "u".into(), generation: 1, ..Default::default() }),
+            name: "orders".into(),
+            rights: Some(rights),
+            ..Default::default()
+        };
+        let put = pb::PutStreamsRequest { cluster_id: cluster_id.clone(), streams: vec![stream] };
+        self.admin.put_streams(put).await.unwrap();
+        let subscription =
+            pb::PutSubscription { service_accounts: every(), ..subscription("s", 1, &["orders"]) };
+        let put = pb::PutSubscriptionsRequest { cluster_id, subscriptions: vec![subscription] };
+        let put = self.admin.put_subscriptions(put).await.unwrap().into_inner();
+        assert_eq!(put.results[0].refused, None);
+    }
+
+    /// Its exit code after the signal of Kubernetes.
+    async fn terminate(&mut self) -> Option<i32> {
+        let id = self.child.id().expect("it runs").to_string();
+        let sent =
+            tokio::process::Command::new("kill").args(["-TERM", &id]).status().await.unwrap();
+        assert!(sent.success());
+        let ended: io::Result<_> =
+            timeout(DEADLINE, self.child.wait()).await.expect("it ends in time");
+        ended.unwrap().code()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_waits_to_be_founded_and_takes_new_certificates() {
+    let folder = Folder::new();
+    let mut pod = Pod::start(&folder).await;
+    let empty = pod.info().await;
+    assert_eq!((empty.data_state(), empty.cluster_id.len()), (DataState::Empty, 0));
+    assert_eq!(pod.probes().await, [200, 200, 503], "not to be restarted, and not to be used");
+    assert_eq!(empty.trust_bundle_sha256.len(), 64);
+    let stranger = pb::GetStreamRequest { stream: "orders".into(), min_next_offset: None };
+    let early = pod.user.get_stream(stranger).await.unwrap_err();
+    assert_eq!(pb::Refusal::from_status(&early).reason(), Reason::Unavailable);
+
+    pod.found().await;
+    let member = pod.info().await;
+    assert_eq!((member.data_state(), member.leader), (DataState::Member, true));
+    eventually("it is ready", || async { (pod.probes().await == [200; 3]).then_some(()) }).await;
+    let mut session = Session::open(&mut pod.user).await;
+    assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
+
+    let renewed = of_writer(&pod.authority);
+    pod.tls.change(&files(&renewed, &pod.authority));
+    let before = member.serving_certificate_serial;
+    let renewing = async {
+        loop {
+            let info = pod.info().await;
+            if info.serving_certificate_serial != before {
+                return info.trust_bundle_sha256;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let bundle = timeout(DEADLINE, renewing).await.expect("the new certificate is taken");
+    assert_eq!(bundle, member.trust_bundle_sha256);
+    assert_eq!(offsets(session.append(append("orders", &["y"])).await), (1, 2), "no restart");
+    assert_eq!(pod.terminate().await, Some(0));
+}
+
+/// Appends one after the other until the Writer ends the session; how many it has answered, with one
+/// before.
+async fn append_to_the_end(session: &mut Session) -> u64 {
+    let mut answered = 1;
+    let Session { requests, answers } = session;
+    let appending = async { while requests.send(append("orders", &["y"])).await.is_ok() {} };
+    let answering = async {
+        while let Ok(Some(answer)) = answers.message().await {
+            match answer.answer.unwrap() {
+                Answer::Appended(appended) => {
+                    assert_eq!(appended.first_offset, Some(answered));
+                    answered += 1;
+                }
+                Answer::Refused(refusal) => {
+                    // An append without a producer that may be written is not sent again.
+                    let has_no_effect = refusal.effect() == pb::Effect::NoEffect;
+                    assert_eq!(refusal.retry, has_no_effect, "{refusal:?}");
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = answering => {}
+        () = async { appending.await; std::future::pending().await } => {}
+    }
+    answered
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_that_is_told_to_stop_answers_what_is_open_and_ends() {
+    let folder = Folder::new();
+    let mut pod = Pod::start(&folder).await;
+    pod.found().await;
+    let mut session = Session::open(&mut pod.appender).await;
+    assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
+    let watched = pb::WatchRequest { streams: vec!["orders".into()] };
+    let mut watch = pod.user.watch(watched).await.unwrap().into_inner();
+    assert!(watch.message().await.unwrap().is_some());
+    let follow = pb::ReadRequest { follow: true, ..read("orders", 0) };
+    let mut items = pod.user.read(follow).await.unwrap().into_inner();
+    assert!(items.message().await.unwrap().is_some());
+    let (to, requests) = mpsc::channel(1);
+    let hello = pb::AttachHello { subscription: "s".into(), ..Default::default() };
+    to.send(pb::AttachRequest { message: Some(ToWriter::Hello(hello)) }).await.unwrap();
+    let attached = pod.user.attach(ReceiverStream::new(requests)).await.unwrap();
+    let mut attached = attached.into_inner();
+    assert!(attached.message().await.unwrap().is_some());
+    let mut stats = pod.admin.watch_stats(pb::WatchStatsRequest::default()).await.unwrap();
+    assert!(stats.get_mut().message().await.unwrap().is_some());
+
+    // Nobody closes anything: each call gets its last word from the Writer. All at once, because it
+    // does not wait for those who do not listen.
+    let followed = async {
+        let mut refused = None;
+        while let Some(item) = items.message().await.unwrap() {
+            if let Item::Refused(refusal) = item.item.unwrap() {
+                refused = Some((refusal.reason(), refusal.retry));
+            }
+        }
+        refused
+    };
+    let assigned = async {
+        let mut refused = None;
+        while let Some(told) = attached.message().await.unwrap() {
+            if let FromWriter::Refused(refusal) = told.message.unwrap() {
+                refused = Some((refusal.reason(), refusal.retry));
+            }
+        }
+        refused
+    };
+    let watched = async { while watch.message().await.unwrap().is_some() {} };
+    let (code, answered, followed, assigned, ()) =
+        tokio::join!(pod.terminate(), append_to_the_end(&mut session), followed, assigned, watched);
+    assert_eq!([followed, assigned], [Some((Reason::Unavailable, true)); 2]);
+    assert_eq!(code, Some(0));
+    crate::tell(&format!("{answered} appends were answered before the end"));
+    drop((to, stats));
+
+    // All that was acknowledged is there.
+    let keks = format!("1 = {}\n2 = {}\n", "01".repeat(32), "02".repeat(32));
+    fs::write(folder.path().join("kek"), keks).unwrap();
+    let mut writer = folder.start(&PROGRAM_SEGMENTS).await;
+    assert!(writer.info("orders").await.next_offset >= answered);
+    writer.stop().await;
+}
+
+// What the program logs at the finest level: much, and never a secret.
+
+const MARKER: &str = "the secret of this record";
+
+/// Ends the program with the test, whatever becomes of the test.
+struct Program(Child);
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        // Nothing is lost by a kill, and there is nobody to tell that it has ended already.
+        self.0.kill().unwrap_or_default();
+        self.0.wait().map(|_| ()).unwrap_or_default();
+    }
+}
+
+/// The real program, which logs everything into a file.
+async fn start(folder: &Folder, format: &str) -> (Program, Writer) {
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
+    command.args(["--data-dir", &path("data"), "--kek-file", &path("kek")]);
+    command.args(["--object-store", &format!("file:{}", path("objects"))]);
+    for port in ["--listen", "--admin-listen", "--ops-listen"] {
+        command.args([port, "127.0.0.1:0"]);
+    }
+    command.args(["--segment-bytes", "16777216", "--log", "trace", "--log-format", format]);
+    let log = File::create(folder.path().join("log")).unwrap();
+    let mut program = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+    let out = program.stdout.take().unwrap();
+    let program = Program(program);
+    let ready = tokio::task::spawn_blocking(move || {
+        let mut ready = String::new();
+        BufReader::new(out).read_line(&mut ready).unwrap();
+        ready
+    });
+    let ready = ready.await.unwrap();
+    let address = |name: &str| {
+        let named = ready.split_whitespace().find_map(|word| word.strip_prefix(name));
+        named.unwrap_or_else(|| panic!("{name} in {ready:?}")).to_owned()
+    };
+    let connect = |name: &str| channel(Arc::new(TcpConnect), &address(name)).unwrap();
+    let writer = Writer {
+        address: address("writer="),
+        calls: WriterClient::new(connect("writer=")),
+        admin: AdminClient::new(connect("admin=")),
+        ops: OpsPort::tcp(address("ops=")),
+        #[expect(clippy::disallowed_methods, reason = "it has nothing to do")]
+        running: tokio::spawn(async { Ok(()) }),
+        shutdown: CancellationToken::new(),
+    };
+    (program, writer)
+}
+
+/// Ways in which bytes are shown.
+fn forms(secret: &[u8]) -> [String; 5] {
+    let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+    let listed = format!("{secret:?}");
+    // A part of the list shows inside of a longer one.
+    let listed = listed.trim_matches(['[', ']']).to_owned();
+    let escaped = format!("{:?}", bytes::Bytes::copy_from_slice(secret));
+    let escaped = escaped.trim_start_matches("b\"").trim_end_matches('"').to_owned();
+    [hex.clone(), hex.to_uppercase(), listed, escaped, base64(secret)]
+}
+
+fn base64(secret: &[u8]) -> String {
+    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let whole = secret.chunks_exact(3).flat_map(|three| {
+        let bits = three.iter().fold(0, |bits, byte| bits << 8 | usize::from(*byte));
+        [18, 12, 6, 0].map(|shift| char::from(DIGITS[bits >> shift & 63]))
+    });
+    whole.collect()
+}
+
+#[test]
+fn bytes_are_found_in_each_form() {
+    let forms = forms(b"\x00\xffAB");
+    assert_eq!(forms, ["00ff4142", "00FF4142", "0, 255, 65, 66", "\\0\\xffAB", "AP9B"]);
+}
+
+/// One run that founds, ships, serves places and records, and meets a store that fails; what it has
+/// logged, and the secrets that it had in its hands.
+async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
+    let folder = Folder::new();
+    let (program, mut writer) = start(&folder, format).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    writer.append("a", &[MARKER, "x"]).await;
+    writer.seal("a").await;
+    let items = writer.read(pb::ReadRequest { want_locations: true, ..read("a", 0) }).await;
+    let location = items.iter().find_map(|item| match item {
+        Item::Chunk(location) => Some(location.clone()),
+        Item::Start(_)
+        | Item::Batches(_)
+        | Item::CaughtUp(_)
+        | Item::Moved(_)
+        | Item::Refused(_) => None,
+    });
+    let location = location.expect("the chunk's place");
+    let items = writer.read(read("a", 0)).await;
+    assert_eq!(items.iter().flat_map(values).count(), 2);
+    writer.session().await.append(append("missing", &[MARKER])).await.unwrap_err();
+
+    // The directory is gone, and a file has its name.
+    let objects = folder.path().join("objects");
+    fs::rename(&objects, folder.path().join("elsewhere")).unwrap();
+    fs::write(&objects, "").unwrap();
+    writer.append("a", &[MARKER]).await;
+    writer.seal_only("a").await;
+    let log = || fs::read_to_string(folder.path().join("log")).unwrap();
+    eventually("a failed upload is logged", || async {
+        log().contains("a chunk was not shipped").then_some(())
+    })
+    .await;
+    drop(program);
+
+    let kek = fs::read_to_string(folder.path().join("kek")).unwrap();
+    let kek = kek.rsplit('=').next().unwrap().trim();
+    let kek: Vec<u8> = (0..kek.len() / 2)
+        .map(|place| u8::from_str_radix(&kek[2 * place..2 * place + 2], 16).unwrap())
+        .collect();
+    let mut secrets = Vec::new();
+    let held: [(&str, &[u8]); 4] = [
+        ("a record", MARKER.as_bytes()),
+        ("a chunk's encryption key", &location.encryption_key),
+        ("a chunk's tag key", &location.mac_key),
+        ("the KEK", &kek),
+    ];
+    for (name, secret) in held {
+        assert!(secret.len() >= 25, "{name}");
+        secrets.extend(forms(secret).map(|form| (name, form)));
+    }
+    (log(), secrets)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_level_logs_a_record_or_a_key() {
+    for format in ["text", "json"] {
+        let (log, secrets) = run(format).await;
+        for (name, secret) in &secrets {
+            assert!(!log.contains(secret), "{name} is logged as {secret}");
+        }
+        // The search would have found what is logged: its steps, and bytes in a list.
+        assert!(log.lines().count() > 200, "{}", log.lines().count());
+        for shown in ["shipped a chunk", "opened the write-ahead log", "TRACE"] {
+            assert!(log.contains(shown), "{shown} is not logged");
+        }
+    }
+}
