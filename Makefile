@@ -134,7 +134,7 @@ torture: build examples tools ## run the crash tests with their full numbers, su
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \
 		PYRAMID_REPLAY_BYTES=1073741824 \
 		$(CARGO) test --workspace --locked --no-fail-fast --lib --test it --test process --test s3 -- \
-		wal:: state::model kill:: moments:: power:: full:: overload:: languages:: replay::
+		wal:: state::model kill:: crash_points:: disk:: overload:: languages:: replay::
 
 tools: $(WEED) ## install the programs that suites need
 	@mkdir -p .tools

@@ -14,7 +14,6 @@
 
 pub mod check;
 pub mod cluster;
-mod command;
 pub mod counting_proxy;
 pub mod fault_proxy;
 pub mod figures;

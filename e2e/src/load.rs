@@ -1,33 +1,38 @@
 //! Appenders: they append until told to stop, through every crash, and record each attempt.
-
-mod door;
-mod progress;
+//!
+//! The service that appends and reads go through: the Writer's own, or that of a pusher.
+//!
+//! What all appenders share: how much may be sent, and what came of it.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_protocol::Records;
+use pyramid_protocol::net::{Connect, channel};
 use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     self as pb, AppendRequest, AppendResponse, Effect, GetStreamRequest, InitProducerRequest,
     Reason, Record, Refusal,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 
-use self::door::{Client, why};
-pub use self::door::{Door, Service};
-pub use self::progress::{Load, PROGRESS_TIMEOUT};
-use crate::history::{Call, Outcome, Producer, record_body};
+use crate::history::{Call, Outcome, Producer, Recorder, record_body};
 
 /// An answer takes at most so long; then the connection is given up.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -451,3 +456,159 @@ enum Next {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Wrong(String);
+
+/// The service that an appender or reader calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    Writer,
+    /// That of the pusher, for its application.
+    Local,
+}
+
+/// Where an appender or reader connects.
+#[derive(Clone)]
+pub struct Door {
+    pub service: Service,
+    pub connect: Arc<dyn Connect>,
+    /// `host:port`
+    pub address: String,
+}
+
+impl Door {
+    /// A channel that connects at its first call and again after each loss.
+    ///
+    /// # Errors
+    /// The address is none.
+    pub fn open(&self) -> anyhow::Result<Channel> {
+        Ok(channel(Arc::clone(&self.connect), &self.address)?)
+    }
+}
+
+/// The calls of an appender, through either door.
+enum Client {
+    Writer(WriterClient<Channel>),
+    Local(LocalClient<Channel>),
+}
+
+impl Client {
+    fn new(door: &Door) -> anyhow::Result<Self> {
+        Ok(match door.service {
+            Service::Writer => Self::Writer(WriterClient::new(door.open()?)),
+            Service::Local => Self::Local(LocalClient::new(door.open()?)),
+        })
+    }
+
+    async fn append(
+        &self,
+        requests: ReceiverStream<AppendRequest>,
+    ) -> Result<Streaming<AppendResponse>, Status> {
+        Ok(match self {
+            Self::Writer(client) => client.clone().append(requests).await?,
+            Self::Local(client) => client.clone().append(requests).await?,
+        }
+        .into_inner())
+    }
+
+    async fn init_producer(
+        &self,
+        request: InitProducerRequest,
+    ) -> Result<pb::InitProducerResponse, Status> {
+        Ok(match self {
+            Self::Writer(client) => client.clone().init_producer(request).await?,
+            Self::Local(client) => client.clone().init_producer(request).await?,
+        }
+        .into_inner())
+    }
+
+    async fn get_stream(&self, request: GetStreamRequest) -> Result<pb::StreamInfo, Status> {
+        Ok(match self {
+            Self::Writer(client) => client.clone().get_stream(request).await?,
+            Self::Local(client) => client.clone().get_stream(request).await?,
+        }
+        .into_inner())
+    }
+}
+
+/// Why there is no answer. Without the headers of the status, which tell the time of day.
+fn why<T>(lost: Result<Result<T, Status>, Elapsed>) -> String {
+    match lost {
+        Ok(Ok(_)) => "an answer of another kind".to_owned(),
+        Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
+        Err(elapsed) => elapsed.to_string(),
+    }
+}
+
+/// After so long without what it needs, a test is given up. It is no limit for speed: a busy
+/// machine may be many times slower than an idle one.
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How often a wait for acknowledged records checks whether appenders may still send.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What all appenders share.
+#[derive(Debug)]
+pub struct Load {
+    pub recorder: Arc<Recorder>,
+    sizes: Sizes,
+    /// Numbers of records; each is given out once.
+    next_number: AtomicU64,
+    /// Records that may still be sent. It keeps the run at a size that is judged quickly.
+    pub allowance: Semaphore,
+    /// Records that were acknowledged.
+    pub acknowledged: watch::Sender<u64>,
+    /// Appends of producers that were written although their answer was lost. It is known once the
+    /// producer sends them again or is initialized again.
+    pub answers_lost: AtomicU64,
+    /// Appends that were refused because the log had no room.
+    pub refused: watch::Sender<u64>,
+    pub stop: CancellationToken,
+}
+
+impl Load {
+    /// Nothing may be sent yet: add to `allowance`.
+    #[must_use]
+    pub fn new(recorder: Arc<Recorder>, sizes: Sizes) -> Arc<Self> {
+        Arc::new(Self {
+            recorder,
+            sizes,
+            next_number: AtomicU64::new(1),
+            allowance: Semaphore::new(0),
+            acknowledged: watch::Sender::new(0),
+            answers_lost: AtomicU64::new(0),
+            refused: watch::Sender::new(0),
+            stop: CancellationToken::new(),
+        })
+    }
+
+    /// Waits until so many more records are acknowledged. What went into a session that broke never
+    /// is: others may then be sent in its place.
+    ///
+    /// # Errors
+    /// They are not, in time.
+    pub async fn acknowledges(&self, records: u64) -> anyhow::Result<()> {
+        let total = *self.acknowledged.borrow() + records;
+        self.acknowledges_in_total(total).await
+    }
+
+    /// Waits until so many records are acknowledged since the start.
+    ///
+    /// # Errors
+    /// They are not, in time.
+    pub async fn acknowledges_in_total(&self, mark: u64) -> anyhow::Result<()> {
+        let mut acknowledged = self.acknowledged.subscribe();
+        let append_max = self.sizes.records_max as usize;
+        let came = async {
+            while timeout(STALL_TIMEOUT, acknowledged.wait_for(|now| *now >= mark)).await.is_err() {
+                // Appenders that may still send are only slow.
+                if self.allowance.available_permits() < append_max {
+                    let missing = mark.saturating_sub(*self.acknowledged.borrow());
+                    self.allowance.add_permits(usize::try_from(missing)?.max(append_max));
+                }
+            }
+            anyhow::Ok(())
+        };
+        timeout(PROGRESS_TIMEOUT, came)
+            .await
+            .with_context(|| format!("{mark} acknowledged records did not come"))?
+    }
+}

@@ -1,18 +1,21 @@
 //! Real programs as processes: started, killed, started again, and never left behind.
+//!
+//! Programs that run to their end.
 
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -155,7 +158,7 @@ pub struct Process {
 }
 
 /// The standard output of a program, and its log.
-struct Output {
+struct OutputLog {
     lines: BufReader<ChildStdout>,
     log: File,
 }
@@ -188,7 +191,7 @@ impl Recipe {
         Ok(Process { name, child, ready, _output: output.follow() })
     }
 
-    fn launch(&self) -> anyhow::Result<(Child, Output)> {
+    fn launch(&self) -> anyhow::Result<(Child, OutputLog)> {
         let mut log = self.open_log()?;
         writeln!(log, "--- {} {}", self.program.display(), self.arguments.join(" "))?;
         let mut child = Command::new(&self.program)
@@ -200,7 +203,7 @@ impl Recipe {
             .spawn()
             .with_context(|| format!("start {}", self.program.display()))?;
         let stdout = child.stdout.take().context("standard output is a pipe")?;
-        Ok((child, Output { lines: BufReader::new(stdout), log }))
+        Ok((child, OutputLog { lines: BufReader::new(stdout), log }))
     }
 
     fn open_log(&self) -> anyhow::Result<File> {
@@ -216,7 +219,7 @@ impl Recipe {
     }
 }
 
-impl Output {
+impl OutputLog {
     /// Copies lines into the log up to the first one that starts with `ready`, and returns that one.
     async fn wait_for(&mut self, ready: &str) -> anyhow::Result<String> {
         loop {
@@ -379,8 +382,64 @@ pub async fn wait_until(
     timeout(within, asking).await.with_context(|| format!("{what}: not within {within:?}"))?
 }
 
+/// Runs a program; what it wrote to standard output.
+///
+/// # Errors
+/// It is not there, or it failed; the error has what it wrote to standard error.
+pub(crate) async fn run<A: AsRef<OsStr>>(
+    program: impl AsRef<OsStr>,
+    arguments: &[A],
+) -> anyhow::Result<String> {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    said(&mut command, None).await
+}
+
+/// Runs a command with this on its standard input; what it wrote to standard output.
+///
+/// # Errors
+/// It is not there, or it failed; the error has what it wrote to standard error.
+pub(crate) async fn said(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
+    let output = finish(command, input).await?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    if !output.status.success() {
+        let line = line(command);
+        let error = String::from_utf8_lossy(&output.stderr);
+        bail!("{line}: {}\n{}{}", output.status, text.trim_end(), error.trim_end());
+    }
+    Ok(text)
+}
+
+/// Runs a command with this on its standard input, also if it fails.
+///
+/// # Errors
+/// It is not there.
+pub(crate) async fn finish(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
+    let start = format!("start {}", command.as_std().get_program().display());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let Some(input) = input else {
+        return command.stdin(Stdio::null()).output().await.context(start);
+    };
+    let mut child = command.stdin(Stdio::piped()).spawn().context(start)?;
+    let mut pipe = child.stdin.take().context("standard input is a pipe")?;
+    let write = async {
+        // A program that ends before it has read all tells why by itself.
+        drop(pipe.write_all(input.as_bytes()).await);
+        drop(pipe);
+    };
+    let (output, ()) = tokio::join!(child.wait_with_output(), write);
+    Ok(output?)
+}
+
+fn line(command: &Command) -> String {
+    let command = command.as_std();
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn recipe(folder: &Folder, script: &str) -> Recipe {
@@ -478,5 +537,22 @@ mod tests {
         let (one, two) = (free_port().unwrap(), free_port().unwrap());
         assert_ne!(one, two);
         assert!((20_000..30_000).contains(&one), "{one}");
+    }
+
+    #[tokio::test]
+    async fn what_a_program_says_is_given_back_or_told() {
+        let script = "cat; echo done; exit $0";
+        let said = async |code: &str| {
+            said(Command::new("sh").args(["-c", script, code]), Some("word ")).await
+        };
+        assert_eq!(said("0").await.unwrap(), "word done\n");
+        let error = said("3").await.unwrap_err().to_string();
+        assert_eq!(error, format!("sh -c {script} 3: exit status: 3\nword done"));
+    }
+
+    #[tokio::test]
+    async fn a_program_that_is_not_there_is_named() {
+        let error = run::<&str>("no-such-program", &[]).await.unwrap_err().to_string();
+        assert_eq!(error, "start no-such-program");
     }
 }

@@ -10,8 +10,9 @@
 //!   from them; it does not check the signed digest of the payload.
 //! - Conditional puts are atomic.
 //! - What it answered is there after a kill; it does not sync, so a power cut is another matter.
+//!
+//! A private authority and the server's certificate.
 
-mod certificates;
 pub mod signed;
 
 use std::fs::File;
@@ -25,10 +26,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use http::{Method, StatusCode};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio::sync::OnceCell;
 
+use self::signed::Request;
 use crate::process::{DEADLINE, free_port, wait_until};
-use crate::seaweed::signed::Request;
 
 /// What a failed start tells of the log. Unit: bytes.
 const LOG_TAIL_BYTES: usize = 4000;
@@ -148,7 +150,7 @@ impl Seaweed {
         let folder = tempfile::Builder::new().prefix("pyramid-s3-").tempdir()?.keep();
         std::fs::create_dir(folder.join("data"))?;
         std::fs::write(folder.join("identities.json"), identities())?;
-        certificates::write(&folder)?;
+        write_certificates(&folder)?;
         let ports = Ports::free()?;
         let server = Self { folder, ports, buckets: AtomicU32::new(0), keeper: Mutex::new(None) };
         server.start_again().await?;
@@ -378,6 +380,28 @@ pub(crate) fn identities() -> String {
         identity("stranger", Credentials::stranger(), &["Read:another-bucket"]),
     ];
     serde_json::json!({ "identities": identities }).to_string()
+}
+
+/// Writes `ca.crt`, `server.crt` and `server.key` into a folder, and `other-ca.crt` of another
+/// authority that differs in its key alone.
+fn write_certificates(folder: &Path) -> anyhow::Result<()> {
+    let (ca, other) = (KeyPair::generate()?, KeyPair::generate()?);
+    let params = authority()?;
+    std::fs::write(folder.join("ca.crt"), params.self_signed(&ca)?.pem())?;
+    std::fs::write(folder.join("other-ca.crt"), params.self_signed(&other)?.pem())?;
+    let key = KeyPair::generate()?;
+    let server = CertificateParams::new(["127.0.0.1".to_owned(), "localhost".to_owned()])?;
+    let server = server.signed_by(&key, &Issuer::new(params, ca))?;
+    std::fs::write(folder.join("server.crt"), server.pem())?;
+    std::fs::write(folder.join("server.key"), key.serialize_pem())?;
+    Ok(())
+}
+
+fn authority() -> anyhow::Result<CertificateParams> {
+    let mut params = CertificateParams::new([])?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "authority of the object store");
+    Ok(params)
 }
 
 #[cfg(test)]

@@ -18,8 +18,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::command::run;
-use crate::process::{Recipe, tell};
+use crate::process::{Recipe, run, tell};
 
 /// Keeps the namespace, of which `$1` is the mounted place. At its end no process is left in it, and
 /// nothing is mounted; the device goes with the mount.

@@ -3,11 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use pyramid_e2e::probe::issuer::Issue;
 use pyramid_e2e::probe::latency::{Consume, Produce};
-use pyramid_e2e::probe::mesh::Mesh;
-use pyramid_e2e::probe::webhook::{Flood, Post};
-use pyramid_e2e::probe::writer::Call;
+use pyramid_e2e::probe::{Call, Flood, Issue, Mesh, Post};
 use pyramid_e2e::process::tell;
 
 /// What suites run inside of Pods.

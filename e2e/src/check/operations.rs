@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::history::{Call, Event, Line, Outcome, Piece};
 
-use super::{Report, Rule};
+use super::report::{Report, Rule};
 
 /// The lines are no history.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

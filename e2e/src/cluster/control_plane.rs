@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use crate::cluster::calls;
-use crate::cluster::family::Family;
-use crate::cluster::layout::{API_PORT, Layout};
+use crate::cluster::audit;
+use crate::cluster::layout::{API_PORT, Family, Layout};
 use crate::cluster::tools::Tools;
 use crate::cluster::unit::{Part, Unit};
 
@@ -39,7 +38,7 @@ pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.
 /// The state directory cannot be written.
 pub(super) fn unit(layout: &Layout, tools: &Tools) -> anyhow::Result<Unit> {
     std::fs::write(layout.path("Corefile"), corefile(layout))?;
-    std::fs::write(layout.path(CALLS), calls::POLICY)?;
+    std::fs::write(layout.path(CALLS), audit::POLICY)?;
     let part = |name, arguments| Part { name, program: tools.program(name), arguments };
     Ok(Unit {
         name: UNIT.to_owned(),
@@ -116,9 +115,9 @@ fn api_server(layout: &Layout) -> Vec<String> {
         // Webhooks are reached at the addresses of their pods: there is no proxy beside it.
         ("enable-aggregator-routing", "true".into()),
         ("audit-policy-file", text(&layout.path(CALLS))),
-        ("audit-log-path", text(&calls::file(layout))),
-        ("audit-log-maxsize", calls::FILE_SIZE.to_string()),
-        ("audit-log-maxbackup", calls::FILES_MAX.to_string()),
+        ("audit-log-path", text(&audit::file(layout))),
+        ("audit-log-maxsize", audit::FILE_SIZE.to_string()),
+        ("audit-log-maxbackup", audit::FILES_MAX.to_string()),
     ]);
     [any_api_server(&layout.path("pki"), ETCD_PORTS, API_PORT), own].concat()
 }

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::cluster::certificates::write_json;
-use crate::cluster::family::Family;
-use crate::cluster::layout::{Layout, REPLACED, node_name};
+use crate::cluster::layout::{Family, Layout, REPLACED, node_name};
 use crate::cluster::tools::Tools;
 use crate::cluster::unit::{Part, Unit, quoted};
 

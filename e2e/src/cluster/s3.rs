@@ -8,7 +8,6 @@ use http::{Method, StatusCode};
 use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
-use crate::cluster::Cluster;
 use crate::cluster::layout::Layout;
 use crate::cluster::unit::{self, Part, Unit, quoted};
 use crate::process::{DEADLINE, wait_until};
@@ -82,7 +81,7 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
 /// The object store of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct S3<'a> {
-    pub(super) cluster: &'a Cluster,
+    pub(super) layout: &'a Layout,
 }
 
 impl S3<'_> {
@@ -91,7 +90,7 @@ impl S3<'_> {
     /// # Errors
     /// Its processes do not go.
     pub async fn stop(&self) -> anyhow::Result<()> {
-        unit::end(&self.cluster.layout, UNIT).await
+        unit::end(self.layout, UNIT).await
     }
 
     /// Starts it and waits until it serves and the bucket is there.
@@ -99,7 +98,7 @@ impl S3<'_> {
     /// # Errors
     /// It does not serve.
     pub async fn start(&self) -> anyhow::Result<()> {
-        let layout = &self.cluster.layout;
+        let layout = self.layout;
         if !unit::runs(layout, UNIT) {
             unit(layout)?.start(layout).await?;
         }
@@ -123,7 +122,7 @@ impl S3<'_> {
     /// Where it listens, for the machine.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        (self.cluster.layout.plane_for_host(), PORT).into()
+        (self.layout.plane_for_host(), PORT).into()
     }
 
     /// The bucket, as the machine's programs open it.
@@ -131,7 +130,7 @@ impl S3<'_> {
     /// # Errors
     /// The state directory cannot be written.
     pub async fn open(&self) -> anyhow::Result<Arc<dyn ObjectStore>> {
-        let credentials = self.cluster.layout.path("s3-credentials");
+        let credentials = self.layout.path("s3-credentials");
         Credentials::admin().write_into(&credentials)?;
         let options = S3Options {
             endpoint: Some(format!("http://{}", self.address())),

@@ -6,7 +6,10 @@
 //! replaced by its own. Its network outlives it.
 //!
 //! The first process starts a program again that has ended, as an init system does.
+//!
+//! Control groups of containers, which stay when their processes are gone.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -17,8 +20,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::Command;
 
+use crate::cluster::host;
 use crate::cluster::layout::Layout;
-use crate::cluster::network;
 use crate::process::{DEADLINE, wait_until};
 
 /// Writes down which process it is (`$1`), and becomes the unit: in the network `$2`, with the
@@ -240,7 +243,7 @@ impl Network {
 /// The kernel does not tell.
 pub(super) fn processes(layout: &Layout) -> anyhow::Result<Vec<Process>> {
     let mut all = Vec::new();
-    for network in network::namespaces(layout) {
+    for network in host::namespaces(layout) {
         all.extend(processes_in(&network)?);
     }
     Ok(all)
@@ -298,8 +301,94 @@ impl Process {
     }
 }
 
+const ROOT: &str = "/sys/fs/cgroup";
+
+/// The group in which containerd makes those of Kubernetes' containers, whichever node it is.
+const PARENT: &str = "k8s.io";
+
+/// Where the groups of these containers may be: in the one hierarchy of version 2, or in each of
+/// version 1.
+///
+/// # Errors
+/// The kernel has no control groups.
+pub(super) fn cgroup_dirs(containers: &[String]) -> anyhow::Result<Vec<PathBuf>> {
+    let in_hierarchy =
+        |root: &Path| containers.iter().map(|id| root.join(PARENT).join(id)).collect::<Vec<_>>();
+    Ok(hierarchies()?.iter().flat_map(|root| in_hierarchy(root)).collect())
+}
+
+fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
+    let mut roots = vec![PathBuf::from(ROOT)];
+    for entry in std::fs::read_dir(ROOT)? {
+        let entry = entry?;
+        // Version 1 has links for hierarchies of two names.
+        if entry.file_type()?.is_dir() {
+            roots.push(entry.path());
+        }
+    }
+    Ok(roots)
+}
+
+/// The processes of a group and of all below it.
+///
+/// # Errors
+/// The kernel does not tell.
+pub(super) fn cgroup_processes(folder: &Path) -> anyhow::Result<Vec<Process>> {
+    let Ok(entries) = std::fs::read_dir(folder) else { return Ok(Vec::new()) };
+    // A group that is removed meanwhile has none.
+    let ids = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+    let ids = ids.lines().filter_map(|id| id.parse().ok());
+    let mut found: Vec<Process> = ids.filter_map(Process::now).collect();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            found.extend(cgroup_processes(&entry.path())?);
+        }
+    }
+    Ok(found)
+}
+
+/// Removes the groups of these containers, which have ended.
+///
+/// # Errors
+/// One has processes.
+pub(super) async fn remove_cgroups(containers: &[String]) -> anyhow::Result<()> {
+    for folder in cgroup_dirs(containers)? {
+        // The kernel needs a moment to see it.
+        wait_until("a control group is empty", DEADLINE, async || Ok(removed(&folder)?)).await?;
+    }
+    for root in hierarchies()? {
+        // Other containers of the machine may be in it.
+        drop(std::fs::remove_dir(root.join(PARENT)));
+    }
+    Ok(())
+}
+
+/// Removes what can be removed; whether all is gone.
+fn removed(folder: &Path) -> std::io::Result<bool> {
+    let entries = match std::fs::read_dir(folder) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+        Err(error) => return Err(error),
+    };
+    let mut all = true;
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            all &= removed(&entry.path())?;
+        }
+    }
+    // The files of a group go with it.
+    Ok(match std::fs::remove_dir(folder) {
+        Ok(()) => all,
+        Err(error) if error.kind() == ErrorKind::NotFound => all,
+        Err(_busy) => false,
+    })
+}
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -59,7 +59,7 @@ impl World {
     }
 }
 
-fn content() -> bytes::Bytes {
+fn content() -> Bytes {
     (0..LEN).map(|place| u8::try_from(place % 251).unwrap()).collect::<Vec<u8>>().into()
 }
 
@@ -232,8 +232,7 @@ async fn the_host_that_the_client_named_reaches_the_server() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let proxy = FaultProxy::start(listener.local_addr().unwrap(), 7).await.unwrap();
     let url = format!("{}/x?list-type=2", proxy.url()).parse().unwrap();
-    let client =
-        Client::builder(TokioExecutor::new()).build_http::<http_body_util::Empty<bytes::Bytes>>();
+    let client = Client::builder(TokioExecutor::new()).build_http::<http_body_util::Empty<Bytes>>();
     let asking = client.get(url);
     let serving = async {
         let (mut connection, _) = listener.accept().await.unwrap();

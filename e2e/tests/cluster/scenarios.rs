@@ -7,27 +7,24 @@
 //! the chart installed; then nothing is started or ended. `PYRAMID_SCENARIO` has parts of names,
 //! separated by spaces: only scenarios with one of them in their name run.
 
-mod access;
 mod admission;
+mod authorization;
 mod certificates;
+mod cli;
 mod deletion;
 mod delivery;
-mod elsewhere;
+mod display;
+mod fake_webhooks;
 mod faults;
-mod intruders;
-mod lost;
 mod mesh;
-mod numbers;
-mod other_webhooks;
-mod outage;
-mod outside;
+mod metrics;
 mod pods;
+mod rbac;
 mod recovery;
-mod refusals;
+mod remote;
 pub(crate) mod shop;
-mod shown;
-mod told;
 mod upgrade;
+mod validation;
 mod volumes;
 mod webhook;
 mod wiring;
@@ -138,31 +135,31 @@ fn beside_others(cluster: &Cluster) -> Vec<Scenario<'_>> {
         delivery::two_subscriptions_of_one_pod_have_a_port_each,
         delivery::another_pod_of_an_exclusive_subscription_takes_over,
         delivery::a_subscription_by_labels_gets_ten_streams_and_one_that_comes_later,
-        elsewhere::a_writer_elsewhere_serves_two_namespaces_is_replaced_and_goes_with_its_volume,
-        intruders::who_has_no_right_neither_appends_nor_reads_nor_is_pushed_to,
-        intruders::the_issuer_believes_good_tokens_only_and_no_request,
-        intruders::a_right_that_is_taken_ends_pushes_and_appends_and_given_back_they_go_on,
-        lost::an_empty_volume_is_told_of_and_founds_nothing_until_the_right_one_is_back,
+        remote::a_writer_elsewhere_serves_two_namespaces_is_replaced_and_goes_with_its_volume,
+        authorization::who_has_no_right_neither_appends_nor_reads_nor_is_pushed_to,
+        authorization::the_issuer_believes_good_tokens_only_and_no_request,
+        authorization::a_right_that_is_taken_ends_pushes_and_appends_and_given_back_they_go_on,
+        volumes::an_empty_volume_is_told_of_and_founds_nothing_until_the_right_one_is_back,
         mesh::a_proxy_that_is_there_already_starts_before_the_pusher,
         mesh::a_proxy_that_comes_later_and_puts_itself_first_starts_before_the_pusher,
         mesh::a_proxy_that_comes_later_starts_behind_the_pusher,
-        outside::who_has_a_kubeconfig_needs_the_command_alone,
+        cli::who_has_a_kubeconfig_needs_the_command_alone,
         shop::a_lost_database_is_filled_again_from_the_bucket,
-        refusals::the_server_judges_every_sample_as_it_says_itself,
-        refusals::the_server_judges_every_sample_of_a_change_as_it_says_itself,
-        refusals::helm_refuses_values_that_are_misspelt_too_small_or_of_another_type,
-        refusals::the_server_takes_what_is_rendered_of_each_sample_of_values,
-        refusals::pods_that_cannot_have_a_pusher_are_told_why,
-        refusals::a_writer_of_three_replicas_is_answered_and_not_made,
-        refusals::a_running_writer_that_is_to_have_more_replicas_runs_on_as_it_was,
-        refusals::who_is_not_among_the_appenders_appends_nothing,
+        validation::the_server_judges_every_sample_as_it_says_itself,
+        validation::the_server_judges_every_sample_of_a_change_as_it_says_itself,
+        validation::helm_refuses_values_that_are_misspelt_too_small_or_of_another_type,
+        validation::the_server_takes_what_is_rendered_of_each_sample_of_values,
+        validation::pods_that_cannot_have_a_pusher_are_told_why,
+        validation::a_writer_of_three_replicas_is_answered_and_not_made,
+        validation::a_running_writer_that_is_to_have_more_replicas_runs_on_as_it_was,
+        validation::who_is_not_among_the_appenders_appends_nothing,
         pods::under_restricted_rules_all_runs_and_jobs_complete,
         pods::a_pod_waits_for_its_subscription_and_then_receives,
         pods::a_pod_is_ready_when_its_annotation_says_so,
         pods::operator_writer_and_pusher_serve_ipv6_clients,
-        shown::columns_show_how_far_streams_and_subscriptions_are,
-        shown::kubectl_explains_kinds_and_fields,
-        shown::helm_waits_until_writers_streams_and_subscriptions_are_ready,
+        display::columns_show_how_far_streams_and_subscriptions_are,
+        display::kubectl_explains_kinds_and_fields,
+        display::helm_waits_until_writers_streams_and_subscriptions_are_ready,
         volumes::a_writer_whose_volume_is_to_grow_asks_for_it_and_runs_on,
         webhook::who_calls_it_from_a_pod_gets_an_answer_and_changes_nothing,
         webhook::a_broken_one_holds_back_annotated_pods_only,
@@ -177,7 +174,7 @@ fn alone(cluster: &Cluster) -> Vec<Scenario<'_>> {
         webhook::a_foreign_root_in_the_configuration_is_replaced,
         // It measures how long Pods take.
         webhook::half_sent_requests_of_one_pod_hold_up_no_other_pod,
-        outage::without_operators_delivery_goes_on_and_only_annotated_pods_wait,
+        upgrade::without_operators_delivery_goes_on_and_only_annotated_pods_wait,
         deletion::a_namespace_deleted_without_operators_goes_when_they_are_back,
         faults::appends_go_on_after_the_writers_pod_was_deleted_and_after_it_was_killed,
         faults::operators_and_writer_deleted_at_once_come_back,
@@ -189,13 +186,13 @@ fn alone(cluster: &Cluster) -> Vec<Scenario<'_>> {
         // It looks at a number of the whole cluster.
         wiring::a_pod_that_asks_too_late_is_counted_and_told_of,
         // It takes the Writer's Pod for good, by a quota of the namespace.
-        elsewhere::a_stream_that_cannot_be_erased_holds_its_writer_until_it_is_let_go,
+        remote::a_stream_that_cannot_be_erased_holds_its_writer_until_it_is_let_go,
         wiring::without_a_bucket_a_stream_names_the_command_that_gives_one,
-        access::one_operator_is_evicted_and_not_the_other,
-        access::no_right_is_wider_than_its_layer,
-        access::every_pod_of_ours_is_locked_up,
+        rbac::one_operator_is_evicted_and_not_the_other,
+        rbac::no_right_is_wider_than_its_layer,
+        rbac::every_pod_of_ours_is_locked_up,
         // Last: it judges what all the others made the operator do.
-        access::what_is_granted_is_what_was_asked_for,
+        rbac::what_is_granted_is_what_was_asked_for,
     )
 }
 

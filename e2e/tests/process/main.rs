@@ -9,18 +9,12 @@
     reason = "all of this is test code"
 )]
 
-mod audit;
-mod bucket;
 mod chunk_reader;
-mod full;
-mod gate;
+mod crash_points;
+mod disk;
 mod kill;
 mod languages;
-mod moments;
 mod overload;
-mod postgresql;
-mod power;
-mod recipes;
 mod run;
 mod scan;
 mod world;

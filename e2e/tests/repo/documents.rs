@@ -1,4 +1,8 @@
 //! Documents and comments: what they refer to exists, and printed code is the code.
+//!
+//! `docs/errors.md` quotes messages that the programs really print.
+//!
+//! Alerts, dashboard and documents speak of metrics that there are.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -203,4 +207,182 @@ fn printed_code_that_differs_is_found() {
     }
     let without_source = &printed("fn b() {\n}\n")[..1];
     assert_eq!(printed_files(without_source), (1, differs));
+}
+
+const ERRORS_PAGE: &str = "docs/errors.md";
+/// Has the reasons of refusals.
+const PROTO: &str = "dataplane/protocol/proto/pyramid/v1/types.proto";
+/// Stands for a name or a number in a quoted message.
+const PLACEHOLDER: char = '…';
+/// A shorter part of a message could stand anywhere.
+const PART_LEN_MIN: usize = 6;
+
+/// The quoted messages, with the numbers of their lines.
+fn quoted(document: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(document.lines()).filter_map(|(number, line)| {
+        let (message, _) = line.strip_prefix("| `")?.split_once("` |")?;
+        Some((number, message))
+    })
+}
+
+/// Lines with program texts, as the compiler joins them.
+fn texts(files: &[File]) -> String {
+    let sources = files
+        .iter()
+        .filter(|file| file.has_extension(&["rs"]) && file.path.contains("/src/"))
+        .filter(|file| !file.path.contains("/tests"));
+    let mut texts = String::new();
+    for file in sources {
+        let (mut text, mut joined) = (String::new(), false);
+        let is_comment = |line: &&str| line.trim_start().starts_with("//");
+        for line in without_tests(file.text()).lines().filter(|line| !is_comment(line)) {
+            let line = if joined { line.trim_start() } else { line };
+            joined = line.ends_with('\\');
+            text.push_str(line.strip_suffix('\\').unwrap_or(line));
+            if !joined {
+                // Most lines have none. Each message is searched for in what is left.
+                if text.contains('"') {
+                    texts.push_str(&text);
+                    texts.push('\n');
+                }
+                text.clear();
+            }
+        }
+    }
+    texts
+}
+
+/// A source without the module of tests at its end.
+fn without_tests(source: &str) -> &str {
+    source.split_once("#[cfg(test)]\nmod tests {").map_or(source, |(program, _tests)| program)
+}
+
+/// Messages that no program prints, and how many are quoted.
+fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
+    let texts = texts(files);
+    let document = files.iter().find(|file| file.path == ERRORS_PAGE).map_or("", File::text);
+    let mut count = 0;
+    let mut problems = Vec::new();
+    for (number, message) in quoted(document) {
+        count += 1;
+        let mut parts: Vec<&str> = message.split(PLACEHOLDER).map(str::trim).collect();
+        parts.retain(|part| part.len() >= PART_LEN_MIN);
+        if parts.is_empty() || parts.iter().any(|part| !texts.contains(part)) {
+            problems.push(format!("{ERRORS_PAGE}:{number}: nothing prints `{message}`"));
+        }
+    }
+    (count, problems)
+}
+
+/// Reasons of refusals that the document does not name.
+fn unexplained_reasons(files: &[File]) -> Vec<String> {
+    let text = |path| files.iter().find(|file| file.path == path).map_or("", File::text);
+    let (_, reasons) = text(PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
+    let (reasons, _) = reasons.split_once("\n}\n").unwrap_or_default();
+    let names = reasons.lines().filter_map(|line| line.trim().split_once(" = "));
+    let names = names.map(|(name, _)| name).filter(|name| *name != "REASON_UNSPECIFIED");
+    let is_explained = |name: &str| text(ERRORS_PAGE).contains(&format!("`{name}`"));
+    names.filter(|name| !is_explained(name)).map(ToOwned::to_owned).collect()
+}
+
+#[test]
+fn each_reason_of_a_refusal_is_explained() {
+    nothing_wrong(&unexplained_reasons(&checkout()));
+}
+
+#[test]
+fn a_reason_that_is_not_explained_is_found() {
+    let proto = "enum A {\n  OTHER = 1;\n}\n\nenum Reason {\n  REASON_UNSPECIFIED = 0;\n  // One.\n  \
+                 GONE = 1;\n  LATE = 2;\n}\n";
+    let files = [File::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"), File::new(PROTO, proto)];
+    assert_eq!(unexplained_reasons(&files), ["LATE"]);
+}
+
+#[test]
+fn documented_messages_are_printed_by_a_program() {
+    let (count, problems) = unknown_messages(&checkout());
+    nothing_wrong(&problems);
+    assert!(count > 40, "{count} messages are documented");
+}
+
+#[test]
+fn a_documented_message_that_nothing_prints_is_found() {
+    let files = |message: &str| {
+        let text = format!("| message | why |\n| --- | --- |\n| `{message}` | why |\n");
+        let source = "// in a comment: the bucket is gone from here\n#[error(\n    \"the bucket {bucket} is \\\n     missing at {place}\"\n)]\n\
+                      #[cfg(test)]\nmod tests {\n    \"the buckets of a test\"\n}\n";
+        [File::new(ERRORS_PAGE, &text), File::new("a/src/b.rs", source)]
+    };
+    for message in ["the bucket … is missing at", "is missing at"] {
+        assert_eq!(unknown_messages(&files(message)), (1, vec![]), "{message}");
+    }
+    for message in ["the bucket … is gone from", "… a …", "the buckets", "of a test"] {
+        assert_eq!(unknown_messages(&files(message)).1.len(), 1, "{message}");
+    }
+}
+
+/// Made from the code; a test of each program compares it.
+const METRICS_PAGE: &str = "docs/metrics.md";
+
+/// What a histogram's series end with.
+const OF_HISTOGRAMS: [&str; 3] = ["_bucket", "_sum", "_count"];
+
+/// Names that begin like those of our metrics. Crates have two words, metrics have more.
+fn named(text: &str) -> impl Iterator<Item = &str> {
+    let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
+    let words = text.split(move |c| !is_of_name(c));
+    let names = words.filter(|word| word.starts_with("pyramid_") && word.matches('_').count() > 1);
+    names.map(|name| name.trim_end_matches(['.', '_']))
+}
+
+/// Names that stand for no metric, and how many were looked at.
+fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
+    let document = files.iter().find(|file| file.path == METRICS_PAGE).map_or("", File::text);
+    let rows = document.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
+    let known: BTreeSet<&str> = rows.map(|(name, _)| name).collect();
+    let is_known = |name: &str| {
+        let of_histogram = OF_HISTOGRAMS.iter().find_map(|end| name.strip_suffix(end));
+        known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))
+    };
+    let speaks = |file: &&File| {
+        file.path.starts_with("helm/")
+            || file.path.starts_with("docs/") && file.has_extension(&["md"])
+    };
+    let (mut count, mut problems) = (0, Vec::new());
+    for file in files.iter().filter(speaks) {
+        for name in named(file.text()) {
+            count += 1;
+            if !is_known(name) {
+                problems.push(format!("{}: there is no metric {name}", file.path));
+            }
+        }
+    }
+    (count, problems)
+}
+
+#[test]
+fn alerts_dashboard_and_documents_speak_of_metrics_that_there_are() {
+    let (count, problems) = unknown_metrics(&checkout());
+    nothing_wrong(&problems);
+    assert!(count > 100, "{count} names were looked at");
+}
+
+#[test]
+fn a_metric_that_there_is_not_is_found() {
+    let files = [
+        File::new(
+            METRICS_PAGE,
+            "| `pyramid_writer_a_total` | counter | |\n| `pyramid_b_seconds` | | |\n",
+        ),
+        File::new(
+            "helm/pyramid/alerts.yaml",
+            "expr: rate(pyramid_writer_a_total{x=\"y\"}[1m]) / pyramid_b_seconds_sum > pyramid_writer_c\n",
+        ),
+        File::new("docs/a.md", "`pyramid_writer=debug` and `pyramid_writer_a`.\n"),
+    ];
+    let expected = [
+        "helm/pyramid/alerts.yaml: there is no metric pyramid_writer_c",
+        "docs/a.md: there is no metric pyramid_writer_a",
+    ];
+    assert_eq!(unknown_metrics(&files), (6, expected.map(ToOwned::to_owned).to_vec()));
 }

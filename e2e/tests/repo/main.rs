@@ -10,14 +10,11 @@
     reason = "all of this is test code"
 )]
 
-mod chart;
 mod dependencies;
 mod documents;
-mod errors;
 mod files;
 mod layout;
 mod listings;
-mod metrics;
 mod unchanged;
 
 use std::fs;

@@ -14,7 +14,7 @@ use pyramid_storage::object_store::{Condition, Error, LISTING_LEN_MAX, Listed, L
 use pyramid_storage::{ObjectKey, ObjectStore};
 use tokio::task::JoinSet;
 
-use crate::bucket::Bucket;
+use crate::world::Bucket;
 
 pub(crate) fn key(text: &str) -> ObjectKey {
     text.parse().unwrap()

@@ -11,8 +11,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::bucket::Bucket;
-use crate::world::{DEADLINE, World, answer_to_append};
+use crate::world::{Bucket, DEADLINE, World, answer_to_append};
 
 const STREAMS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 

@@ -10,9 +10,8 @@ use pyramid_e2e::seaweed::Credentials;
 use pyramid_storage::object_store::{Condition, Error};
 use pyramid_storage::{Fetcher, ObjectStore};
 
-use crate::bucket::Bucket;
 use crate::contract::{bytes, key};
-use crate::world::{DEADLINE, fetcher};
+use crate::world::{Bucket, DEADLINE, fetcher};
 
 const LIFE: Duration = Duration::from_secs(3600);
 

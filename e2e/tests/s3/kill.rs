@@ -9,8 +9,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::{ClusterId, ObjectNames, cluster_file};
 use tokio::time::timeout;
 
-use crate::bucket::Bucket;
-use crate::world::{CLUSTER, DEADLINE, World};
+use crate::world::{Bucket, CLUSTER, DEADLINE, World};
 
 /// Calls of an upload: the stream's key and the chunk are put, the chunk's head is read back. The first
 /// call of a process reads `cluster.json`.

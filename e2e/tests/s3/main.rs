@@ -10,14 +10,11 @@
     reason = "all of this is test code"
 )]
 
-mod bucket;
-mod claim;
 mod contract;
 mod dev;
+mod errors;
 mod faults;
 mod fetch;
 mod kill;
-mod refused;
 mod replay;
-mod starts;
 mod world;

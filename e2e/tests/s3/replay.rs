@@ -24,8 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::bucket::Bucket;
-use crate::world::{CLUSTER, DEADLINE, World, append};
+use crate::world::{Bucket, CLUSTER, DEADLINE, World, append};
 
 /// Values of the records that are replayed, unless [`BYTES_VARIABLE`] says otherwise. Unit: bytes.
 const HISTORY_BYTES: usize = 128 << 20;

@@ -1,4 +1,6 @@
 //! The real Writer with its chunks in a bucket, behind a proxy that can fail.
+//!
+//! A bucket of the shared server, as the programs open it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,17 +13,17 @@ use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
 pub(crate) use pyramid_e2e::process::DEADLINE;
 use pyramid_e2e::process::{Folder, Process, Recipe, free_port, program, wait_until};
+use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
 use pyramid_protocol::net::{Connect, TcpConnect, channel};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, put_stream_result};
 use pyramid_protocol::{Offset, Records};
-use pyramid_storage::{Fetcher, HttpSettings, Keks};
+use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
+use pyramid_storage::{Fetcher, HttpSettings, Keks, ObjectStore};
 use tokio::time::timeout;
 use tonic::transport::Channel;
-
-use crate::bucket::Bucket;
 
 pub(crate) const CLUSTER: [u8; 16] = [9; 16];
 
@@ -282,4 +284,69 @@ pub(crate) async fn answer_to_append(
         answers.message().await?.and_then(|response| response.answer).context("an answer")
     };
     timeout(DEADLINE, answering).await.context("wait for the answer to an append")?
+}
+
+/// A bucket and the way to it.
+pub(crate) struct Bucket {
+    pub(crate) server: &'static Seaweed,
+    pub(crate) name: String,
+    pub(crate) options: S3Options,
+    /// Holds the credentials.
+    folder: Folder,
+}
+
+impl Bucket {
+    /// A new one, reached by HTTP.
+    pub(crate) async fn http() -> Self {
+        Self::on(Seaweed::shared().await.unwrap()).await
+    }
+
+    /// A new one on a server that may be killed.
+    pub(crate) async fn on_own_server() -> Self {
+        // It ends with this process.
+        Self::on(Box::leak(Box::new(Seaweed::start().await.unwrap()))).await
+    }
+
+    async fn on(server: &'static Seaweed) -> Self {
+        let name = server.new_bucket().await.unwrap();
+        let folder = Folder::new().unwrap();
+        let mut bucket = Self { server, name, options: S3Options::default(), folder };
+        bucket.options = S3Options {
+            endpoint: Some(server.http()),
+            region: Some(REGION.to_owned()),
+            ca_file: None,
+            credentials_dir: Some(bucket.credentials("admin", &Credentials::admin())),
+        };
+        bucket
+    }
+
+    /// A new one, reached by HTTPS.
+    pub(crate) async fn https() -> Self {
+        let mut bucket = Self::http().await;
+        bucket.options.endpoint = Some(bucket.server.https());
+        bucket.options.ca_file = Some(bucket.server.ca());
+        bucket
+    }
+
+    /// Of each kind one.
+    pub(crate) async fn both() -> [Self; 2] {
+        [Self::http().await, Self::https().await]
+    }
+
+    /// The folder that holds these credentials.
+    pub(crate) fn credentials(&self, name: &str, credentials: &Credentials) -> PathBuf {
+        let folder = self.folder.join(name);
+        credentials.write_into(&folder).unwrap();
+        folder
+    }
+
+    pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {
+        self.open_with(self.options.clone()).await
+    }
+
+    /// Opens it with other settings.
+    pub(crate) async fn open_with(&self, options: S3Options) -> Arc<dyn ObjectStore> {
+        let settings = S3Settings::new(&self.name, options).unwrap();
+        Arc::new(S3Store::open(&settings).await.unwrap())
+    }
 }

@@ -10,18 +10,16 @@
 //! [`check`](pyramid_e2e::check) of the history judges. Besides, each run has one scenario, such as a
 //! copied volume (`world::scenarios`).
 
+mod admin;
 mod application;
-mod bookkeeping;
 mod churn;
-mod founding;
-mod key_file;
+mod idle;
 mod machine;
 mod network;
 mod objects;
 mod plan;
 mod pusher;
-mod pushes;
-mod visits;
+mod retention;
 mod world;
 
 use std::cell::RefCell;
@@ -142,7 +140,7 @@ pub(crate) fn churn(seed: u64) -> anyhow::Result<Churned> {
 ///
 /// It does more than that and an entry with the time.
 pub(crate) fn idle_hour(seed: u64) -> anyhow::Result<u64> {
-    on_own_clock(seed, bookkeeping::idle_hour(seed))
+    on_own_clock(seed, idle::idle_hour(seed))
 }
 
 /// How much of its budget the log uses before a snapshot is published, although the record of a cold
@@ -152,7 +150,7 @@ pub(crate) fn idle_hour(seed: u64) -> anyhow::Result<u64> {
 ///
 /// None is published.
 pub(crate) fn cold_stream(seed: u64) -> anyhow::Result<u64> {
-    on_own_clock(seed, bookkeeping::cold_stream(seed))
+    on_own_clock(seed, idle::cold_stream(seed))
 }
 
 thread_local! {

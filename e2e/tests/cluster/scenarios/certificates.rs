@@ -7,7 +7,7 @@ use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use tokio::time::{interval, timeout};
 
-use super::numbers::{Numbers, operators};
+use super::metrics::{Numbers, operators};
 use super::shop::{PROJECTOR, Shop, TIMEOUT};
 
 /// How long the Pods' certificates live. Unit: seconds.

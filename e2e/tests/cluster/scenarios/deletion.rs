@@ -4,9 +4,9 @@ use anyhow::ensure;
 use pyramid_e2e::cluster::{BUCKET, Cluster, ENDPOINT};
 use pyramid_e2e::process::DEADLINE;
 
-use super::numbers::Numbers;
-use super::outage::scale_operator;
+use super::metrics::Numbers;
 use super::shop::{PROJECTOR, Shop, TIMEOUT, example, objects as objects_of, own_writer};
+use super::upgrade::scale_operator;
 
 const STREAM: [&str; 2] = ["streams.pyramid.dev", "orders"];
 

@@ -8,8 +8,8 @@ use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::Value;
 
-use super::numbers::Numbers;
-use super::other_webhooks::{Configuration, PROXY, Webhooks};
+use super::fake_webhooks::{Configuration, PROXY, Webhooks};
+use super::metrics::Numbers;
 use super::shop::Shop;
 
 const PUSHER: &str = "pyramid-pusher";

@@ -9,8 +9,8 @@ use pyramid_e2e::cluster::{Cluster, INSTALL, PREPARE};
 use pyramid_e2e::process::{DEADLINE, Folder, program};
 use serde_json::{Value, json};
 
-use super::elsewhere::bootstrap;
-use super::numbers::Numbers;
+use super::metrics::Numbers;
+use super::remote::bootstrap;
 use super::shop::{PROJECTOR, Shop, example};
 use crate::quickstart::steps;
 

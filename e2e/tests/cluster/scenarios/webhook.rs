@@ -9,9 +9,9 @@ use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use super::intruders::{Intruder, tell_places};
-use super::numbers::Numbers;
-use super::other_webhooks::{Configuration, Webhooks, charts};
+use super::authorization::{Intruder, tell_places};
+use super::fake_webhooks::{Configuration, Webhooks, charts};
+use super::metrics::Numbers;
 use super::shop::{Shop, example};
 
 /// What the webhook counts of calls that are no reviews.

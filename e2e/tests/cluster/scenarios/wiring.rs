@@ -6,10 +6,9 @@ use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 
-use super::SYSTEM;
-use super::numbers::Numbers;
+use super::metrics::Numbers;
 use super::shop::{Shop, TIMEOUT, example, own_writer};
-use super::values;
+use super::{SYSTEM, values};
 
 const DEFAULT: &str = "writers.pyramid.dev/default";
 const ORDERS: &str = "streams.pyramid.dev/orders";

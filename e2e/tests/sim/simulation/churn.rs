@@ -16,8 +16,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 
-use super::bookkeeping;
-use super::founding::{self, CLUSTER};
+use super::admin::{self, CLUSTER};
+use super::idle;
 use super::machine::{Crash, Machine};
 use super::network::Network;
 use super::objects::{self, referred};
@@ -73,13 +73,13 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<Churned> {
     let (generation, crashes) = (1, 0);
     let mut churn = Churn { network, machine, rng, generation, crashes, seen: BTreeSet::new() };
     churn.machine.start();
-    founding::found(&churn.network, DeliveryMode::Broadcast).await?;
+    admin::found(&churn.network, DeliveryMode::Broadcast).await?;
     for _ in 0..STEPS {
         churn.step().await?;
     }
     churn.machine.store.mend();
     churn.pass(SETTLED_WITHIN).await?;
-    bookkeeping::idle(&mut churn.machine).await.context("after streams came and went")?;
+    idle::idle(&mut churn.machine).await.context("after streams came and went")?;
     churn.forget_old_keks().await?;
     churn.machine.stop();
     churn.machine.ended().await??;
@@ -157,18 +157,18 @@ impl Churn {
             expected: None,
         };
         let request = PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
-        let mut admin = founding::admin(&self.network)?;
+        let mut admin = admin::admin(&self.network)?;
         tried(admin.put_streams(request)).await;
         Ok(())
     }
 
     async fn append(&mut self, stream: String) {
         let (count, value_bytes) = (self.rng.random_range(1..20), self.rng.random_range(10..400));
-        tried(founding::append(&self.network, &stream, 0..count, value_bytes)).await;
+        tried(admin::append(&self.network, &stream, 0..count, value_bytes)).await;
     }
 
     async fn seal(&self, stream: String) -> anyhow::Result<()> {
-        let mut writer = founding::writer(&self.network)?;
+        let mut writer = admin::writer(&self.network)?;
         tried(writer.seal(SealRequest { stream, stream_id: None })).await;
         Ok(())
     }
@@ -177,7 +177,7 @@ impl Churn {
         let Some(info) = self.info(&name).await? else { return Ok(()) };
         let first_offset = self.rng.random_range(0..=info.next_offset);
         let request = TrimRequest { stream: name, stream_id: Some(info.stream_id), first_offset };
-        let mut writer = founding::writer(&self.network)?;
+        let mut writer = admin::writer(&self.network)?;
         tried(writer.trim(request)).await;
         Ok(())
     }
@@ -186,21 +186,21 @@ impl Churn {
         let Some(info) = self.info(&name).await? else { return Ok(()) };
         let cluster_id = CLUSTER.to_vec().into();
         let request = DeleteStreamRequest { cluster_id, name, stream_id: info.stream_id };
-        let mut admin = founding::admin(&self.network)?;
+        let mut admin = admin::admin(&self.network)?;
         tried(admin.delete_stream(request)).await;
         Ok(())
     }
 
     async fn info(&self, name: &str) -> anyhow::Result<Option<StreamInfo>> {
         let request = GetStreamRequest { stream: name.to_owned(), min_next_offset: None };
-        let mut writer = founding::writer(&self.network)?;
+        let mut writer = admin::writer(&self.network)?;
         Ok(tried(writer.get_stream(request)).await.map(tonic::Response::into_inner))
     }
 
     /// Nothing needs them any more.
     async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
         let keks = self.machine.key_file.keks()?;
-        let rotated = founding::rotated(&self.network, keks.newest_id());
+        let rotated = admin::rotated(&self.network, keks.newest_id());
         timeout(CALL_TIMEOUT, rotated).await.context("something needs an older key")??;
         self.machine.key_file.forget_old()
     }

@@ -1,14 +1,17 @@
 //! The machine of the Writer: its disk, its clock, and the real replica on them.
+//!
+//! The key file of the Writer. It is a real one: the Writer reads it by itself, again and again.
 
-use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
 use pyramid_protocol::{Clock, SeededEntropy, Threads};
-use pyramid_storage::MemoryStore;
+use pyramid_storage::{Keks, MemoryStore};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::{Operation, SimDisk};
@@ -19,12 +22,12 @@ use pyramid_writer::objects::recover::{self, Recovery};
 use pyramid_writer::replica::{self, Environment};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::key_file::KeyFile;
 use super::network::{Host, Network};
 use super::objects;
 use super::plan::Sizes;
@@ -282,5 +285,56 @@ impl Clock for WallClock {
         let elapsed = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let now = BEGAN_MS.saturating_add(elapsed);
         now.saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
+    }
+}
+
+pub(super) struct KeyFile {
+    folder: TempDir,
+    /// Each a key file of its own, the newest last.
+    keys: Vec<String>,
+    /// Keys that there ever were.
+    count: u32,
+}
+
+impl KeyFile {
+    /// A file with one key.
+    pub(super) fn new(seed: u64) -> anyhow::Result<Self> {
+        let mut file = Self { folder: tempfile::tempdir()?, keys: Vec::new(), count: 0 };
+        file.rotate(seed)?;
+        Ok(file)
+    }
+
+    /// Another file with the same keys.
+    pub(super) fn copy(&self) -> anyhow::Result<Self> {
+        let (keys, count) = (self.keys.clone(), self.count);
+        let copy = Self { folder: tempfile::tempdir()?, keys, count };
+        copy.write()?;
+        Ok(copy)
+    }
+
+    /// Adds a key behind the others, as `pyramid keys rotate` does.
+    pub(super) fn rotate(&mut self, seed: u64) -> anyhow::Result<()> {
+        self.count += 1;
+        let key = Keks::generate(&format!("kek-{}", self.count), &SeededEntropy::new(seed));
+        self.keys.push(key.to_string());
+        self.write()
+    }
+
+    /// Takes out all keys but the newest.
+    pub(super) fn forget_old(&mut self) -> anyhow::Result<()> {
+        self.keys.drain(..self.keys.len() - 1);
+        self.write()
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.folder.path().join("kek")
+    }
+
+    pub(super) fn keks(&self) -> anyhow::Result<Keks> {
+        Ok(Keks::load(&self.path())?)
+    }
+
+    fn write(&self) -> anyhow::Result<()> {
+        Ok(fs::write(self.path(), self.keys.concat())?)
     }
 }

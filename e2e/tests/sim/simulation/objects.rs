@@ -12,7 +12,7 @@ use pyramid_writer::objects::checkpoint;
 use pyramid_writer::state::State;
 use pyramid_writer::state::entry::Entry;
 
-use super::founding::CLUSTER;
+use super::admin::CLUSTER;
 use super::machine::Machine;
 
 pub(super) fn names() -> anyhow::Result<ObjectNames> {

@@ -1,9 +1,13 @@
 //! One run: all parts on one runtime, what breaks them, and what must hold.
-
-mod breaking;
-mod judging;
-mod losing;
-mod scenarios;
+//!
+//! What breaks, and when it is mended.
+//!
+//! What a run tries besides its faults: how each [`Scenario`] starts, what it does between two
+//! faults, and what must hold at its end.
+//!
+//! The volume of the Writer is lost under load. The object store and the key file bring back what was shipped.
+//!
+//! What must be done in time once all is well, and the verdict.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,28 +15,29 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
+use pyramid_e2e::check::{Least, Loss, Report, check};
+use pyramid_e2e::history::{ReadPath, Recorder};
+use pyramid_e2e::load::{Appender, Door, Kind, Load, Service, Sizes};
+use pyramid_e2e::readers::{Source, Ways};
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::ObjectKey;
+use pyramid_storage::object_store::{Call, Fault as StoreFault, FaultRates};
+use pyramid_writer::log::disk::Disk;
 use pyramid_writer::replica;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Trace;
-use super::application::Application;
-use super::founding::{self, LEDGER, ORDERS};
+use super::admin::{self, LEDGER, ORDERS, STREAMS};
+use super::application::{Application, Defect};
 use super::machine::{Crash, Machine, WRITER};
 use super::network::{Host, Network};
-use super::objects;
 use super::plan::{Fault, Plan, Scenario};
 use super::pusher::{self, Pusher, fetcher, local};
-use super::visits::Visits;
-use pyramid_e2e::check::{Loss, Report};
-use pyramid_e2e::history::Recorder;
-use pyramid_e2e::load::{Appender, Door, Kind, Load, Service, Sizes};
-use pyramid_e2e::readers::{Source, Ways};
+use super::retention::Visits;
+use super::{Trace, objects};
 
 /// A cluster is founded in this time, also if the Writer crashes meanwhile.
 const FOUNDED_WITHIN: Duration = Duration::from_secs(60);
@@ -152,7 +157,7 @@ impl World {
     async fn found(&mut self) -> anyhow::Result<()> {
         let (network, is_exclusive) = (self.network.clone(), self.plan.is_exclusive);
         let mode = if is_exclusive { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
-        let founding = founding::found(&network, mode);
+        let founding = admin::found(&network, mode);
         self.meanwhile(FOUNDED_WITHIN, "the cluster is founded", founding).await
     }
 
@@ -181,7 +186,7 @@ impl World {
     }
 
     fn start_readers(&mut self) {
-        for stream in founding::STREAMS {
+        for stream in STREAMS {
             let source = self.source(stream);
             self.readers.spawn(source.clone().follow());
             self.readers.spawn(source.read_chunks(self.rng.random()));
@@ -325,7 +330,7 @@ impl World {
         self.visits.check_age(&state, &self.machine)?;
         let mut missing = objects::missing(&state, &self.machine.store)?;
         if self.plan.scenario == Scenario::LostKeyObjects {
-            missing.retain(|key| !key.as_str().ends_with(scenarios::KEY_OBJECT));
+            missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT));
         }
         ensure!(missing.is_empty(), "the log refers to what is not there: {missing:?}");
         Ok(())
@@ -356,7 +361,7 @@ impl World {
             tokio::select! {
                 biased;
                 done = &mut work => return done,
-                passed = self.pass(founding::LOOK_EVERY) => passed?,
+                passed = self.pass(admin::LOOK_EVERY) => passed?,
             }
         }
         bail!("{within:?} are over before {what}")
@@ -382,5 +387,494 @@ impl World {
 
     pub(super) fn faults(&self) -> &BTreeMap<Fault, u64> {
         &self.faults
+    }
+}
+
+/// A pusher comes back after at most so long: longer than its leases last.
+const POD_DOWN_MAX: Duration = Duration::from_secs(5);
+
+impl World {
+    /// Breaks one thing, of those that this run breaks.
+    fn break_something(&mut self) -> anyhow::Result<()> {
+        if self.plan.faults.is_empty() {
+            return Ok(());
+        }
+        let chosen = self.rng.random_range(0..self.plan.faults.len());
+        let Some(fault) = self.plan.faults.get(chosen).copied() else { return Ok(()) };
+        tracing::info!(?fault, "breaks");
+        if self.does_break(fault)? {
+            *self.faults.entry(fault).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    /// `false` if there is nothing to break: it is down already.
+    fn does_break(&mut self, fault: Fault) -> anyhow::Result<bool> {
+        let is_writer_down = self.is_due(Next::StartWriter);
+        match fault {
+            Fault::StopWriter | Fault::KillWriter | Fault::PowerCut | Fault::FailingDisk
+                if is_writer_down =>
+            {
+                return Ok(false);
+            }
+            Fault::StopWriter => self.machine.stop(),
+            Fault::KillWriter => self.crash_soon(Crash::Kill),
+            Fault::PowerCut => self.crash_soon(Crash::PowerCut),
+            Fault::FailingDisk => {
+                self.crash = if self.rng.random() { Crash::Kill } else { Crash::PowerCut };
+                self.machine.fail_soon();
+            }
+            Fault::FullDisk => {
+                // It has just crashed.
+                let Ok(volume) = self.machine.disk.volume() else { return Ok(false) };
+                let used = volume.total_bytes - volume.free_bytes;
+                let left = self.rng.random_range(0..2 * self.plan.sizes.segment_bytes);
+                self.machine.disk.set_capacity(Some(used + left));
+                self.later(Duration::from_secs(5), Next::RoomOnDisk);
+            }
+            Fault::ClockJump => self.jump_clock(),
+            Fault::Store => {
+                let mut rate = || self.rng.random_range(0..150);
+                let rates = FaultRates {
+                    fail_before: rate(),
+                    timeout_after: rate(),
+                    not_found: rate(),
+                    cut_body: rate(),
+                    wrong_bit: rate(),
+                    delay: rate(),
+                };
+                self.machine.store.fail_at_random(rates, self.rng.random());
+                if self.rng.random_range(0..4) == 0 {
+                    self.machine.store.fail_next(Call::Put, StoreFault::Hang);
+                }
+                self.later(Duration::from_secs(5), Next::StoreIsWell);
+            }
+            Fault::CutConnection => return Ok(self.network.cut_one()),
+            Fault::HeldNetwork => {
+                let time = self.up_to(HELD_MAX);
+                self.network.hold(time);
+            }
+            Fault::KillPusher => {
+                let pod = self.rng.random_range(0..self.plan.pods);
+                if self.is_due(Next::StartPusher(pod)) {
+                    return Ok(false);
+                }
+                self.end_pusher(pod);
+                self.later(POD_DOWN_MAX, Next::StartPusher(pod));
+            }
+            Fault::KillApplication | Fault::LostDatabase if self.is_due(Next::StartApplication) => {
+                return Ok(false);
+            }
+            Fault::KillApplication => self.kill_application()?,
+            Fault::LostDatabase => {
+                self.kill_application()?;
+                self.application.lose_database();
+            }
+            Fault::NewKek => self.machine.key_file.rotate(self.rng.random())?,
+        }
+        Ok(true)
+    }
+
+    /// Sets the Writer's wall clock forward or back, by minutes or by hours.
+    fn jump_clock(&mut self) {
+        let unit_ms = if self.rng.random() { 60_000 } else { 3_600_000 };
+        self.machine.clock.jump(self.rng.random_range(-25 * unit_ms..=25 * unit_ms));
+    }
+
+    /// A Writer that has just been started may crash again, before it has read all of its disk.
+    fn break_start(&mut self) {
+        let crashes = [(Fault::KillWriter, Crash::Kill), (Fault::PowerCut, Crash::PowerCut)];
+        for (fault, crash) in crashes {
+            if self.plan.faults.contains(&fault) && self.rng.random_range(0..4) == 0 {
+                self.crash = crash;
+                self.machine.crash_soon();
+                self.later(Duration::from_millis(200), Next::Crash(crash));
+                return;
+            }
+        }
+    }
+
+    /// Now, or at one of the next operations of the disk.
+    fn crash_soon(&mut self, crash: Crash) {
+        if self.rng.random() {
+            self.crash_writer(crash);
+        } else {
+            self.crash = crash;
+            self.machine.crash_soon();
+            self.later(Duration::from_millis(200), Next::Crash(crash));
+        }
+    }
+
+    /// At once, or in its own time.
+    fn end_pusher(&mut self, pod: usize) {
+        let is_killed = self.rng.random();
+        if let Some(pusher) = self.pushers.get_mut(pod) {
+            if is_killed { pusher.kill() } else { pusher.stop() }
+        }
+    }
+
+    fn kill_application(&mut self) -> anyhow::Result<()> {
+        self.application.kill();
+        for stream in STREAMS {
+            self.application.record_effects(stream, false)?;
+        }
+        self.later(DOWN_MAX, Next::StartApplication);
+        Ok(())
+    }
+}
+
+/// What the keys of key objects end with.
+const KEY_OBJECT: &str = ".pyk";
+
+/// The store loses nothing any more after at most so long.
+const LOSSES_END_WITHIN: Duration = Duration::from_secs(5);
+
+/// A slow application needs this long for a record. The pusher waits for 100 of them.
+const RECORD_TAKES: Duration = Duration::from_millis(20);
+
+/// The record that an application cannot process is one of the first ones of a stream.
+const POISON_OFFSET_MAX: u64 = 60;
+
+/// An application that is slow or fails at a record has accepted what it can within this time.
+const PROCESSED_WITHIN: Duration = Duration::from_secs(600);
+
+/// The Writer of a copied volume has refused to start within this time.
+const REFUSED_WITHIN: Duration = Duration::from_secs(120);
+
+/// A running Writer answers that of a copied volume within this time.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(6);
+
+/// Longer than a Writer waits for an answer.
+const OUTAGE: Duration = Duration::from_secs(21);
+
+impl World {
+    /// Starts the scenario, before the cluster is founded.
+    fn begin_scenario(&mut self) {
+        match self.plan.scenario {
+            // Objects that are stored for the first time may be lost, too.
+            Scenario::LostKeyObjects => self.lose_key_objects(),
+            Scenario::SlowApplication => self.application.set_defect(Defect::Slow(RECORD_TAKES)),
+            Scenario::PoisonRecord => {
+                let offset = self.rng.random_range(0..POISON_OFFSET_MAX);
+                self.application.set_defect(Defect::PoisonRecord(offset));
+            }
+            Scenario::MaxAge => {
+                let (visits, network) = (self.visits.clone(), self.network.clone());
+                self.appenders.spawn(visits.append(network, self.load.stop.clone()));
+            }
+            Scenario::CopiedVolume | Scenario::LostVolume => {}
+        }
+    }
+
+    /// Continues the scenario between two faults.
+    fn continue_scenario(&mut self) {
+        match self.plan.scenario {
+            Scenario::MaxAge => {
+                // The next start finds another time of day.
+                if self.rng.random_range(0..3) == 0 && !self.is_due(Next::StartWriter) {
+                    self.jump_clock();
+                    self.machine.stop();
+                }
+            }
+            Scenario::LostKeyObjects => self.lose_key_objects(),
+            Scenario::CopiedVolume
+            | Scenario::SlowApplication
+            | Scenario::PoisonRecord
+            | Scenario::LostVolume => {}
+        }
+    }
+
+    /// Judges the scenario, and ends it. No fault is left.
+    async fn end_scenario(&mut self) -> anyhow::Result<()> {
+        match self.plan.scenario {
+            Scenario::MaxAge => {
+                let (visits, network) = (self.visits.clone(), self.network.clone());
+                let expired = visits.expire(&network);
+                self.meanwhile(SHIPPED_WITHIN, "records that are too old are gone", expired).await
+            }
+            Scenario::CopiedVolume => self.copy_volume().await,
+            Scenario::LostVolume => self.lose_volume().await,
+            Scenario::LostKeyObjects => self.restore_key_objects().await,
+            Scenario::SlowApplication | Scenario::PoisonRecord => {
+                for stream in STREAMS {
+                    self.process(stream).await?;
+                }
+                self.application.set_defect(Defect::None);
+                Ok(())
+            }
+        }
+    }
+
+    /// Loses some of the key objects that are stored, and maybe those that are stored next.
+    fn lose_key_objects(&mut self) {
+        let store = Arc::clone(&self.machine.store);
+        for (key, _) in store.objects() {
+            if key.as_str().ends_with(KEY_OBJECT) && self.rng.random() {
+                store.lose(&key);
+            }
+        }
+        if self.rng.random() {
+            store.lose_puts(KEY_OBJECT);
+            self.later(LOSSES_END_WITHIN, Next::StoreIsWell);
+        }
+    }
+
+    /// Waits until the Writer has stored again what the object store has lost.
+    async fn restore_key_objects(&mut self) -> anyhow::Result<()> {
+        let end = Instant::now() + SHIPPED_WITHIN;
+        loop {
+            let state = objects::known(&self.machine)?.context("the Writer has no log")?;
+            let missing = objects::missing(&state, &self.machine.store)?;
+            if missing.is_empty() {
+                return Ok(());
+            }
+            ensure!(Instant::now() < end, "lost and not stored again: {missing:?}");
+            self.pass(Duration::from_secs(1)).await?;
+        }
+    }
+
+    /// Starts a second Writer with a copy of the volume, twice: during an outage of the object store,
+    /// and while the first Writer does not run. The first one keeps the objects.
+    async fn copy_volume(&mut self) -> anyhow::Result<()> {
+        self.end_of(ORDERS).await?;
+        let disk = self.machine.disk.copy(1);
+        let mut copy = self.machine.second(disk)?;
+        copy.start();
+        // The outage starts before or after the first Writer has answered.
+        let time = self.up_to(ANSWERED_WITHIN);
+        self.pass(time).await?;
+        let store = Arc::clone(&self.machine.store);
+        store.fail_at_random(
+            FaultRates { fail_before: 1_000, ..FaultRates::default() },
+            self.rng.random(),
+        );
+        self.pass(OUTAGE).await?;
+        store.mend();
+        self.refuses(&mut copy).await?;
+
+        if self.rng.random() {
+            self.machine.stop();
+            self.machine.ended().await?.context("stop the Writer")?;
+        }
+        self.machine.crash(Crash::Kill);
+        copy.crash(Crash::Kill);
+        copy.start();
+        self.refuses(&mut copy).await?;
+        self.machine.start();
+        self.end_of(ORDERS).await?;
+        self.keeps_objects()
+    }
+
+    /// Waits until the Writer of a copied volume has refused to start.
+    async fn refuses(&mut self, copy: &mut Machine) -> anyhow::Result<()> {
+        let ended = self.meanwhile(REFUSED_WITHIN, "the copy is refused", copy.ended()).await?;
+        let is_refused = matches!(ended, Err(replica::Error::Bucket(_)));
+        ensure!(is_refused, "the Writer of the copy ended for another reason: {ended:?}");
+        Ok(())
+    }
+
+    /// Waits until the application has accepted all records of a stream that it can process.
+    async fn process(&mut self, stream: &str) -> anyhow::Result<()> {
+        let end = self.end_of(stream).await?;
+        let end = self.application.processable(end);
+        let database = self.application.database();
+        let processed = async move {
+            while database.position(stream)?.is_none_or(|position| position < end) {
+                sleep(admin::LOOK_EVERY).await;
+            }
+            Ok(())
+        };
+        let what = "an application that is slow or fails at a record has accepted what it can";
+        self.meanwhile(PROCESSED_WITHIN, what, processed).await
+    }
+}
+
+/// The volume is lost after at most so long.
+const LOST_WITHIN: Duration = Duration::from_secs(2);
+
+/// For so long a pusher would have time to push what it must not.
+const HALTED_FOR: Duration = Duration::from_secs(3);
+
+/// A recovery asks the Writer that is gone first.
+const RECOVERED_WITHIN: Duration = Duration::from_secs(600);
+
+impl World {
+    /// Loses the volume while everything runs, and recovers the Writer.
+    async fn lose_volume(&mut self) -> anyhow::Result<()> {
+        for stream in STREAMS {
+            let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
+            let shipping = admin::ship(&network, stream, &recorder);
+            self.meanwhile(SHIPPED_WITHIN, "a stream is shipped", shipping).await?;
+        }
+        self.load.allowance.add_permits(self.plan.records_per_step);
+        let time = self.up_to(LOST_WITHIN);
+        self.pass(time).await?;
+        let known = objects::known(&self.machine)?.context("the Writer has no log")?;
+        self.machine.crash(Crash::Kill);
+        // They remember records that may be gone.
+        (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
+        if self.plan.faults.contains(&Fault::Store) {
+            let rates =
+                FaultRates { fail_before: 150, timeout_after: 150, ..FaultRates::default() };
+            self.machine.store.fail_at_random(rates, self.rng.random());
+        }
+        let recovering = self.machine.recover()?;
+        let report = self.meanwhile(RECOVERED_WITHIN, "it is recovered", recovering).await?;
+        self.machine.store.mend();
+        ensure!(report.is_whole(), "something is missing in the object store: {report:?}");
+        let mut loss = Loss::default();
+        for stream in &report.streams {
+            let shipped = known.stream(stream.stream_id).map(|known| known.shipped);
+            ensure!(
+                shipped.is_none_or(|shipped| shipped <= stream.next_offset),
+                "{} was shipped up to {shipped:?}: {stream:?}",
+                stream.name
+            );
+            loss.cuts.insert(stream.name.clone(), stream.next_offset.get());
+        }
+        self.machine.start();
+        // Rights and subscriptions are in snapshots only, and there may be none yet.
+        self.found().await?;
+        self.set_back_application(&loss).await?;
+        loss.lines = self.recorder.lines().len();
+        tracing::info!(?loss, "the Writer is recovered");
+        self.loss = loss;
+        self.start_appenders();
+        self.start_readers();
+        self.load.allowance.add_permits(self.plan.records_per_step);
+        self.pass(LOST_WITHIN).await?;
+        self.keeps_objects()
+    }
+
+    /// An application that has applied lost records gets no others before they are undone.
+    async fn set_back_application(&mut self, loss: &Loss) -> anyhow::Result<()> {
+        let database = self.application.database();
+        let before = STREAMS.iter().map(|stream| database.position(stream));
+        let before = before.collect::<anyhow::Result<Vec<_>>>()?;
+        self.pass(HALTED_FOR).await?;
+        for (stream, before) in STREAMS.iter().zip(before) {
+            let cut = loss.cuts.get(*stream).copied().context("a stream is not recovered")?;
+            if before > Some(cut) {
+                let now = database.position(stream)?;
+                ensure!(now == before, "an application at {before:?} of {stream} is at {now:?}");
+                database.set_back(stream, cut);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// After everything is mended, whatever was asked for is done within this time.
+const HEALED_WITHIN: Duration = Duration::from_secs(60);
+
+/// An upload that hangs is given up after five minutes.
+const SHIPPED_WITHIN: Duration = Duration::from_secs(400);
+
+impl World {
+    /// Judges the run.
+    async fn judge(&mut self) -> anyhow::Result<Report> {
+        self.taken_over().await?;
+        self.end_load().await?;
+        for stream in STREAMS {
+            self.delivered(stream).await?;
+            self.application.record_effects(stream, true)?;
+        }
+        self.read_all(&[ReadPath::Writer]).await?;
+        // Nothing that was acknowledged may be in memory only.
+        self.machine.crash(Crash::LostCache);
+        self.machine.start();
+        self.read_all(&[ReadPath::Writer]).await?;
+        for stream in STREAMS {
+            let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
+            let shipping = admin::ship(&network, stream, &recorder);
+            self.meanwhile(SHIPPED_WITHIN, "everything is shipped", shipping).await?;
+        }
+        self.forget_old_keks().await?;
+        self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher]).await?;
+        objects::verify(&self.machine).await?;
+        self.keeps_objects()?;
+        // Whether enough happened is judged over many runs.
+        let least = Least { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
+        Ok(check(&self.loss.forget(&self.recorder.lines()), &least)?)
+    }
+
+    /// Where the pusher of an Exclusive stream has gone, that of another pod goes on with all streams.
+    async fn taken_over(&mut self) -> anyhow::Result<()> {
+        if !self.plan.is_exclusive || self.plan.pods < 2 {
+            return Ok(());
+        }
+        let pushes = self.application.pushes().clone();
+        let gone = pushes.last(ORDERS).unwrap_or(0);
+        self.end_pusher(gone);
+        let other = usize::from(gone == 0);
+        let before = STREAMS.map(|stream| pushes.accepted(stream, other));
+        let taking_over = async {
+            while STREAMS.iter().zip(before).any(|(one, old)| pushes.accepted(one, other) <= old) {
+                sleep(admin::LOOK_EVERY).await;
+            }
+            Ok(())
+        };
+        self.meanwhile(HEALED_WITHIN, "another pod takes over", taking_over).await?;
+        self.keeps_leases()?;
+        self.pushers.get_mut(gone).map_or(Ok(()), Pusher::start)
+    }
+
+    /// Once the Writer says that nothing needs the older keys, all goes on without them.
+    async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
+        let keks = self.machine.key_file.keks()?;
+        if keks.ids().count() == 1 {
+            return Ok(());
+        }
+        let network = self.network.clone();
+        let rotated = admin::rotated(&network, keks.newest_id());
+        self.meanwhile(SHIPPED_WITHIN, "nothing needs the older keys", rotated).await?;
+        self.machine.key_file.forget_old()?;
+        self.machine.crash(Crash::Kill);
+        self.machine.start();
+        Ok(())
+    }
+
+    async fn end_load(&mut self) -> anyhow::Result<()> {
+        self.load.stop.cancel();
+        let end = Instant::now() + HEALED_WITHIN;
+        while !self.appenders.is_empty() {
+            ensure!(Instant::now() < end, "the appenders do not end");
+            self.pass(admin::LOOK_EVERY).await?;
+        }
+        // An append that nobody waits for any more may still arrive.
+        self.pass(admin::LOOK_EVERY).await
+    }
+
+    /// Waits until the Writer serves, and says where a stream ends.
+    async fn end_of(&mut self, stream: &str) -> anyhow::Result<u64> {
+        let network = self.network.clone();
+        let info = admin::info_of_stream(&network, stream);
+        Ok(self.meanwhile(HEALED_WITHIN, "the Writer answers", info).await?.next_offset)
+    }
+
+    /// Waits until the application has all of a stream.
+    async fn delivered(&mut self, stream: &str) -> anyhow::Result<()> {
+        let end = self.end_of(stream).await?;
+        let database = self.application.database();
+        let delivered = async move {
+            while database.position(stream)? != Some(end) {
+                sleep(admin::LOOK_EVERY).await;
+            }
+            Ok(())
+        };
+        self.meanwhile(HEALED_WITHIN, "everything is pushed", delivered).await
+    }
+
+    /// Reads every stream by these ways.
+    async fn read_all(&mut self, paths: &[ReadPath]) -> anyhow::Result<()> {
+        for stream in STREAMS {
+            self.end_of(stream).await?;
+            let source = self.source(stream);
+            for path in paths {
+                let reading = source.complete(*path);
+                self.meanwhile(HEALED_WITHIN, "a read ends", reading).await?;
+            }
+        }
+        Ok(())
     }
 }

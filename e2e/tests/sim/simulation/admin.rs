@@ -1,0 +1,184 @@
+//! The calls that an operator and a judge make.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use pyramid_e2e::history::{Call, Outcome, Recorder, record_body};
+use pyramid_protocol::Records;
+use pyramid_protocol::pb::v1::admin_client::AdminClient;
+use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_protocol::pb::v1::{
+    AppendRequest, BootstrapRequest, DeliveryMode, GetInfoRequest, GetInfoResponse,
+    GetStreamRequest, ObjectRef, PutStream, PutStreamsRequest, PutSubscription,
+    PutSubscriptionsRequest, Record, SealRequest, StartFrom, StreamInfo, StreamRights,
+    StreamSettings,
+};
+use tokio::time::sleep;
+use tonic::transport::Channel;
+
+use super::machine::{ADMIN, WRITER};
+use super::network::{Host, Network};
+use super::pusher::SUBSCRIPTION;
+
+pub(super) const CLUSTER: [u8; 16] = *b"simulated system";
+
+/// A stream with appenders of all kinds.
+pub(super) const ORDERS: &str = "orders";
+/// Another one.
+pub(super) const LEDGER: &str = "ledger";
+pub(super) const STREAMS: [&str; 2] = [ORDERS, LEDGER];
+
+/// A stream that keeps its records for [`VISITS_MAX_AGE`]. No application subscribes to it.
+pub(super) const VISITS: &str = "visits";
+pub(super) const VISITS_MAX_AGE: Duration = Duration::from_secs(5);
+
+/// Between two looks at what should come.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Founds the cluster, with its streams and a subscription. Asks until all is there.
+pub(super) async fn found(network: &Network, mode: DeliveryMode) -> anyhow::Result<()> {
+    let mut admin = admin(network)?;
+    while !is_founded(&mut admin, mode).await? {
+        sleep(LOOK_EVERY).await;
+    }
+    Ok(())
+}
+
+/// `false`: the Writer did not answer, or is not elected yet.
+async fn is_founded(admin: &mut AdminClient<Channel>, mode: DeliveryMode) -> anyhow::Result<bool> {
+    let cluster_id = CLUSTER.to_vec();
+    let object = |name: &str| {
+        Some(ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() })
+    };
+    let bootstrap = BootstrapRequest { cluster_id: cluster_id.clone().into() };
+    if admin.bootstrap(bootstrap).await.is_err() {
+        return Ok(false);
+    }
+    let put = |name: &str, settings: Option<StreamSettings>| PutStream {
+        object: object(name),
+        name: name.to_owned(),
+        settings,
+        rights: Some(StreamRights::default()),
+        expected: None,
+    };
+    let retention_ms = u64::try_from(VISITS_MAX_AGE.as_millis())?;
+    let visits = StreamSettings { retention_ms, ..StreamSettings::default() };
+    let mut streams = Vec::from(STREAMS.map(|name| put(name, None)));
+    streams.push(put(VISITS, Some(visits)));
+    let streams = PutStreamsRequest { cluster_id: cluster_id.clone().into(), streams };
+    if admin.put_streams(streams).await.is_err() {
+        return Ok(false);
+    }
+    let subscription = PutSubscription {
+        object: object(SUBSCRIPTION),
+        name: SUBSCRIPTION.to_owned(),
+        streams: STREAMS.map(str::to_owned).into(),
+        start_from: StartFrom::Earliest.into(),
+        paused: false,
+        mode: mode.into(),
+        ack_timeout_ms: 0,
+        service_accounts: Vec::new(),
+    };
+    let subscriptions = vec![subscription];
+    let request = PutSubscriptionsRequest { cluster_id: cluster_id.into(), subscriptions };
+    let Ok(answer) = admin.put_subscriptions(request).await else { return Ok(false) };
+    let answer = answer.into_inner();
+    let refused: Vec<_> =
+        answer.results.iter().filter_map(|result| result.refused.as_ref()).collect();
+    let may_retry = refused.iter().all(|refusal| refusal.retry);
+    ensure!(may_retry, "the subscription was refused: {answer:?}");
+    Ok(refused.is_empty())
+}
+
+pub(super) fn admin(network: &Network) -> anyhow::Result<AdminClient<Channel>> {
+    let connect = network.from(Host::Clients);
+    Ok(AdminClient::new(pyramid_protocol::net::channel(connect, ADMIN)?))
+}
+
+/// What the Writer says of itself.
+pub(super) async fn info_of_writer(network: &Network) -> anyhow::Result<GetInfoResponse> {
+    Ok(admin(network)?.get_info(GetInfoRequest {}).await?.into_inner())
+}
+
+/// Waits until the Writer wraps with this key, and nothing needs an older one.
+pub(super) async fn rotated(network: &Network, kek_id: &str) -> anyhow::Result<()> {
+    loop {
+        // It may be starting.
+        let keks = info_of_writer(network).await.map(|info| info.keks).unwrap_or_default();
+        if let Some((newest, older)) = keks.split_last()
+            && newest.id == kek_id
+            && older.iter().all(|older| older.unused)
+        {
+            return Ok(());
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Appends the records of these numbers at once, and once. Returns the offset after them.
+///
+/// # Errors
+///
+/// Something is broken. They may have been written.
+pub(super) async fn append(
+    network: &Network,
+    stream: &str,
+    numbers: Range<u64>,
+    value_bytes: usize,
+) -> anyhow::Result<u64> {
+    let record =
+        |number| Record { value: record_body(number, value_bytes).into(), headers: vec![] };
+    let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?.bytes().clone();
+    let request = AppendRequest { stream: stream.to_owned(), records, ..AppendRequest::default() };
+    let answers = writer(network)?.append(tokio_stream::iter([request])).await?;
+    match answers.into_inner().message().await?.context("an append has no answer")?.answer {
+        Some(Answer::Appended(appended)) => appended.next_offset.context("an append has no end"),
+        answer => bail!("an append was not done: {answer:?}"),
+    }
+}
+
+pub(super) fn writer(network: &Network) -> anyhow::Result<WriterClient<Channel>> {
+    let connect = network.from(Host::Clients);
+    Ok(WriterClient::new(pyramid_protocol::net::channel(connect, WRITER)?))
+}
+
+async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<StreamInfo> {
+    let request = GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
+    writer.get_stream(request).await.ok().map(tonic::Response::into_inner)
+}
+
+/// What the Writer says of a stream, as soon as it serves.
+pub(super) async fn info_of_stream(network: &Network, stream: &str) -> anyhow::Result<StreamInfo> {
+    let mut writer = writer(network)?;
+    loop {
+        match info(&mut writer, stream).await {
+            Some(info) => return Ok(info),
+            None => sleep(LOOK_EVERY).await,
+        }
+    }
+}
+
+/// Seals what the stream holds and waits until all of it is in the object store.
+pub(super) async fn ship(
+    network: &Network,
+    stream: &str,
+    recorder: &Recorder,
+) -> anyhow::Result<()> {
+    let mut writer = writer(network)?;
+    let seal = SealRequest { stream: stream.to_owned(), stream_id: None };
+    while writer.seal(seal.clone()).await.is_err() {
+        sleep(LOOK_EVERY).await;
+    }
+    let op = recorder.invoke("judge", Call::Chunks { stream: stream.to_owned() });
+    loop {
+        if let Some(info) = info(&mut writer, stream).await
+            && info.shipped_offset == info.next_offset
+        {
+            recorder.ok("judge", op, Outcome::Chunks { count: info.chunk_count });
+            return Ok(());
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}

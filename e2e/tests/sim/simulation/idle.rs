@@ -1,0 +1,132 @@
+//! What a Writer does by itself while nothing breaks: next to nothing when it is idle, and snapshots in
+//! time, however long a stream keeps its only record in the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use pyramid_e2e::history::Recorder;
+use pyramid_protocol::pb::v1::DeliveryMode;
+use pyramid_storage::MemoryStore;
+use pyramid_writer::log::disk::OperationKind;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep};
+
+use super::admin::{self, LEDGER, LOOK_EVERY, ORDERS, STREAMS};
+use super::application::Application;
+use super::machine::Machine;
+use super::network::Network;
+use super::objects;
+use super::plan::{Plan, Sizes};
+use super::pusher::Pusher;
+
+/// After the last append, all that comes of it is done within this time: chunks, checkpoints,
+/// snapshots.
+const QUIET_AFTER: Duration = Duration::from_secs(600);
+
+/// How long an idle Writer is watched. It appends an entry with the time an hour after the last one, and
+/// checks that every ten minutes.
+const WATCHED: Duration = Duration::from_secs(72 * 60);
+
+/// A chunk is sealed at this age if nobody says otherwise.
+const CHUNK_AGE: Duration = Duration::from_secs(600);
+
+/// Records of one append.
+const RECORDS: u64 = 16;
+
+/// Watches a Writer that gets no calls. Returns how often it has called the object store.
+///
+/// # Errors
+///
+/// It has appended more than one entry, has written more than one checkpoint, or has changed objects.
+pub(super) async fn idle(machine: &mut Machine) -> anyhow::Result<u64> {
+    let (operations, store) = (machine.disk.operations(), Arc::clone(&machine.store));
+    let (changes, calls, last) = (store.changes(), store.calls(), last_entry(machine)?);
+    tokio::select! {
+        ended = machine.ended() => bail!("the Writer ended: {:?}", ended?),
+        () = sleep(WATCHED) => {}
+    }
+    let entries = last_entry(machine)? - last;
+    ensure!(entries == 1, "an idle Writer appended {entries} entries");
+    // Its log is so short that one entry may make a checkpoint due.
+    let written = machine.disk.trace().into_iter().skip(operations);
+    let checkpoints = written
+        .filter(|one| one.kind == OperationKind::Rename && one.path.ends_with(".ckpt"))
+        .count();
+    ensure!(checkpoints <= 1, "an idle Writer wrote {checkpoints} checkpoints");
+    ensure!(store.changes() == changes, "an idle Writer changed objects");
+    Ok(store.calls() - calls)
+}
+
+/// Index of the last entry in the Writer's log.
+fn last_entry(machine: &Machine) -> anyhow::Result<u64> {
+    let state = objects::known(machine)?.context("the Writer has no log")?;
+    Ok(state.applied().map_or(0, |applied| applied.index))
+}
+
+/// A system in which all is done. See [`idle`].
+///
+/// # Errors
+///
+/// Those of [`idle`].
+pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let plan = Plan::draw(&mut rng);
+    let network = Network::new(rng.random(), plan.latency_max);
+    let mut machine = Machine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
+    let recorder = Arc::new(Recorder::begin());
+    let mut application = Application::new(&recorder, &network, rng.random());
+    let mut pusher = Pusher::new(0, &network, &machine.store, rng.random());
+    machine.start();
+    admin::found(&network, DeliveryMode::Exclusive).await?;
+    application.start();
+    pusher.start()?;
+    for stream in STREAMS {
+        admin::append(&network, stream, 0..RECORDS, 100).await?;
+        // Its pusher stays, and goes on to report.
+        while application.database().position(stream)? != Some(RECORDS) {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+    sleep(QUIET_AFTER).await;
+    ensure!(has_snapshot(&machine.store), "no snapshot is published");
+    idle(&mut machine).await
+}
+
+/// Appends to one stream until a snapshot is published, while the only record of another one is too
+/// young to be sealed. Returns how much of its budget the log has used at most. Unit: percent.
+///
+/// # Errors
+///
+/// The record has become old enough.
+pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
+    let segment_bytes = 64 << 10;
+    let sizes = Sizes {
+        segment_bytes,
+        wal_bytes: 64 * segment_bytes,
+        checkpoint_bytes: 4 * segment_bytes,
+        cache_bytes: segment_bytes,
+        chunk_bytes: segment_bytes,
+        chunk_age: CHUNK_AGE,
+    };
+    let network = Network::new(seed, Duration::from_millis(1));
+    let mut machine = Machine::new(&sizes, &network, seed)?;
+    machine.start();
+    admin::found(&network, DeliveryMode::Broadcast).await?;
+    admin::append(&network, LEDGER, 0..1, 100).await?;
+    let (began, mut next, mut used_max) = (Instant::now(), 1, 0);
+    while !has_snapshot(&machine.store) {
+        admin::append(&network, ORDERS, next..next + RECORDS, 1_000).await?;
+        next += RECORDS;
+        sleep(LOOK_EVERY).await;
+        let info = admin::info_of_writer(&network).await?;
+        used_max = used_max.max(100 * info.wal_bytes / info.wal_bytes_max);
+        ensure!(began.elapsed() < CHUNK_AGE, "no snapshot was published in time");
+    }
+    Ok(used_max)
+}
+
+fn has_snapshot(store: &MemoryStore) -> bool {
+    store.objects().iter().any(|(key, _)| key.as_str().ends_with(".pys"))
+}
