@@ -40,13 +40,13 @@ impl FromStr for ClusterId {
     type Err = ParseClusterIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseClusterIdError> {
-        crate::hex::decode(text).map(Self).ok_or(ParseClusterIdError)
+        decode_hex(text).map(Self).ok_or(ParseClusterIdError)
     }
 }
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&crate::hex::encode(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -54,6 +54,13 @@ impl fmt::Debug for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
+}
+
+/// The `N` bytes of exactly `2 * N` lower-case digits.
+pub(crate) fn decode_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    let mut bytes = [0; N];
+    let is_lowercase = !text.bytes().any(|digit| digit.is_ascii_uppercase());
+    (is_lowercase && hex::decode_to_slice(text, &mut bytes).is_ok()).then_some(bytes)
 }
 
 #[cfg(test)]

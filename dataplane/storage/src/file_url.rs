@@ -7,8 +7,6 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use crate::object_store::range_fragment;
-
 const SCHEME: &str = "file://";
 
 /// The URL of a range of a file.
@@ -49,6 +47,11 @@ pub(crate) fn path(url: &str) -> Option<PathBuf> {
 
 fn hex_digit(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
+}
+
+/// The fragment of a URL that names a range.
+pub(crate) fn range_fragment(range: &Range<u64>) -> String {
+    format!("#range={}..{}", range.start, range.end)
 }
 
 #[cfg(test)]

@@ -19,18 +19,21 @@
 //!
 //! A frame fits the cache of a core. It is compressed, encrypted and authenticated before the next one is
 //! touched, in buffers that all frames of an object share.
+//!
+//! Keyed BLAKE3: authenticates heads and frames, and links the batches of a stream.
+//!
+//! BLAKE3 hashes up to 16 pieces of 1 KiB at once, but only pieces that lie next to each other from the
+//! front of the input. So callers add the long part first, and then the short fields that it belongs to.
 
-mod compression;
-mod mac;
-mod table;
+use std::{mem, ops::Range};
 
+use blake3::Hasher;
 use bytes::{Buf, BufMut};
 use pyramid_cipher::{BLOCK_LEN, IV_LEN};
 use pyramid_protocol::Entropy;
+use zeroize::Zeroize;
+use zstd::zstd_safe;
 
-pub(crate) use self::compression::{Compressor, Decompressor};
-pub(crate) use self::mac::Mac;
-pub(crate) use self::table::{Bounds, Table, head_len, put_head, reserve, seal_head, verify_head};
 use crate::keys::FrameKeys;
 
 /// Plain bytes of a frame that is not one larger batch.
@@ -213,7 +216,477 @@ fn tag(row: &Row, place: &Place<'_>, ciphertext: &[u8]) -> Mac {
     mac
 }
 
+/// Ends the input of the MAC of a head, so that it never equals that of a frame.
+const HEAD_CONTEXT: &[u8] = b"PYRH1";
+
+/// The rows of an object, and where their frames lie.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Table {
+    rows: Vec<Row>,
+    /// Where each frame begins, and behind the last one the end. Unit: bytes of the object.
+    positions: Vec<u64>,
+}
+
+/// Limits that the rows of a table keep.
+pub(crate) struct Bounds {
+    /// Longest frame. Unit: plain bytes.
+    pub(crate) frame_len_max: usize,
+    /// All frames. Unit: plain bytes.
+    pub(crate) plain_len: u64,
+    /// The object. Unit: bytes.
+    pub(crate) total_len: u64,
+}
+
+/// Length of header, table and MAC. Unit: bytes.
+pub(crate) fn head_len(header_len: usize, frame_count: u32) -> Option<usize> {
+    usize::try_from(frame_count)
+        .ok()?
+        .checked_mul(ROW_LEN)?
+        .checked_add(header_len)?
+        .checked_add(TAG_LEN)
+}
+
+impl Table {
+    /// Reads the table between header and MAC of `head`, which is exactly as long as the caller's
+    /// (bounded) frame count says.
+    pub(crate) fn decode(head: &[u8], header_len: usize, bounds: &Bounds) -> Result<Self, Bad> {
+        let table_end = head.len().checked_sub(TAG_LEN).ok_or(Bad)?;
+        let table = head.get(header_len..table_end).ok_or(Bad)?;
+        let rows = table
+            .chunks(ROW_LEN)
+            .map(|row| Row::decode(row, bounds.frame_len_max))
+            .collect::<Result<Vec<_>, _>>()?;
+        let table = Self::new(head.len(), rows).ok_or(Bad)?;
+        let plain_len: u64 = table.rows.iter().map(|row| u64::from(row.plain_len)).sum();
+        if plain_len == bounds.plain_len && table.end() == bounds.total_len {
+            Ok(table)
+        } else {
+            Err(Bad)
+        }
+    }
+
+    fn new(head_len: usize, rows: Vec<Row>) -> Option<Self> {
+        let mut end = u64::try_from(head_len).ok()?;
+        let mut positions = Vec::with_capacity(rows.len().checked_add(1)?);
+        positions.push(end);
+        for row in &rows {
+            end = end.checked_add(row.cipher_len())?;
+            positions.push(end);
+        }
+        Some(Self { rows, positions })
+    }
+
+    pub(crate) fn rows(&self) -> &[Row] {
+        &self.rows
+    }
+
+    pub(crate) fn row(&self, frame: usize) -> Option<&Row> {
+        self.rows.get(frame)
+    }
+
+    /// Where the ciphertext of a frame lies in the object.
+    pub(crate) fn range(&self, frame: usize) -> Option<Range<u64>> {
+        let start = *self.positions.get(frame)?;
+        let end = *self.positions.get(frame.checked_add(1)?)?;
+        Some(start..end)
+    }
+
+    /// Length of the object. Unit: bytes.
+    pub(crate) fn end(&self) -> u64 {
+        self.positions.last().copied().unwrap_or(0)
+    }
+}
+
+/// Memory for an object: zeros in place of its head, and capacity for its frames, so that nothing is
+/// copied when it grows or when [`put_head`] adds the head. `plain_len` is the length of all frames.
+pub(crate) fn reserve(head_len: usize, frame_count: usize, plain_len: usize) -> Vec<u8> {
+    // A frame that does not shrink is stored as it is; padding adds at most a block.
+    let mut object = Vec::with_capacity(head_len + plain_len + frame_count * BLOCK_LEN);
+    object.resize(head_len, 0);
+    object
+}
+
+/// Writes the head at the front of an object from [`reserve`]. It comes last because it has the tags of
+/// all frames.
+pub(crate) fn put_head(head: &[u8], object: &mut [u8]) {
+    let (front, _) = object.split_at_mut(head.len());
+    front.copy_from_slice(head);
+}
+
+/// Header, table and MAC as they stand at the front of an object.
+pub(crate) fn seal_head(header: &[u8], rows: &[Row], keys: &FrameKeys) -> Vec<u8> {
+    let mut head = Vec::with_capacity(header.len() + rows.len() * ROW_LEN + TAG_LEN);
+    head.extend_from_slice(header);
+    for row in rows {
+        row.encode_to(&mut head);
+    }
+    let tag = head_mac(&head, keys).finish();
+    head.extend_from_slice(&tag);
+    head
+}
+
+/// Compares the MAC at the end of `head`, in constant time.
+pub(crate) fn verify_head(head: &[u8], keys: &FrameKeys) -> Result<(), Bad> {
+    let described_len = head.len().checked_sub(TAG_LEN).ok_or(Bad)?;
+    let (described, tag) = head.split_at_checked(described_len).ok_or(Bad)?;
+    head_mac(described, keys).verify(tag)
+}
+
+fn head_mac(described: &[u8], keys: &FrameKeys) -> Mac {
+    let mut mac = Mac::new(keys.mac());
+    mac.update(described);
+    mac.update(HEAD_CONTEXT);
+    mac
+}
+
+/// A key and the input so far.
+#[derive(Clone, Debug)]
+pub(crate) struct Mac(Hasher);
+
+impl Mac {
+    pub(crate) fn new(key: &[u8; 32]) -> Self {
+        Self(Hasher::new_keyed(key))
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// The tag of the input. The next input starts empty, under the same key.
+    pub(crate) fn finish(&mut self) -> [u8; TAG_LEN] {
+        let tag = self.0.finalize();
+        self.0.reset();
+        tag.into()
+    }
+
+    /// Compares the tag of the input in constant time.
+    pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), Bad> {
+        // It is the comparison of `blake3::Hash` that takes constant time, not that of its bytes.
+        if self.0.finalize() == *tag { Ok(()) } else { Err(Bad) }
+    }
+}
+
+impl Drop for Mac {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
+const LEVEL: i32 = 1;
+
+/// Every zstd frame begins with it; skippable and legacy ones do not.
+const MAGIC: [u8; 4] = 0xFD2F_B528_u32.to_le_bytes();
+
+/// A context that is used again for each frame.
+pub(crate) struct Compressor {
+    context: zstd::bulk::Compressor<'static>,
+    packed: Vec<u8>,
+}
+
+impl Drop for Compressor {
+    fn drop(&mut self) {
+        // It may have packed a key object.
+        pyramid_cipher::wipe(&mut self.packed);
+    }
+}
+
+/// A context that is used again for each frame.
+#[derive(Default)]
+pub(crate) struct Decompressor {
+    context: zstd::bulk::Decompressor<'static>,
+    packed: Vec<u8>,
+}
+
+impl Drop for Decompressor {
+    fn drop(&mut self) {
+        // A key object may have been decrypted in it.
+        pyramid_cipher::wipe(&mut self.packed);
+    }
+}
+
+impl Compressor {
+    pub(crate) fn new() -> Self {
+        let context =
+            zstd::bulk::Compressor::new(LEVEL).expect("zstd has level 1 and memory for a context");
+        Self { context, packed: Vec::new() }
+    }
+
+    /// One zstd frame that names its content size, or `None` if it would not be at least a
+    /// twentieth shorter.
+    pub(crate) fn compress(&mut self, plain: &[u8]) -> Option<&[u8]> {
+        self.packed.clear();
+        self.packed.reserve(zstd_safe::compress_bound(plain.len()));
+        self.context
+            .compress_to_buffer(plain, &mut self.packed)
+            .expect("the buffer has room for the longest result");
+        (self.packed.len() < plain.len() - plain.len() / 20).then_some(self.packed.as_slice())
+    }
+}
+
+impl Decompressor {
+    /// Lends `open` a buffer of `len` bytes for what it decrypts. Bytes of the frame before may be in it.
+    pub(crate) fn with_buffer<T>(
+        &mut self,
+        len: usize,
+        open: impl FnOnce(&mut [u8], &mut Self) -> T,
+    ) -> T {
+        let mut packed = mem::take(&mut self.packed);
+        if packed.capacity() < len {
+            // What grows leaves its old bytes behind.
+            pyramid_cipher::wipe(&mut packed);
+            packed.reserve_exact(len);
+        }
+        packed.resize(len, 0);
+        let opened = open(&mut packed, self);
+        self.packed = packed;
+        opened
+    }
+
+    /// The content of exactly one zstd frame that was made without a dictionary and has exactly
+    /// `plain_len` bytes. No more is allocated, whatever the frame claims.
+    pub(crate) fn decompress(&mut self, packed: &[u8], plain_len: u32) -> Result<Vec<u8>, Bad> {
+        let frame_is_ours = packed.starts_with(&MAGIC)
+            && zstd_safe::get_dict_id_from_frame(packed).is_none()
+            && zstd_safe::find_frame_compressed_size(packed) == Ok(packed.len())
+            && zstd_safe::get_frame_content_size(packed)
+                .is_ok_and(|len| len == Some(u64::from(plain_len)));
+        if !frame_is_ours {
+            return Err(Bad);
+        }
+        let plain_len = usize::try_from(plain_len).map_err(|_| Bad)?;
+        let mut plain = Vec::with_capacity(plain_len);
+        let written = self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| Bad)?;
+        if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(Bad) }
+    }
+}
+
+/// A frame as its row shall describe it.
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod forge;
+#[derive(Clone, Debug)]
+pub(crate) struct Forged {
+    pub(crate) first_offset: u64,
+    pub(crate) first_time_ms: u64,
+    pub(crate) batch_count: u32,
+    pub(crate) plain_len: u32,
+    /// `None`: the length of `packed`.
+    pub(crate) packed_len: Option<u32>,
+    pub(crate) compressed: bool,
+    pub(crate) packed: Vec<u8>,
+}
+
+/// Encrypts and tags a forged frame behind what `object` holds.
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) fn seal_forged(forged: &Forged, place: &Place<'_>, object: &mut Vec<u8>) -> Row {
+    let len = u32::try_from(forged.packed.len()).expect("a frame is below 4 GiB");
+    let row = Row {
+        first_offset: forged.first_offset,
+        first_time_ms: forged.first_time_ms,
+        batch_count: forged.batch_count,
+        plain_len: forged.plain_len,
+        packed_len: forged.packed_len.unwrap_or(len),
+        compressed: forged.compressed,
+        iv: [7; IV_LEN],
+        tag: [0; TAG_LEN],
+    };
+    seal_packed(row, &forged.packed, place, object)
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use aes::{
+        Aes256,
+        cipher::{BlockModeEncrypt, KeyIvInit, block_padding::NoPadding},
+    };
+    use pyramid_protocol::SeededEntropy;
+
+    use super::*;
+    use crate::keys::ChunkKey;
+
+    /// The key of the published test vectors.
+    const KEY: &[u8; 32] = b"whats the Elvish word for friend";
+
+    /// The published vectors, whose input is the bytes 0 to 250 again and again.
+    #[test]
+    fn published_vectors_are_met() {
+        let mut mac = Mac::new(KEY);
+        for (len, expected) in [
+            (0, "92b2b75604ed3c761f9d6f62392c8a9227ad0ea3f09573e783f1498a4ed60d26"),
+            (1, "6d7878dfff2f485635d39013278ae14f1454b8c0a3a2d34bc1ab38228a80c95b"),
+            (1025, "357dc55de0c7e382c900fd6e320acc04146be01db6a8ce7210b7189bd664ea69"),
+            (102_400, "1c35d1a5811083fd7119f5d5d1ba027b4d01c0c6c49fb6ff2cf75393ea5db4a7"),
+        ] {
+            let input: Vec<u8> = (0..=250).cycle().take(len).collect();
+            let (front, back) = input.split_at(len / 3);
+            mac.update(front);
+            mac.update(back);
+            assert_eq!(hex::encode(mac.finish()), expected, "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn only_the_whole_tag_of_the_input_verifies() {
+        let mut mac = Mac::new(KEY);
+        mac.update(b"input");
+        let mut tag = mac.clone().finish();
+        assert_eq!(mac.verify(&tag), Ok(()));
+        assert_eq!(mac.verify(&tag[..31]), Err(Bad));
+        assert_eq!(mac.verify(&[]), Err(Bad));
+        tag[31] ^= 1;
+        assert_eq!(mac.verify(&tag), Err(Bad));
+    }
+
+    fn keys(seed: u64) -> FrameKeys {
+        ChunkKey::random(&SeededEntropy::new(seed)).frame_keys("chunk")
+    }
+
+    fn sealed(plain: &Plain<'_>, place: &Place<'_>) -> (Row, Vec<u8>) {
+        let mut ciphertext = Vec::new();
+        let entropy = SeededEntropy::new(9);
+        let row = seal(plain, place, &mut Compressor::new(), &entropy, &mut ciphertext);
+        (row, ciphertext)
+    }
+
+    #[test]
+    fn frames_of_all_lengths_around_a_block_open_as_they_were() {
+        let keys = keys(1);
+        let place = Place { number: 0, context: b"here", keys: &keys };
+        for len in (1..=65).chain([TARGET_LEN - 1, TARGET_LEN, TARGET_LEN + 1]) {
+            for fill in [true, false] {
+                let mut bytes = vec![0; len];
+                if fill {
+                    Entropy::fill(&SeededEntropy::new(2), &mut bytes);
+                }
+                let plain = Plain { bytes: &bytes, ..Plain::default() };
+                let (row, ciphertext) = sealed(&plain, &place);
+                assert_eq!(u64::try_from(ciphertext.len()), Ok(row.cipher_len()), "length {len}");
+                let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
+                assert_eq!(opened, Ok(bytes), "length {len}");
+            }
+        }
+    }
+
+    /// I3, I5.
+    #[test]
+    fn a_frame_opens_in_its_own_place_only() {
+        let (keys, other) = (keys(1), keys(2));
+        let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
+        let place = Place { number: 3, context: b"here", keys: &keys };
+        let plain = Plain { bytes: b"secret", ..Plain::default() };
+        let (row, ciphertext) = sealed(&plain, &place);
+        for elsewhere in [
+            Place { number: 2, ..place },
+            Place { number: 4, ..place },
+            Place { context: b"there", ..place },
+            Place { context: b"", ..place },
+            Place { keys: &other, ..place },
+        ] {
+            let opened = open(&row, &elsewhere, &ciphertext, &mut Decompressor::default());
+            assert_eq!(opened, Err(Bad), "{elsewhere:?}");
+        }
+        // With the right tag and the wrong cipher key, what comes out is not the secret.
+        let wrong = Place { keys: &mixed, ..place };
+        let opened = open(&row, &wrong, &ciphertext, &mut Decompressor::default());
+        assert_ne!(opened, Ok(plain.bytes.to_vec()));
+    }
+
+    /// I8.
+    #[test]
+    fn a_row_is_read_as_it_is_written_and_impossible_ones_are_refused() {
+        let keys = keys(1);
+        let place = Place { number: 0, context: b"here", keys: &keys };
+        let plain = Plain { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
+        let (row, _) = sealed(&plain, &place);
+        let encode = |row: &Row| {
+            let mut bytes = Vec::new();
+            row.encode_to(&mut bytes);
+            bytes
+        };
+        let bytes = encode(&row);
+        assert_eq!(bytes.len(), ROW_LEN);
+        assert_eq!(Row::decode(&bytes, 1000), Ok(row.clone()));
+        assert_eq!(Row::decode(&bytes, 999), Err(Bad));
+        for impossible in [
+            Row { plain_len: u32::MAX, ..row.clone() },
+            Row { packed_len: u32::MAX, ..row.clone() },
+            Row { packed_len: 0, ..row.clone() },
+            Row { packed_len: 1000, ..row.clone() },
+            Row { compressed: false, ..row.clone() },
+            Row { compressed: false, packed_len: 0, plain_len: 0, ..row.clone() },
+        ] {
+            assert_eq!(Row::decode(&encode(&impossible), 1000), Err(Bad), "{impossible:?}");
+        }
+        let mut unknown_flag = bytes.clone();
+        unknown_flag[28] |= 2;
+        assert_eq!(Row::decode(&unknown_flag, 1000), Err(Bad));
+        assert_eq!(Row::decode(&bytes[1..], 1000), Err(Bad));
+    }
+
+    /// Encrypts whole blocks as they are, under a valid tag: what only a holder of the keys can do.
+    fn sealed_blocks(blocks: &[u8], packed_len: u32, place: &Place<'_>) -> (Row, Vec<u8>) {
+        let plain = Plain { bytes: &[0; 15], ..Plain::default() };
+        let (mut row, _) = sealed(&plain, place);
+        row.packed_len = packed_len;
+        row.plain_len = packed_len;
+        row.compressed = false;
+        let mut ciphertext = blocks.to_vec();
+        cbc::Encryptor::<Aes256>::new(place.keys.encryption().into(), &row.iv.into())
+            .encrypt_padded::<NoPadding>(&mut ciphertext, blocks.len())
+            .unwrap();
+        row.tag = tag(&row, place, &ciphertext).finish();
+        (row, ciphertext)
+    }
+
+    /// I7: of the 256 last bytes that a block can have, the one that is right padding for the length of
+    /// the row opens, and all others are the same error, in one and in two blocks.
+    #[test]
+    fn padding_that_is_not_that_of_the_length_is_one_and_the_same_error() {
+        let keys = keys(1);
+        let place = Place { number: 0, context: b"here", keys: &keys };
+        for (content_len, right) in [(15, 1), (11, 5), (0, 16), (16 + 3, 13)] {
+            let blocks_len = (content_len / 16 + 1) * 16;
+            for last in 0..=u8::MAX {
+                // Filled with the right padding, then with the last byte in question.
+                let mut blocks = vec![0xaa; content_len];
+                blocks.resize(blocks_len, right);
+                blocks[blocks_len - 1] = last;
+                let packed_len = u32::try_from(content_len).unwrap();
+                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &place);
+                let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
+                let expected = if last == right { Ok(vec![0xaa; content_len]) } else { Err(Bad) };
+                assert_eq!(opened, expected, "{content_len} bytes, last byte {last}");
+            }
+            // Padding that is whole, but for another length.
+            for other in (1..=16).filter(|&other| other != right) {
+                let mut blocks = vec![0xaa; blocks_len - usize::from(other)];
+                blocks.resize(blocks_len, other);
+                let packed_len = u32::try_from(content_len).unwrap();
+                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &place);
+                let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
+                assert_eq!(opened, Err(Bad), "{content_len} bytes, padding {other}");
+            }
+        }
+    }
+
+    /// I7: without the keys, a changed IV or block is that error too, before anything is decrypted.
+    #[test]
+    fn a_changed_iv_or_block_is_the_same_error() {
+        let keys = keys(1);
+        let place = Place { number: 0, context: b"here", keys: &keys };
+        let plain = Plain { bytes: &[b'x'; 64], ..Plain::default() };
+        let (row, ciphertext) = sealed(&plain, &place);
+        let open = |row: &Row, ciphertext: &[u8]| {
+            open(row, &place, ciphertext, &mut Decompressor::default())
+        };
+        assert_eq!(open(&row, &ciphertext), Ok(plain.bytes.to_vec()));
+        for at in 0..16 {
+            let mut changed = row.clone();
+            changed.iv[at] ^= 1;
+            assert_eq!(open(&changed, &ciphertext), Err(Bad), "IV {at}");
+        }
+        for at in 0..ciphertext.len() {
+            let mut changed = ciphertext.clone();
+            changed[at] ^= 1;
+            assert_eq!(open(&row, &changed), Err(Bad), "ciphertext {at}");
+        }
+    }
+}

@@ -15,15 +15,15 @@ use crate::{
     chunk,
     cluster_file::ClusterFile,
     cluster_id::ClusterId,
-    fetcher::{Fetcher, http::answer},
+    fetcher::{Fetcher, http},
     file_url,
     key_object::KeyObject,
     keys::Keks,
     object_names::ObjectNames,
     object_store::{MemoryStore, ObjectKey},
-    range::ContentRange,
     sealed_object::{self, Kind, Name},
     snapshot_object::{self, SnapshotPlace},
+    transport::ContentRange,
 };
 
 /// Takes any bytes. Panics if they break something.
@@ -36,7 +36,7 @@ pub const TARGETS: [(&str, Target); 6] = [
     ("sealed", sealed),
     ("objects", objects),
     ("urls", urls),
-    ("http", answer::any),
+    ("http", http::fuzz_response),
 ];
 
 const CLUSTER: ClusterId = ClusterId::new([0xc1; 16]);

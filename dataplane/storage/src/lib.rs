@@ -14,8 +14,6 @@
 //! [`object_store::PatientStore`] for it), and any way to store something in clear, except
 //! `cluster.json`, which holds no secret.
 
-#[cfg(test)]
-mod canned_server;
 pub mod chunk;
 pub mod cluster_file;
 mod cluster_id;
@@ -24,16 +22,15 @@ mod file_url;
 mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod hex;
 pub mod key_object;
 pub mod keys;
 pub mod object_names;
 pub mod object_store;
-mod range;
 mod sealed_object;
 pub mod snapshot_object;
+#[cfg(test)]
+mod test_server;
 mod transport;
-mod trust;
 pub mod verify;
 
 pub use chunk::{Chunk, ChunkReader, Damaged, SealedChunk};
@@ -42,4 +39,4 @@ pub use fetcher::{Body, Fetcher, HttpSettings};
 pub use keys::{Keks, StreamKey};
 pub use object_names::ObjectNames;
 pub use object_store::{DirectoryStore, MemoryStore, ObjectKey, ObjectStore};
-pub use trust::TrustError;
+pub use transport::TrustError;

@@ -17,8 +17,7 @@ use pyramid_protocol::{Offset, StreamId, pb::stored::v1 as stored};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    cluster_id::ClusterId,
-    hex,
+    cluster_id::{ClusterId, decode_hex},
     object_store::{InvalidKey, ObjectKey},
 };
 
@@ -132,7 +131,7 @@ impl ObjectNames {
             stream_id: StreamId::new(stream_id.parse().ok()?)?,
             base_offset: Offset::new(parts.next()?.parse().ok()?),
             intent: parts.next()?.parse().ok()?,
-            r: u64::from_be_bytes(hex::decode(parts.next()?)?),
+            r: u64::from_be_bytes(decode_hex(parts.next()?)?),
         };
         // One form only: what is read is what would be written.
         (self.chunk(&name) == *key).then_some(name)
@@ -168,7 +167,7 @@ impl ObjectNames {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/k/")?;
         let (stream_id, r) = name.strip_suffix(".pyk")?.split_once('-')?;
         let stream_id = StreamId::new(stream_id.parse().ok()?)?;
-        let r = u64::from_be_bytes(hex::decode(r)?);
+        let r = u64::from_be_bytes(decode_hex(r)?);
         (self.key_object(stream_id, r) == *key).then_some((stream_id, r))
     }
 
@@ -194,7 +193,7 @@ impl ObjectNames {
             epoch: parts.next()?.parse().ok()?,
             index: parts.next()?.parse().ok()?,
             term: parts.next()?.parse().ok()?,
-            r: u64::from_be_bytes(hex::decode(parts.next()?)?),
+            r: u64::from_be_bytes(decode_hex(parts.next()?)?),
         };
         let SnapshotName { epoch, index, term, r } = name;
         (self.snapshot(epoch, index, term, r) == *key).then_some(name)

@@ -3,244 +3,327 @@
 //! A key is written once and read many times; only `cluster.json` and damaged key objects are ever
 //! replaced, and only on a condition. Nothing here knows what the bytes mean.
 
+mod api;
 mod directory;
-mod key;
 mod memory;
-mod memory_faults;
-mod patient;
+mod retrying;
 #[cfg(feature = "s3")]
 mod s3;
 mod settings;
 
-use std::{fmt, ops::Range, sync::Arc, time::Duration};
-
-use async_trait::async_trait;
-use bytes::Bytes;
+use std::sync::Arc;
 
 #[cfg(feature = "s3")]
 pub use self::s3::S3Store;
 pub use self::{
+    api::{
+        Condition, Error, InvalidKey, KEY_BYTES_MAX, LISTING_LEN_MAX, Listed, Listing, Object,
+        ObjectKey, ObjectStore, Version,
+    },
     directory::DirectoryStore,
-    key::{InvalidKey, KEY_BYTES_MAX, ObjectKey},
-    memory::MemoryStore,
-    memory_faults::{Call, Fault, FaultRates},
-    patient::PatientStore,
+    memory::{Call, Fault, FaultRates, MemoryStore},
+    retrying::PatientStore,
     settings::{
         Endpoint, OpenError, ProbeError, S3Options, S3Settings, SettingsError, StoreSettings, probe,
     },
 };
 
-/// Most keys in one answer of [`ObjectStore::list`].
-pub const LISTING_LEN_MAX: usize = 1000;
-
-/// What must hold for a [`ObjectStore::put`] to be done.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Condition {
-    /// Nothing: an object under this key is replaced.
-    None,
-    /// No object has this key. Of several such puts at once exactly one is done.
-    Absent,
-    /// The object has this version. Of several such puts at once exactly one is done, provided that
-    /// their contents differ from each other and from the old one: many stores derive the version
-    /// from the content, so putting the same bytes again does not change it.
-    Unchanged(Version),
-}
-
-/// Which content an object has: an opaque token (S3: the `ETag`).
-#[derive(Clone, PartialEq, Eq)]
-pub struct Version(Arc<str>);
-
-impl Version {
-    /// The version that a store knows by this token.
-    #[must_use]
-    pub fn new(token: &str) -> Self {
-        Self(token.into())
-    }
-
-    /// The store's token.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-/// What [`ObjectStore::get`] found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Object {
-    /// The part of the object within the range that was asked for.
-    pub bytes: Bytes,
-    /// Length of the whole object. Unit: bytes.
-    pub total_len: u64,
-    /// For a later [`Condition::Unchanged`]. Always set when the whole object was read; a directory
-    /// cannot tell the version of a part.
-    pub version: Option<Version>,
-}
-
-/// One object in a [`Listing`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
-    /// Its key.
-    pub key: ObjectKey,
-    /// Length of the object. Unit: bytes.
-    pub len: u64,
-}
-
-/// One page of keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listing {
-    /// In the order of the keys' bytes; at most [`LISTING_LEN_MAX`].
-    pub objects: Vec<Listed>,
-    /// Whether there are more: ask again after the last key.
-    pub more: bool,
-}
-
-/// Why the object store did not do what was asked. Each variant is another thing to do.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// The store answered, with certainty: no object has this key.
-    #[error("no object has the key {key}")]
-    NotFound {
-        /// The key, or the URL.
-        key: String,
-    },
-    /// Nothing was written, because the condition does not hold. After an own put whose answer was
-    /// lost, it may be the own object that is there: read it.
-    #[error("{key} was not written, another object is there")]
-    ConditionFailed {
-        /// The key.
-        key: String,
-    },
-    /// Try again, with backoff. A put or delete may have been done, or may still be.
-    #[error("{action} {key}: {reason}; this is retried")]
-    Unavailable {
-        /// What was tried, as a verb.
-        action: &'static str,
-        /// The key, prefix or URL.
-        key: String,
-        /// What the store or the network said.
-        reason: String,
-        /// How long the store asks to be left alone; trying earlier makes its trouble worse.
-        wait: Option<Duration>,
-    },
-    /// The volume of the store is full. Try again once there is room.
-    #[error("{action} {key}: no room is left on the volume of the object store; this is retried")]
-    NoRoom {
-        /// What was tried, as a verb.
-        action: &'static str,
-        /// The key, or the directory.
-        key: String,
-    },
-    /// The URL was good once and is not any more. Ask the Writer for a new one.
-    #[error("the location of {key} is not good any more ({reason}); ask the Writer for a new one")]
-    Expired {
-        /// The URL without its query.
-        key: String,
-        /// What the store said.
-        reason: String,
-    },
-    /// Trying again fails again until somebody changes credentials, rights or settings.
-    #[error("{action} {key} is refused: {reason}")]
-    Refused {
-        /// What was tried, as a verb.
-        action: &'static str,
-        /// The key, prefix or URL.
-        key: String,
-        /// What must be changed.
-        reason: String,
-    },
-}
-
-impl Error {
-    /// How long the store asks to be left alone.
-    #[must_use]
-    pub fn wait(&self) -> Option<Duration> {
+impl StoreSettings {
+    /// Opens the store. A bucket is not asked yet: [`probe()`] does that.
+    ///
+    /// # Errors
+    ///
+    /// What must be changed before a start can succeed.
+    pub async fn open(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
         match self {
-            Self::Unavailable { wait, .. } => *wait,
-            Self::NotFound { .. }
-            | Self::ConditionFailed { .. }
-            | Self::NoRoom { .. }
-            | Self::Expired { .. }
-            | Self::Refused { .. } => None,
+            Self::Directory(directory) => {
+                let store = DirectoryStore::open(directory).await.map_err(OpenError::Directory)?;
+                Ok(Arc::new(store))
+            }
+            #[cfg(feature = "s3")]
+            Self::S3(settings) => Ok(Arc::new(S3Store::open(settings).await?)),
+            #[cfg(not(feature = "s3"))]
+            Self::S3(_) => Err(OpenError::NoS3Support),
+        }
+    }
+
+    /// As [`Self::open`], for callers that neither put nor delete: a directory may lie on a read-only
+    /// volume.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::open`], and a directory must be there.
+    pub async fn open_to_read(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
+        match self {
+            Self::Directory(directory) => {
+                let store = DirectoryStore::open_to_read(directory).await;
+                Ok(Arc::new(store.map_err(OpenError::Directory)?))
+            }
+            Self::S3(_) => self.open().await,
         }
     }
 }
 
-/// Where sealed chunks, key objects and snapshots are kept.
-///
-/// All calls may be dropped at any time; a put or delete that was dropped may have been done, or
-/// may still be.
-#[async_trait]
-pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
-    /// Writes a whole object. When it returns, the object outlives a power cut, and every later
-    /// `get` and `list` sees it. No reader ever sees a part of it.
-    ///
-    /// # Errors
-    ///
-    /// All but [`Error::NotFound`] and [`Error::Expired`].
-    async fn put(
-        &self,
-        key: &ObjectKey,
-        bytes: Bytes,
-        condition: Condition,
-    ) -> Result<Version, Error>;
-
-    /// Reads the part of an object that lies in `range` (unit: bytes from its front). The part is
-    /// shorter, or empty, where the object ends before the range does. The range is also the bound
-    /// on memory, so there is no way to ask for "all".
-    ///
-    /// # Errors
-    ///
-    /// All but [`Error::ConditionFailed`] and [`Error::Expired`].
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error>;
-
-    /// One page of the objects whose keys begin with `prefix` and come after `after`, in the order
-    /// of the keys' bytes.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unavailable`] and [`Error::Refused`].
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error>;
-
-    /// Removes an object. An object that is not there is removed already.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unavailable`] and [`Error::Refused`].
-    async fn delete(&self, key: &ObjectKey) -> Result<(), Error>;
-
-    /// A URL under which [`crate::Fetcher`] reads `range` of the object for at least `life`
-    /// (a directory and memory keep it for ever). Whether the object is there is not checked.
-    ///
-    /// The URL may hold a signature, so it is not for logs. Its fragment names the range.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unavailable`] and [`Error::Refused`].
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, Error>;
-}
-
-/// The part of `bytes` within `range`, as [`ObjectStore::get`] answers it.
-fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
-    let at = |position: u64| usize::try_from(position).unwrap_or(usize::MAX).min(bytes.len());
-    let (start, end) = (at(range.start), at(range.end));
-    bytes.slice(start..end.max(start))
-}
-
-/// The fragment of a URL that names a range.
-pub(crate) fn range_fragment(range: &Range<u64>) -> String {
-    format!("#range={}..{}", range.start, range.end)
-}
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::{collections::BTreeMap, time::Duration};
+
+    use bytes::Bytes;
+    use proptest::prelude::*;
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    fn key(text: &str) -> ObjectKey {
+        text.parse().unwrap()
+    }
+
+    fn bytes(text: &'static str) -> Bytes {
+        Bytes::from_static(text.as_bytes())
+    }
+
+    /// Both stores, and what keeps the directory.
+    async fn stores() -> ([Arc<dyn ObjectStore>; 2], tempfile::TempDir) {
+        let root = tempfile::tempdir().unwrap();
+        let directory = DirectoryStore::open(root.path()).await.unwrap();
+        ([Arc::new(directory), Arc::new(MemoryStore::new())], root)
+    }
+
+    async fn whole(store: &dyn ObjectStore, of: &str) -> Result<Bytes, Error> {
+        store.get(&key(of), 0..u64::MAX).await.map(|object| object.bytes)
+    }
+
+    fn not_found<T>(key: &str) -> Result<T, Error> {
+        Err(Error::NotFound { key: key.to_owned() })
+    }
+
+    #[tokio::test]
+    async fn an_object_is_read_as_it_was_put_until_it_is_deleted() {
+        let (stores, _root) = stores().await;
+        for store in stores {
+            assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
+            store.put(&key("a/b/c"), bytes("one"), Condition::None).await.unwrap();
+            assert_eq!(whole(&*store, "a/b/c").await, Ok(bytes("one")));
+            store.put(&key("a/b/c"), bytes("two"), Condition::None).await.unwrap();
+            assert_eq!(whole(&*store, "a/b/c").await, Ok(bytes("two")));
+            assert_eq!(whole(&*store, "a/b").await, not_found("a/b"));
+            assert_eq!(whole(&*store, "a/b/c/d").await, not_found("a/b/c/d"));
+            for _ in 0..2 {
+                assert_eq!(store.delete(&key("a/b/c")).await, Ok(()));
+            }
+            assert_eq!(store.delete(&key("a/b/c/d/e")).await, Ok(()));
+            assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_range_is_cut_at_the_end_of_the_object() {
+        let (stores, _root) = stores().await;
+        for store in stores {
+            store.put(&key("a"), bytes("0123456789"), Condition::None).await.unwrap();
+            for (range, expected) in [
+                (0..10, "0123456789"),
+                (0..4, "0123"),
+                (3..4, "3"),
+                (8..100, "89"),
+                (10..11, ""),
+                (u64::MAX - 1..u64::MAX, ""),
+                (4..4, ""),
+                (0..0, ""),
+            ] {
+                let object = store.get(&key("a"), range.clone()).await.unwrap();
+                assert_eq!((object.bytes, object.total_len), (bytes(expected), 10), "{range:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn conditions_hold_or_nothing_is_written() {
+        let (stores, _root) = stores().await;
+        for store in stores {
+            let failed = || Err(Error::ConditionFailed { key: "a".to_owned() });
+            let put = |content, condition| {
+                let store = Arc::clone(&store);
+                async move { store.put(&key("a"), bytes(content), condition).await }
+            };
+            assert_eq!(put("x", Condition::Unchanged(Version::new("1"))).await, failed());
+            assert_eq!(whole(&*store, "a").await, not_found("a"));
+
+            let first = put("first", Condition::Absent).await.unwrap();
+            assert_eq!(put("x", Condition::Absent).await, failed());
+            assert_eq!(whole(&*store, "a").await, Ok(bytes("first")));
+            let read = store.get(&key("a"), 0..100).await.unwrap();
+            assert_eq!(read.version.as_ref(), Some(&first));
+
+            let second = put("second", Condition::Unchanged(first.clone())).await.unwrap();
+            assert_eq!(put("x", Condition::Unchanged(first)).await, failed());
+            assert_eq!(whole(&*store, "a").await, Ok(bytes("second")));
+            store.delete(&key("a")).await.unwrap();
+            assert_eq!(put("x", Condition::Unchanged(second)).await, failed());
+            put("third", Condition::Absent).await.unwrap();
+        }
+    }
+
+    /// Contents of those puts that were done, of 16 at once.
+    async fn race(store: &Arc<dyn ObjectStore>, condition: &Condition, first: u8) -> Vec<Bytes> {
+        let mut putters = JoinSet::new();
+        for number in first..first + 16 {
+            let (store, condition) = (Arc::clone(store), condition.clone());
+            putters.spawn(async move {
+                let content = Bytes::from(vec![number; 10_000]);
+                match store.put(&key("race/a"), content.clone(), condition).await {
+                    Ok(_) => Some(content),
+                    Err(error) => {
+                        assert_eq!(error, Error::ConditionFailed { key: "race/a".to_owned() });
+                        None
+                    }
+                }
+            });
+        }
+        putters.join_all().await.into_iter().flatten().collect()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn of_16_conditional_puts_at_once_exactly_one_is_done() {
+        let (stores, _root) = stores().await;
+        for store in stores {
+            let winners = race(&store, &Condition::Absent, 0).await;
+            assert_eq!(winners.len(), 1);
+            let object = store.get(&key("race/a"), 0..100_000).await.unwrap();
+            assert_eq!(object.bytes, winners[0]);
+
+            // Other contents: a store may give equal contents equal versions.
+            let condition = Condition::Unchanged(object.version.unwrap());
+            let winners = race(&store, &condition, 16).await;
+            assert_eq!(winners.len(), 1);
+            assert_eq!(whole(&*store, "race/a").await, Ok(winners[0].clone()));
+        }
+    }
+
+    /// All keys below `prefix`, page by page.
+    async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<Listed> {
+        let mut listed = Vec::new();
+        loop {
+            let after = listed.last().map(|last: &Listed| last.key.clone());
+            let Listing { objects, more } = store.list(prefix, after.as_ref()).await.unwrap();
+            assert_eq!(objects.len() == LISTING_LEN_MAX, more || objects.len() == LISTING_LEN_MAX);
+            assert!(
+                !more || objects.len() == LISTING_LEN_MAX,
+                "a page before the last one is full"
+            );
+            listed.extend(objects);
+            if !more {
+                return listed;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn keys_are_listed_in_order_whole_and_below_their_prefix() {
+        let (stores, _root) = stores().await;
+        // "-" and "." come before "/", "0" behind it.
+        let keys = ["a/b", "a-b", "a.b", "a/b-c/d", "a0", "ab/c", "a/b.c", "b", "a/b0/x"];
+        for store in stores {
+            for text in keys {
+                store.put(&key(text), bytes("12345"), Condition::None).await.unwrap_or_else(
+                    |error| {
+                        panic!("{text}: {error}");
+                    },
+                );
+            }
+            let mut sorted = keys;
+            sorted.sort_unstable();
+            for prefix in ["", "a", "a/", "a/b", "a/b-", "a-b", "b", "b/", "c", "a/b-c/d", "/"] {
+                let expected: Vec<_> = sorted
+                    .iter()
+                    .filter(|key| key.starts_with(prefix))
+                    .map(|text| Listed { key: key(text), len: 5 })
+                    .collect();
+                assert_eq!(listed(&*store, prefix).await, expected, "prefix {prefix:?}");
+            }
+            for (position, after) in sorted.iter().enumerate() {
+                let listing = store.list("", Some(&key(after))).await.unwrap();
+                let found: Vec<_> = listing.objects.iter().map(|one| one.key.to_string()).collect();
+                assert_eq!(found, sorted[position + 1..], "after {after}");
+            }
+            let between = store.list("a/", Some(&key("a/a"))).await.unwrap();
+            assert_eq!(between.objects.len(), 4);
+            assert_eq!(store.list("a/", Some(&key("zzz"))).await, Ok(Listing::default()));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_listing_of_several_pages_misses_and_repeats_nothing() {
+        let root = tempfile::tempdir().unwrap();
+        // Written as files: 2,100 synced puts would take their time.
+        let directory = DirectoryStore::open(root.path()).await.unwrap();
+        let memory = MemoryStore::new();
+        for number in 0..2 * LISTING_LEN_MAX + 100 {
+            let text = format!("p/{}/{number:05}.pyc", number % 7);
+            let path = root.path().join(&text);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, b"x").unwrap();
+            memory.tamper(&key(&text), bytes("x"));
+        }
+        let (by_directory, by_memory) =
+            (listed(&directory, "p/").await, listed(&memory, "p/").await);
+        assert_eq!(by_directory, by_memory);
+        assert_eq!(by_memory.len(), 2 * LISTING_LEN_MAX + 100);
+        assert!(by_memory.is_sorted_by(|a, b| a.key < b.key));
+
+        // Exactly one page: there is no more.
+        let exact = MemoryStore::new();
+        (0..LISTING_LEN_MAX).for_each(|number| exact.tamper(&key(&number.to_string()), bytes("x")));
+        let listing = exact.list("", None).await.unwrap();
+        assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, false));
+    }
+
+    #[tokio::test]
+    async fn a_location_names_the_object_and_its_range() {
+        let (stores, root) = stores().await;
+        let root = root.path().canonicalize().unwrap();
+        for (store, expected) in stores.iter().zip([
+            format!("file://{}/a/b#range=3..9", root.display()),
+            "mem:a/b#range=3..9".to_owned(),
+        ]) {
+            assert_eq!(store.locate(&key("a/b"), 3..9, Duration::from_secs(1)).await, Ok(expected));
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(8))]
+
+        #[test]
+        fn a_directory_does_what_memory_does(
+            calls in prop::collection::vec((0..5, "[ab]/[-.0]?[ab](/[ab])?", 0..3_u8), 1..30),
+        ) {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            runtime.block_on(async {
+                let (stores, _root) = stores().await;
+                // Paths that are object and folder at once are possible in S3 and memory only.
+                let mut folders = BTreeMap::new();
+                for (call, text, content) in calls {
+                    let Ok(wanted) = text.parse::<ObjectKey>() else { continue };
+                    let depth = text.matches('/').count();
+                    if *folders.entry(text[..3.min(text.len())].to_owned()).or_insert(depth) != depth {
+                        continue;
+                    }
+                    let mut answers = Vec::new();
+                    for store in &stores {
+                        let content = Bytes::from(vec![content; usize::from(content)]);
+                        answers.push(match call {
+                            0 | 1 => {
+                                let condition = if call == 0 { Condition::None } else { Condition::Absent };
+                                format!("{:?}", store.put(&wanted, content, condition).await.map(|_| ()))
+                            }
+                            2 => format!("{:?}", whole(&**store, &text).await),
+                            3 => format!("{:?}", store.delete(&wanted).await),
+                            _ => format!("{:?}", store.list(&text[..2], None).await),
+                        });
+                    }
+                    assert_eq!(answers[0], answers[1], "call {call} of {text}");
+                }
+            });
+        }
+    }
+}

@@ -17,27 +17,34 @@
 //! Absent on purpose: any repair. An object that does not verify is named; what to do is for people.
 
 mod chain;
-mod chunks;
-mod clusters;
-mod keys;
-mod reading;
-mod record;
+mod objects;
 mod report;
-mod run;
-mod snapshots;
+#[cfg(test)]
+mod tests;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use pyramid_protocol::{Offset, StreamId};
+use tokio::task::JoinSet;
 
+use self::objects::{
+    Candidate, Context, KeyTable, Patient, ReadKeyObject, StreamKeys, check_chunk, check_snapshot,
+    unreadable,
+};
 pub use self::{
-    clusters::{CLUSTERS_MAX, Cluster, clusters},
+    chain::{Expected, Head, WriterView},
     report::{Finding, Kind, LISTED_MAX, Note, NoteKind, Report, Span, StreamLabel, StreamTotal},
 };
 use crate::{
+    cluster_file::{self, ClusterFile},
+    cluster_id::ClusterId,
+    key_object::KEY_OBJECT_BYTES_MAX,
     keys::Keks,
-    object_names::ObjectNames,
-    object_store::{self, ObjectStore},
+    object_names::{ChunkName, ObjectNames},
+    object_store::{self, Listed, ObjectKey, ObjectStore},
 };
 
 /// Chunks that are read at once, unless said otherwise.
@@ -60,57 +67,6 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self { parallel: PARALLEL_DEFAULT, streams: Vec::new(), writer: None }
-    }
-}
-
-/// What a Writer says of its streams.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WriterView {
-    /// By id. Streams that are not here are checked by themselves.
-    pub streams: BTreeMap<StreamId, Expected>,
-}
-
-/// What a Writer says of one stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expected {
-    /// Its name.
-    pub name: String,
-    /// Oldest kept record.
-    pub first_offset: Offset,
-    /// All below is in the object store.
-    pub shipped_offset: Offset,
-    /// The chunks that hold the offsets between, in order.
-    pub heads: Vec<Head>,
-}
-
-/// A chunk that a Writer refers to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
-    /// First offset.
-    pub base_offset: Offset,
-    /// Offset after the last record.
-    pub next_offset: Offset,
-    /// SHA-256 of header, table and MAC.
-    pub head_sha256: [u8; 32],
-}
-
-impl Expected {
-    /// Where the first chunk begins, which may be below the first offset.
-    fn begin(&self) -> Offset {
-        self.heads.first().map_or(self.first_offset, |head| head.base_offset.min(self.first_offset))
-    }
-
-    fn end(&self) -> Offset {
-        self.heads
-            .last()
-            .map_or(self.shipped_offset, |head| head.next_offset.max(self.shipped_offset))
-    }
-
-    fn refers_to(&self, base: Offset, next: Offset, head_sha256: &[u8; 32]) -> bool {
-        let place = self.heads.partition_point(|head| head.base_offset < base);
-        self.heads.get(place).is_some_and(|head| {
-            head.base_offset == base && head.next_offset == next && head.head_sha256 == *head_sha256
-        })
     }
 }
 
@@ -167,8 +123,537 @@ pub async fn verify(
     options: &Options,
     progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<Report, Error> {
-    run::run(store, names, keks, options, progress).await
+    let store = Patient::new(store);
+    let mut record = Record::new(names.cluster_id(), progress);
+    let cluster_file_is_there = check_cluster_file(&store, names, &mut record).await?;
+    let keys = read_keys(&store, names, keks, options, &mut record).await?;
+    let wanted = wanted(&keys, options)?;
+    for (stream_id, stream) in keys.iter() {
+        if wanted.as_ref().is_none_or(|wanted| wanted.contains(&stream_id)) {
+            record.keys_of(&keys.label(stream_id), stream);
+        }
+    }
+    let context = Arc::new(Context { store, names: names.clone(), keys });
+    let mut run = Run {
+        context,
+        keks: keks.clone(),
+        options,
+        record,
+        tasks: JoinSet::new(),
+        open: BTreeMap::new(),
+        done: BTreeSet::new(),
+    };
+    match &wanted {
+        None => run.all_objects().await?,
+        Some(wanted) => {
+            for stream_id in wanted {
+                run.objects_below(&names.chunks_prefix(*stream_id)).await?;
+            }
+        }
+    }
+    run.finish(wanted.as_ref(), cluster_file_is_there).await
 }
 
-#[cfg(test)]
-mod tests;
+/// Returns whether there is one.
+async fn check_cluster_file(
+    store: &Patient,
+    names: &ObjectNames,
+    record: &mut Record<'_>,
+) -> Result<bool, Error> {
+    let key = names.cluster_file();
+    let bytes = match store.get(&key, 0..cluster_file::BYTES_MAX).await {
+        Ok(Some((bytes, total_len))) => {
+            record.looked_at(total_len);
+            bytes
+        }
+        Ok(None) => {
+            record.find_object(&key, Kind::MissingClusterFile);
+            return Ok(false);
+        }
+        Err(error) => {
+            let problem = unreadable(&error);
+            record.count_unreadable(Some(&problem))?;
+            record.find_object(&key, problem);
+            return Ok(true);
+        }
+    };
+    match ClusterFile::decode(&bytes) {
+        Some(file) if file.cluster_id == names.cluster_id() => {
+            record.report.epoch = Some(file.epoch);
+        }
+        Some(_) => record.find_object(&key, Kind::Foreign),
+        None if ClusterFile::is_of_another_format(&bytes) => {
+            record.find_object(&key, Kind::UnknownVersion);
+        }
+        None => record.find_object(&key, Kind::Damaged),
+    }
+    Ok(true)
+}
+
+/// Reads and opens all key objects, a few at once.
+async fn read_keys(
+    store: &Patient,
+    names: &ObjectNames,
+    keks: &Keks,
+    options: &Options,
+    record: &mut Record<'_>,
+) -> Result<KeyTable, Error> {
+    let mut objects = Vec::new();
+    let mut tasks: JoinSet<Option<(ReadKeyObject, u64)>> = JoinSet::new();
+    let mut take = |read: Option<(ReadKeyObject, u64)>, record: &mut Record<'_>| {
+        let Some((object, len)) = read else { return Ok(()) };
+        record.looked_at(len);
+        record.count_unreadable(object.bytes.as_ref().err())?;
+        objects.push(object);
+        Ok(())
+    };
+    let mut pages = Pages::new(names.all_key_objects_prefix());
+    while let Some(Listed { key, len }) = pages.next(store).await? {
+        // The listing of all objects names what has another name.
+        let Some(stream_id) = names.parse_key_object(&key) else { continue };
+        if tasks.len() >= options.parallel.max(1)
+            && let Some(read) = tasks.join_next().await
+        {
+            take(read.ok().flatten(), record)?;
+        }
+        let store = store.clone();
+        tasks.spawn(async move {
+            // One more than there can be, so that a longer one is noticed.
+            let bytes = match store.get(&key, 0..KEY_OBJECT_BYTES_MAX + 1).await {
+                Ok(Some((bytes, _))) => Ok(bytes),
+                Ok(None) => return None,
+                Err(error) => Err(unreadable(&error)),
+            };
+            Some((ReadKeyObject { key, stream_id, bytes }, len))
+        });
+    }
+    while let Some(read) = tasks.join_next().await {
+        take(read.ok().flatten(), record)?;
+    }
+    objects.sort_by(|a, b| a.key.cmp(&b.key));
+    Ok(KeyTable::open(objects, names, keks))
+}
+
+/// The streams of the names that were asked for. `None`: all.
+fn wanted(keys: &KeyTable, options: &Options) -> Result<Option<BTreeSet<StreamId>>, Error> {
+    if options.streams.is_empty() {
+        return Ok(None);
+    }
+    let mut wanted = BTreeSet::new();
+    for name in &options.streams {
+        let stored = keys.iter().filter(|(_, stream)| stream.name.as_ref() == Some(name));
+        let known = options.writer.iter().flat_map(|writer| &writer.streams);
+        let known = known.filter(|(_, stream)| stream.name == *name).map(|(id, _)| *id);
+        let found: Vec<_> = stored.map(|(id, _)| id).chain(known).collect();
+        if found.is_empty() {
+            return Err(Error::NoStream { name: name.clone() });
+        }
+        wanted.extend(found);
+    }
+    Ok(Some(wanted))
+}
+
+/// Objects page by page.
+struct Pages {
+    prefix: String,
+    page: VecDeque<Listed>,
+    after: Option<ObjectKey>,
+    more: bool,
+}
+
+impl Pages {
+    fn new(prefix: String) -> Self {
+        Self { prefix, page: VecDeque::new(), after: None, more: true }
+    }
+
+    async fn next(&mut self, store: &Patient) -> Result<Option<Listed>, Error> {
+        while self.page.is_empty() && self.more {
+            let listing = store.list(&self.prefix, self.after.as_ref()).await;
+            let listing = listing.map_err(Error::Store)?;
+            self.more = listing.more && !listing.objects.is_empty();
+            self.page = listing.objects.into();
+            self.after = self.page.back().map(|last| last.key.clone()).or(self.after.take());
+        }
+        Ok(self.page.pop_front())
+    }
+}
+
+/// What one task has found.
+enum Checked {
+    Chunk(StreamId, Option<Box<Candidate>>),
+    Snapshot(ObjectKey, Option<Kind>),
+}
+
+/// A stream whose chunks are being read.
+#[derive(Default)]
+struct Open {
+    candidates: Vec<Candidate>,
+    outstanding: u64,
+    /// The listing is past it.
+    is_listed: bool,
+}
+
+struct Run<'a, 'p> {
+    context: Arc<Context>,
+    keks: Keks,
+    options: &'a Options,
+    record: Record<'p>,
+    tasks: JoinSet<(Checked, u64)>,
+    open: BTreeMap<StreamId, Open>,
+    /// Streams that are judged.
+    done: BTreeSet<StreamId>,
+}
+
+impl Run<'_, '_> {
+    async fn all_objects(&mut self) -> Result<(), Error> {
+        let prefix = self.context.names.root_prefix();
+        self.objects_below(&prefix).await
+    }
+
+    async fn objects_below(&mut self, prefix: &str) -> Result<(), Error> {
+        let mut pages = Pages::new(prefix.to_owned());
+        let mut current = None;
+        while let Some(listed) = pages.next(&self.context.store).await? {
+            let names = &self.context.names;
+            if let Some(name) = names.parse_chunk(&listed.key) {
+                // Keys of one stream are neighbours.
+                if current != Some(name.stream_id) {
+                    self.listed(current.replace(name.stream_id));
+                }
+                self.chunk(listed, name).await?;
+            } else if let Some(name) = names.parse_snapshot(&listed.key) {
+                self.snapshot(listed, (name.index, name.term)).await?;
+            } else if names.parse_key_object(&listed.key).is_none()
+                && listed.key != names.cluster_file()
+            {
+                self.record.looked_at(listed.len);
+                self.record.find_object(&listed.key, Kind::Foreign);
+            }
+        }
+        self.listed(current);
+        Ok(())
+    }
+
+    async fn chunk(&mut self, listed: Listed, name: ChunkName) -> Result<(), Error> {
+        let Listed { key, len } = listed;
+        let stream_id = name.stream_id;
+        if self.context.keys.of(stream_id).is_empty() {
+            // Nothing opens it, and that is said once, of the stream.
+            self.record.looked_at(len);
+            let lost = Candidate {
+                key,
+                name,
+                facts: None,
+                problem: Some(Kind::MissingKey),
+                claimed_next: None,
+            };
+            let open = self.open.entry(stream_id).or_default();
+            if open.candidates.is_empty() {
+                open.candidates.push(lost);
+            }
+            return Ok(());
+        }
+        self.make_room().await?;
+        self.open.entry(stream_id).or_default().outstanding += 1;
+        let context = Arc::clone(&self.context);
+        self.tasks.spawn(async move {
+            let candidate = check_chunk(&context, key, name).await.map(Box::new);
+            (Checked::Chunk(stream_id, candidate), len)
+        });
+        Ok(())
+    }
+
+    async fn snapshot(&mut self, listed: Listed, place: (u64, u64)) -> Result<(), Error> {
+        let Listed { key, len } = listed;
+        self.make_room().await?;
+        let (context, keks) = (Arc::clone(&self.context), self.keks.clone());
+        self.tasks.spawn(async move {
+            let Context { store, names, .. } = &*context;
+            let problem = check_snapshot(store, names, &keks, &key, place).await;
+            (Checked::Snapshot(key, problem), len)
+        });
+        Ok(())
+    }
+
+    /// Waits until one more object may be read.
+    async fn make_room(&mut self) -> Result<(), Error> {
+        while self.tasks.len() >= self.options.parallel.max(1) {
+            self.take_next().await?;
+        }
+        Ok(())
+    }
+
+    async fn take_next(&mut self) -> Result<(), Error> {
+        let Some(checked) = self.tasks.join_next().await else { return Ok(()) };
+        // A task is lost only by a panic or when the runtime ends.
+        let (checked, len) = checked.map_err(|lost| Error::GaveUp { reason: lost.to_string() })?;
+        self.record.looked_at(len);
+        match checked {
+            Checked::Snapshot(key, problem) => {
+                self.record.count_unreadable(problem.as_ref())?;
+                if let Some(problem) = problem {
+                    self.record.find_object(&key, problem);
+                }
+            }
+            Checked::Chunk(stream_id, candidate) => {
+                let problem = candidate.as_ref().and_then(|found| found.problem.as_ref());
+                self.record.count_unreadable(problem)?;
+                let open = self.open.entry(stream_id).or_default();
+                open.outstanding -= 1;
+                open.candidates.extend(candidate.map(|candidate| *candidate));
+                self.judge_if_read(stream_id);
+            }
+        }
+        Ok(())
+    }
+
+    fn listed(&mut self, stream_id: Option<StreamId>) {
+        let Some(stream_id) = stream_id else { return };
+        self.open.entry(stream_id).or_default().is_listed = true;
+        self.judge_if_read(stream_id);
+    }
+
+    fn judge_if_read(&mut self, stream_id: StreamId) {
+        let is_read =
+            self.open.get(&stream_id).is_some_and(|open| open.is_listed && open.outstanding == 0);
+        if is_read && let Some(open) = self.open.remove(&stream_id) {
+            self.judge(stream_id, open.candidates);
+        }
+    }
+
+    fn judge(&mut self, stream_id: StreamId, candidates: Vec<Candidate>) {
+        self.done.insert(stream_id);
+        let expected = self.expected(stream_id).cloned();
+        let mut label = self.context.keys.label(stream_id);
+        if label.name.is_none() {
+            label.name = expected.as_ref().map(|expected| expected.name.clone());
+        }
+        if self.context.keys.of(stream_id).is_empty() && !candidates.is_empty() {
+            self.without_key(&label, &candidates, expected.as_ref());
+            return;
+        }
+        let outcome = chain::chain(&label, candidates, expected.as_ref());
+        outcome.findings.into_iter().for_each(|finding| self.record.find(finding));
+        outcome.notes.into_iter().for_each(|note| self.record.note(note));
+        self.record.report.streams.push(outcome.total);
+    }
+
+    fn expected(&self, stream_id: StreamId) -> Option<&Expected> {
+        self.options.writer.as_ref()?.streams.get(&stream_id)
+    }
+
+    /// Chunks that nothing opens.
+    fn without_key(
+        &mut self,
+        label: &StreamLabel,
+        candidates: &[Candidate],
+        expected: Option<&Expected>,
+    ) {
+        if self.context.keys.holds(label.id) {
+            // The key object is a finding already.
+            return;
+        }
+        let from = candidates.first().map_or(Offset::START, |first| first.name.base_offset);
+        let (stream, offsets) = (Some(label.clone()), Some(Span { from, to: None }));
+        let object = None;
+        if self.options.writer.is_some() && expected.is_none() {
+            let kind = NoteKind::DeletedStream;
+            self.record.note(Note { kind, object, stream, offsets });
+        } else {
+            self.record.find(Finding { kind: Kind::MissingKey, object, stream, offsets });
+        }
+    }
+
+    async fn finish(
+        mut self,
+        wanted: Option<&BTreeSet<StreamId>>,
+        cluster_file_is_there: bool,
+    ) -> Result<Report, Error> {
+        while !self.tasks.is_empty() {
+            self.take_next().await?;
+        }
+        // Streams without a single chunk: nothing of them may be missing.
+        let known: BTreeSet<StreamId> = self.context.keys.iter().map(|(id, _)| id).collect();
+        let of_writer = self.options.writer.iter().flat_map(|writer| writer.streams.keys());
+        let all: BTreeSet<StreamId> = known.iter().chain(of_writer).copied().collect();
+        for stream_id in all {
+            if self.done.contains(&stream_id)
+                || wanted.is_some_and(|wanted| !wanted.contains(&stream_id))
+            {
+                continue;
+            }
+            let has_shipped = self
+                .expected(stream_id)
+                .is_some_and(|expected| expected.first_offset < expected.shipped_offset);
+            if known.contains(&stream_id) || has_shipped {
+                self.judge(stream_id, Vec::new());
+            }
+        }
+        let Record { mut report, .. } = self.record;
+        if report.objects == 0 && !cluster_file_is_there {
+            let prefix = self.context.names.root_prefix();
+            return Err(Error::NothingThere { prefix });
+        }
+        sort(&mut report);
+        Ok(report)
+    }
+}
+
+/// A report, and how often the store has failed.
+struct Record<'p> {
+    report: Report,
+    /// Objects that the store did not deliver.
+    unreadable: u64,
+    progress: &'p mut (dyn FnMut(Progress) + Send),
+}
+
+impl<'p> Record<'p> {
+    fn new(cluster_id: ClusterId, progress: &'p mut (dyn FnMut(Progress) + Send)) -> Self {
+        let report = Report {
+            cluster_id,
+            epoch: None,
+            streams: Vec::new(),
+            objects: 0,
+            bytes: 0,
+            findings: Vec::new(),
+            finding_count: 0,
+            notes: Vec::new(),
+            note_count: 0,
+        };
+        Self { report, unreadable: 0, progress }
+    }
+
+    fn looked_at(&mut self, len: u64) {
+        let report = &mut self.report;
+        report.objects += 1;
+        report.bytes = report.bytes.saturating_add(len);
+        (self.progress)(Progress { objects: report.objects, bytes: report.bytes });
+    }
+
+    /// Ends the run when it is the store that fails, not some objects.
+    fn count_unreadable(&mut self, problem: Option<&Kind>) -> Result<(), Error> {
+        if let Some(Kind::Unreadable { reason }) = problem {
+            self.unreadable += 1;
+            if self.unreadable >= UNREADABLE_MAX {
+                return Err(Error::GaveUp { reason: reason.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    fn find(&mut self, finding: Finding) {
+        self.report.finding_count += 1;
+        if self.report.findings.len() < LISTED_MAX {
+            self.report.findings.push(finding);
+        }
+    }
+
+    fn find_object(&mut self, key: &ObjectKey, kind: Kind) {
+        self.find(Finding { kind, object: Some(key.to_string()), stream: None, offsets: None });
+    }
+
+    fn note(&mut self, note: Note) {
+        self.report.note_count += 1;
+        if self.report.notes.len() < LISTED_MAX {
+            self.report.notes.push(note);
+        }
+    }
+
+    /// What the key objects of one stream come to.
+    fn keys_of(&mut self, label: &StreamLabel, keys: &StreamKeys) {
+        let note = |object: &ObjectKey, kind| Note {
+            kind,
+            object: Some(object.to_string()),
+            stream: Some(label.clone()),
+            offsets: None,
+        };
+        for (key, problem) in &keys.bad {
+            // One that opens is enough.
+            if keys.opens() {
+                self.note(note(key, NoteKind::BadExtra { problem: problem.clone() }));
+            } else {
+                self.find(Finding {
+                    kind: problem.clone(),
+                    object: Some(key.to_string()),
+                    stream: Some(label.clone()),
+                    offsets: None,
+                });
+            }
+        }
+        for key in &keys.extra {
+            self.note(note(key, NoteKind::Extra));
+        }
+    }
+}
+
+/// Brings a report into the order of streams and offsets: they were found in the order in which
+/// objects were read.
+fn sort(report: &mut Report) {
+    report.streams.sort_by_key(|stream| stream.stream_id);
+    report.findings.sort_by(|a, b| {
+        place(&a.stream, a.offsets, &a.object).cmp(&place(&b.stream, b.offsets, &b.object))
+    });
+    report.notes.sort_by(|a, b| {
+        place(&a.stream, a.offsets, &a.object).cmp(&place(&b.stream, b.offsets, &b.object))
+    });
+}
+
+type Place<'a> = (Option<StreamId>, Option<Offset>, Option<&'a str>);
+
+/// Where a finding stands in a list.
+fn place<'a>(
+    stream: &Option<StreamLabel>,
+    offsets: Option<Span>,
+    object: &'a Option<String>,
+) -> Place<'a> {
+    (stream.as_ref().map(|stream| stream.id), offsets.map(|span| span.from), object.as_deref())
+}
+
+/// Clusters that are told apart below one prefix.
+pub const CLUSTERS_MAX: usize = 1000;
+
+/// A cluster that has objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cluster {
+    /// Its id.
+    pub id: ClusterId,
+    /// Whether its `cluster.json` is there. Without one it may be a left-over, or damaged.
+    pub has_cluster_file: bool,
+}
+
+/// The clusters that have objects below `prefix`, by id; at most [`CLUSTERS_MAX`].
+///
+/// # Errors
+///
+/// [`Error::Store`].
+pub async fn clusters(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Cluster>, Error> {
+    let store = Patient::new(store);
+    let folder = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    let mut found = Vec::new();
+    let mut after: Option<ObjectKey> = None;
+    while found.len() < CLUSTERS_MAX {
+        let listing = store.list(&folder, after.as_ref()).await.map_err(Error::Store)?;
+        let Some(first) = listing.objects.first() else { break };
+        let (segment, is_folder) = first_segment(&folder, &first.key);
+        if is_folder && let Ok(id) = segment.parse() {
+            let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
+            found.push(Cluster { id, has_cluster_file });
+        }
+        // Behind everything of this folder: '0' comes after '/'.
+        let behind = if is_folder { format!("{folder}{segment}0").parse().ok() } else { None };
+        after = Some(behind.unwrap_or_else(|| first.key.clone()));
+    }
+    Ok(found)
+}
+
+/// The part of a key behind the prefix, and whether more follows.
+fn first_segment<'k>(folder: &str, key: &'k ObjectKey) -> (&'k str, bool) {
+    let rest = key.as_str().strip_prefix(folder).unwrap_or_default();
+    rest.split_once('/').map_or((rest, false), |(segment, _)| (segment, true))
+}
+
+async fn has_cluster_file(store: &Patient, prefix: &str, id: ClusterId) -> Result<bool, Error> {
+    let Ok(names) = ObjectNames::new(prefix, id) else { return Ok(false) };
+    let found = store.get(&names.cluster_file(), 0..1).await.map_err(Error::Store)?;
+    Ok(found.is_some())
+}

@@ -3,15 +3,15 @@
 //! As text for people, or as one JSON object per line with `timestamp`, `level`, `target`, `message`
 //! and the event's own fields beside them. Spans are left out: what a line needs stands in it.
 
-use std::backtrace::Backtrace;
-use std::io;
-use std::panic::PanicHookInfo;
+use std::{backtrace::Backtrace, io, panic::PanicHookInfo};
 
 use tracing::{Level, Metadata, Subscriber};
-use tracing_subscriber::filter::{FilterExt, ParseError, filter_fn};
-use tracing_subscriber::fmt::{self, MakeWriter};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::{EnvFilter, Layer};
+use tracing_subscriber::{
+    EnvFilter, Layer,
+    filter::{FilterExt, ParseError, filter_fn},
+    fmt::{self, MakeWriter},
+    layer::SubscriberExt,
+};
 
 /// Flags of logging, the same in every program.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,23 +7,25 @@
 //! The format of `/metrics` is `OpenMetrics` text: the unit is put behind a name, and `_total` behind
 //! that of a counter.
 
-mod certificate;
-mod counters;
-mod histogram;
-mod label;
+mod families;
 mod reference;
-mod scrape;
 
-pub use prometheus_client::metrics::counter::Counter;
-pub use prometheus_client::metrics::gauge::Gauge;
-pub use prometheus_client::registry::{Registry, Unit};
+use std::{fmt, sync::Arc};
 
-pub use self::certificate::{Certificate, WatchCertificate, register_certificate};
-pub use self::counters::{Counters, Gauges, Held};
-pub use self::histogram::{Histogram, Histograms, LATENCY_BOUNDS_US};
-pub use self::label::{Key, Label};
-pub use self::reference::reference;
-pub use self::scrape::{Collector, Scrape, register};
+use prometheus_client::{
+    collector,
+    encoding::{DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, MetricEncoder},
+    metrics::MetricType,
+};
+pub use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::{Registry, Unit},
+};
+
+pub use self::{
+    families::{Counters, Gauges, Held, Histogram, Histograms, Key, LATENCY_BOUNDS_US, Label},
+    reference::reference,
+};
 
 /// The content type of [`text`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -40,5 +42,342 @@ pub fn text(registry: &Registry) -> String {
     text
 }
 
+/// Looks, each time somebody asks.
+pub trait Collector: Send + Sync + 'static {
+    /// Writes what it finds. Every metric is named each time, also one without series, so that the
+    /// list of names is always the whole one.
+    ///
+    /// # Errors
+    ///
+    /// What the [`Scrape`] says.
+    fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result;
+}
+
+/// Where a [`Collector`] writes.
+pub struct Scrape<'a>(DescriptorEncoder<'a>);
+
+/// Labels of one series.
+type Labels<'a> = [(&'static str, &'a str)];
+
+#[expect(clippy::needless_pass_by_value, reason = "a line for each metric is easier to read")]
+impl Scrape<'_> {
+    /// A gauge with one series.
+    ///
+    /// # Errors
+    ///
+    /// The text cannot be written.
+    pub fn gauge(
+        &mut self,
+        name: &str,
+        unit: Option<Unit>,
+        help: &str,
+        value: impl EncodeGaugeValue,
+    ) -> fmt::Result {
+        self.metric(name, unit.as_ref(), help, MetricType::Gauge)?.encode_gauge(&value)
+    }
+
+    /// A gauge with one series if there is a value, else with none.
+    ///
+    /// # Errors
+    ///
+    /// The text cannot be written.
+    pub fn gauge_if(
+        &mut self,
+        name: &str,
+        unit: Option<Unit>,
+        help: &str,
+        value: Option<impl EncodeGaugeValue>,
+    ) -> fmt::Result {
+        let mut metric = self.metric(name, unit.as_ref(), help, MetricType::Gauge)?;
+        value.map_or(Ok(()), |value| metric.encode_gauge(&value))
+    }
+
+    /// A counter with one series.
+    ///
+    /// # Errors
+    ///
+    /// The text cannot be written.
+    pub fn counter(
+        &mut self,
+        name: &str,
+        unit: Option<Unit>,
+        help: &str,
+        value: impl EncodeCounterValue,
+    ) -> fmt::Result {
+        let mut metric = self.metric(name, unit.as_ref(), help, MetricType::Counter)?;
+        metric.encode_counter::<[(&str, &str); 0], _, u64>(&value, None)
+    }
+
+    /// A gauge with a series for each labels.
+    ///
+    /// # Errors
+    ///
+    /// The text cannot be written.
+    pub fn gauges<'l, V: EncodeGaugeValue, const N: usize>(
+        &mut self,
+        name: &str,
+        unit: Option<Unit>,
+        help: &str,
+        series: impl IntoIterator<Item = ([(&'static str, &'l str); N], V)>,
+    ) -> fmt::Result {
+        let mut metric = self.metric(name, unit.as_ref(), help, MetricType::Gauge)?;
+        for (labels, value) in series {
+            let labels: &Labels<'_> = &labels;
+            metric.encode_family(&labels)?.encode_gauge(&value)?;
+        }
+        Ok(())
+    }
+
+    /// A counter with a series for each labels.
+    ///
+    /// # Errors
+    ///
+    /// The text cannot be written.
+    pub fn counters<'l, V: EncodeCounterValue, const N: usize>(
+        &mut self,
+        name: &str,
+        unit: Option<Unit>,
+        help: &str,
+        series: impl IntoIterator<Item = ([(&'static str, &'l str); N], V)>,
+    ) -> fmt::Result {
+        let mut metric = self.metric(name, unit.as_ref(), help, MetricType::Counter)?;
+        for (labels, value) in series {
+            let labels: &Labels<'_> = &labels;
+            metric
+                .encode_family(&labels)?
+                .encode_counter::<[(&str, &str); 0], _, u64>(&value, None)?;
+        }
+        Ok(())
+    }
+
+    /// Facts that do not change, as labels.
+    ///
+    /// # Errors
+    ///
+    /// The text cannot be written.
+    pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) -> fmt::Result {
+        self.metric(name, None, help, MetricType::Info)?.encode_info(&labels)
+    }
+
+    fn metric<'s>(
+        &'s mut self,
+        name: &'s str,
+        unit: Option<&'s Unit>,
+        help: &str,
+        kind: MetricType,
+    ) -> Result<MetricEncoder<'s>, fmt::Error> {
+        // Registered metrics get their full stop from the registry.
+        self.0.encode_descriptor(name, &format!("{help}."), unit, kind)
+    }
+}
+
+struct Registered<C>(C);
+
+impl<C> fmt::Debug for Registered<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Collector")
+    }
+}
+
+impl<C: Collector> collector::Collector for Registered<C> {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        self.0.collect(&mut Scrape(encoder))
+    }
+}
+
+/// Has `collector` asked each time that metrics are asked for.
+pub fn register(registry: &mut Registry, collector: impl Collector) {
+    registry.register_collector(Box::new(Registered(collector)));
+}
+
+/// How a program's certificate is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Certificate {
+    /// Its end. Unit: milliseconds since 1970 UTC.
+    pub not_after_ms: u64,
+    /// How often it was read anew.
+    pub reloads: u64,
+    /// How often that failed; the one before is then kept.
+    pub reload_failures: u64,
+}
+
+/// Looks at the certificate that is used now; `None` without TLS.
+pub type WatchCertificate = Arc<dyn Fn() -> Option<Certificate> + Send + Sync>;
+
+/// Registers the metrics of a certificate.
+pub fn register_certificate(registry: &mut Registry, watch: WatchCertificate) {
+    register(registry, Watched(watch));
+}
+
+struct Watched(WatchCertificate);
+
+impl Collector for Watched {
+    fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
+        let certificate = (self.0)();
+        let Certificate { not_after_ms, reloads, reload_failures } =
+            certificate.unwrap_or_default();
+        scrape.gauge_if(
+            "certificate_not_after_timestamp",
+            Some(Unit::Seconds),
+            "When the certificate in use ends, in seconds since 1970; missing without TLS",
+            certificate.map(|_| std::time::Duration::from_millis(not_after_ms).as_secs_f64()),
+        )?;
+        scrape.counter(
+            "certificate_reloads",
+            None,
+            "Times that a changed certificate or trust bundle was taken up",
+            reloads,
+        )?;
+        scrape.counter(
+            "certificate_reload_failures",
+            None,
+            "Times that a changed certificate or trust bundle could not be used; the one before is kept",
+            reload_failures,
+        )
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Kind {
+        Live,
+        Chunk,
+    }
+
+    impl Label for Kind {
+        const NAME: &'static str = "kind";
+        const ALL: &'static [Self] = &[Self::Live, Self::Chunk];
+
+        fn text(self) -> &'static str {
+            match self {
+                Self::Live => "live",
+                Self::Chunk => "chunk",
+            }
+        }
+    }
+
+    #[test]
+    fn counters_have_a_series_for_each_value_from_the_start() {
+        let mut registry = Registry::with_prefix("p");
+        let counters = Counters::<Kind>::default();
+        registry.register_with_unit("sent", "Bytes sent", Unit::Bytes, counters.clone());
+        counters.inc_by(Kind::Chunk, 5);
+        counters.inc(Kind::Chunk);
+        let expected = "# HELP p_sent_bytes Bytes sent.\n\
+                        # TYPE p_sent_bytes counter\n\
+                        # UNIT p_sent_bytes bytes\n\
+                        p_sent_bytes_total{kind=\"live\"} 0\n\
+                        p_sent_bytes_total{kind=\"chunk\"} 6\n\
+                        # EOF\n";
+        assert_eq!(text(&registry), expected);
+    }
+
+    #[test]
+    fn a_latency_is_in_the_first_bucket_that_it_does_not_exceed() {
+        let mut registry = Registry::default();
+        let histogram = Histogram::default();
+        registry.register_with_unit("took", "Time taken", Unit::Seconds, histogram.clone());
+        for us in [100, 101, 300_000_000, 300_000_001] {
+            histogram.observe(Duration::from_micros(us));
+        }
+        assert_eq!(histogram.count(), 4);
+        let text = text(&registry);
+        let bucket = |le: &str| {
+            let line = format!("took_seconds_bucket{{le=\"{le}\"}} ");
+            text.lines().find_map(|found| found.strip_prefix(line.as_str())).unwrap()
+        };
+        let found = ["0.0001", "0.00025", "60.0", "300.0", "+Inf"].map(bucket);
+        assert_eq!(found, ["1", "2", "2", "3", "4"]);
+        assert!(text.contains("\ntook_seconds_count 4\n"), "{text}");
+        assert!(text.contains("\ntook_seconds_sum 600.000202\n"), "{text}");
+    }
+
+    #[test]
+    fn histograms_are_told_apart_by_their_label() {
+        let mut registry = Registry::default();
+        let histograms = Histograms::<Kind>::default();
+        registry.register_with_unit("took", "Time taken", Unit::Seconds, histograms.clone());
+        histograms.observe(Kind::Live, Duration::from_secs(1));
+        let text = text(&registry);
+        assert!(text.contains("took_seconds_count{kind=\"live\"} 1\n"), "{text}");
+        assert!(text.contains("took_seconds_count{kind=\"chunk\"} 0\n"), "{text}");
+        assert!(text.contains("took_seconds_bucket{le=\"1.0\",kind=\"live\"} 1\n"), "{text}");
+    }
+
+    struct Looks;
+
+    impl Collector for Looks {
+        fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
+            scrape.gauge("open", None, "How many are open", 3_u64)?;
+            scrape.gauge_if("age", Some(Unit::Seconds), "Age of the oldest", None::<f64>)?;
+            scrape.counter("turns", None, "Turns taken", 4_u64)?;
+            let series = [([("stream", "a\"b")], 1_u64), ([("stream", "c")], 2)];
+            scrape.gauges("next_offset", None, "Where streams end", series)?;
+            scrape.info("build", "What runs", &[("version", "1")])
+        }
+    }
+
+    #[test]
+    fn what_is_looked_at_is_written_and_named() {
+        let mut registry = Registry::with_prefix("p");
+        register(&mut registry, Looks);
+        let text = text(&registry);
+        let series: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        let expected = [
+            "p_open 3",
+            "p_turns_total 4",
+            "p_next_offset{stream=\"a\\\"b\"} 1",
+            "p_next_offset{stream=\"c\"} 2",
+            "p_build_info{version=\"1\"} 1",
+        ];
+        assert_eq!(series, expected);
+        // Named also while there is no series.
+        assert!(text.contains("# TYPE p_age_seconds gauge\n"), "{text}");
+    }
+
+    #[test]
+    fn a_gauge_counts_what_is_held() {
+        let mut registry = Registry::default();
+        let gauges = Gauges::<Kind>::default();
+        registry.register("open", "How many are open", gauges.clone());
+        let series = || {
+            let text = text(&registry);
+            let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
+            lines.collect::<Vec<_>>()
+        };
+        let held = (gauges.hold(Kind::Live), gauges.hold(Kind::Live), gauges.hold(Kind::Chunk));
+        assert_eq!(series(), ["open{kind=\"live\"} 2", "open{kind=\"chunk\"} 1"]);
+        drop(held);
+        assert_eq!(series(), ["open{kind=\"live\"} 0", "open{kind=\"chunk\"} 0"]);
+    }
+
+    #[test]
+    fn a_certificate_is_shown_once_there_is_one() {
+        let series = |certificate: Option<Certificate>| {
+            let mut registry = Registry::with_prefix("p");
+            register_certificate(&mut registry, Arc::new(move || certificate));
+            let text = text(&registry);
+            assert_eq!(text.matches("# HELP ").count(), 3);
+            let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
+            lines.collect::<Vec<_>>()
+        };
+        let shown = series(Some(Certificate {
+            not_after_ms: 1_700_000_000_500,
+            reloads: 4,
+            reload_failures: 1,
+        }));
+        let expected = [
+            "p_certificate_not_after_timestamp_seconds 1700000000.5",
+            "p_certificate_reloads_total 4",
+            "p_certificate_reload_failures_total 1",
+        ];
+        assert_eq!(shown, expected);
+        let expected = ["p_certificate_reloads_total 0", "p_certificate_reload_failures_total 0"];
+        assert_eq!(series(None), expected);
+    }
+}

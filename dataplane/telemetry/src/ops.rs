@@ -6,26 +6,36 @@
 //! crowd that only holds connections does not keep a probe away. Metrics are collected at most once in
 //! [`METRICS_AGE_MAX`], whoever asks.
 
-use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::{
+    convert::Infallible,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{
+    Method, Request, Response, StatusCode,
+    body::Incoming,
+    header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue},
+    server::conn::http1,
+    service::service_fn,
+};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use pyramid_protocol::fair_limit::{FairLimit, Permit};
-use pyramid_protocol::net::{Accept, Accepted};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use pyramid_protocol::{
+    fair_limit::{FairLimit, Permit},
+    net::{Accept, Accepted},
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::health::{Answer, Health};
-use crate::metrics::{self, Registry};
+use crate::{
+    health::{Answer, Health},
+    metrics::{self, Registry},
+};
 
 /// Connections at once; one more ends the oldest of the address that has most. So few that open files are
 /// left for them also while the process refuses other connections.

@@ -2,15 +2,17 @@
 
 use bytes::Buf;
 use prost::Message;
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Batch, Offset, SeededEntropy, StreamId};
+use pyramid_protocol::{Batch, Entropy, Offset, SeededEntropy, StreamId, pb::v1 as pb};
 use sha2::{Digest, Sha256};
 
-use super::{Chunk, DIGEST_START, Header, forge, outline};
+use super::{
+    decode::Chunk,
+    format::{DIGEST_START, HEADER_LEN, Header, KIND, outline},
+};
 use crate::{
     cluster_id::ClusterId,
-    frame::{Compressor, forge::Forged},
-    keys::{StreamKey, WRAPPED_KEY_LEN},
+    frame::{self, Compressor, Forged, Place},
+    keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
 };
 
 /// Frames of one input.
@@ -27,7 +29,7 @@ pub(crate) fn chunk(bytes: &[u8]) {
         assert!(outline.head_len <= bytes.len(), "a table behind the end");
     }
     let Some((header, frames)) = read(bytes) else { return };
-    let object = forge::seal(header, &frames, &stream_key, &entropy, |_| {});
+    let object = forge_chunk(header, &frames, &stream_key, &entropy, |_| {});
     let Ok(chunk) = Chunk::open("chunk", &stream_key, &object) else { return };
     let Ok(batches) = chunk.open_all(&object) else { return };
     agree(&chunk, &batches);
@@ -116,4 +118,35 @@ fn frame(rest: &mut &[u8]) -> Option<Forged> {
         compressed,
         packed,
     })
+}
+
+/// A chunk of these frames. Its lengths, its count of frames and its key are true, whatever `header`
+/// says, until `change` has its turn.
+pub(super) fn forge_chunk(
+    mut header: Header,
+    frames: &[Forged],
+    stream_key: &StreamKey,
+    entropy: &dyn Entropy,
+    change: impl FnOnce(&mut Header),
+) -> Vec<u8> {
+    let chunk_key = ChunkKey::random(entropy);
+    let keys = chunk_key.frame_keys(KIND);
+    let context = header.frame_context();
+    let mut ciphertext = Vec::new();
+    let rows: Vec<_> = (0..)
+        .zip(frames)
+        .map(|(number, frame)| {
+            let place = Place { number, context: &context, keys: &keys };
+            frame::seal_forged(frame, &place, &mut ciphertext)
+        })
+        .collect();
+    header.frame_count = u32::try_from(frames.len()).expect("frames are few");
+    header.plain_bytes = frames.iter().map(|frame| u64::from(frame.plain_len)).sum();
+    header.wrapped_key = stream_key.wrap(&chunk_key);
+    let head_len = frame::head_len(HEADER_LEN, header.frame_count).expect("frames are few");
+    header.total_len = u64::try_from(head_len + ciphertext.len()).expect("frames are short");
+    change(&mut header);
+    let mut bytes = frame::seal_head(&header.encode(), &rows, &keys);
+    bytes.extend_from_slice(&ciphertext);
+    bytes
 }

@@ -1,4 +1,623 @@
-mod damage;
-mod hostile;
-mod reading;
-mod sealing;
+//! Changed, cut, swapped and replayed chunks: nothing of them is returned.
+//!
+//! Chunks that were sealed under the right keys by somebody who means harm, or by a bug: refused
+//! too, and without allocating what they claim.
+
+use bytes::Bytes;
+use pyramid_protocol::{
+    Batch, Offset, Records, StreamId,
+    pb::{stored::v1 as stored, v1 as pb},
+};
+use sha2::{Digest, Sha256};
+
+use super::{
+    Chunk, HEADER_LEN, Header, Identity, SealedChunk,
+    fixture::{Stream, batch, run},
+    format::{BATCH_LEN_MAX, Damaged, FRAME_LEN_MAX, PLAIN_BYTES_MAX, encode_batch},
+    fuzz::forge_chunk,
+    location, seal,
+};
+use crate::{
+    cluster_id::ClusterId,
+    frame::{self, Forged},
+    keys::{StreamKey, WRAPPED_KEY_LEN},
+    object_names::ObjectNames,
+    object_store::MemoryStore,
+};
+
+type Opened = Result<Vec<Batch>, Damaged>;
+
+/// All ways to open a chunk. Each must refuse what is damaged.
+struct Readers {
+    stream: Stream,
+    chunk_ref: stored::ChunkRef,
+    location: pb::ChunkLocation,
+}
+
+impl Readers {
+    async fn new(stream: Stream, sealed: &SealedChunk) -> Self {
+        let store = MemoryStore::new();
+        let location = location(
+            &store,
+            &stream.names,
+            stream.identity().stream_id,
+            sealed.chunk_ref(),
+            &stream.key,
+            std::time::Duration::from_secs(60),
+        );
+        let location = location.await.unwrap();
+        Self { chunk_ref: sealed.chunk_ref().clone(), location, stream }
+    }
+
+    fn open(&self, bytes: &[u8]) -> [Opened; 3] {
+        let Stream { names, key, .. } = &self.stream;
+        let stream_id = self.stream.identity().stream_id;
+        [
+            Chunk::open("chunk", key, bytes).and_then(|chunk| chunk.open_all(bytes)),
+            Chunk::open_ref(names, stream_id, &self.chunk_ref, key, bytes)
+                .and_then(|chunk| chunk.open_all(bytes)),
+            Chunk::open_location(&self.location, bytes).and_then(|chunk| chunk.open_all(bytes)),
+        ]
+    }
+
+    #[track_caller]
+    fn refuse(&self, bytes: &[u8], what: &str) {
+        for opened in self.open(bytes) {
+            assert!(opened.is_err(), "{what} was taken for the chunk");
+        }
+    }
+}
+
+async fn small() -> (Readers, Bytes) {
+    let stream = Stream::new(1);
+    let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
+    let sealed = stream.seal(&batches);
+    let readers = Readers::new(stream, &sealed).await;
+    for opened in readers.open(sealed.bytes()) {
+        assert_eq!(opened.as_deref(), Ok(batches.as_slice()));
+    }
+    (readers, sealed.bytes().clone())
+}
+
+/// I1.
+#[tokio::test]
+async fn each_flipped_bit_is_noticed() {
+    let (readers, bytes) = small().await;
+    for bit in 0..bytes.len() * 8 {
+        let mut changed = bytes.to_vec();
+        changed[bit / 8] ^= 1 << (bit % 8);
+        readers.refuse(&changed, &format!("bit {bit}"));
+    }
+}
+
+/// I2: also the empty object.
+#[tokio::test]
+async fn each_cut_and_each_appendix_is_noticed() {
+    let (readers, bytes) = small().await;
+    for len in 0..bytes.len() {
+        readers.refuse(&bytes[..len], &format!("a cut to {len} bytes"));
+    }
+    for appendix in [&[0][..], &[16; 16], &bytes] {
+        let longer = [bytes.as_ref(), appendix].concat();
+        readers.refuse(&longer, &format!("an appendix of {} bytes", appendix.len()));
+    }
+}
+
+/// A chunk of several frames whose ciphertexts have equal lengths, cut at its frames.
+async fn of_equal_frames() -> (Readers, Vec<Bytes>) {
+    let stream = Stream::new(1);
+    // Random bytes do not shrink, and the batch is above the target of a frame.
+    let batches: Vec<_> = (0..4)
+        .map(|number| {
+            let mut value = vec![0; 300_000];
+            pyramid_protocol::Entropy::fill(&stream.entropy, &mut value);
+            batch(number, 1_000, &[value])
+        })
+        .collect();
+    let sealed = stream.seal(&batches);
+    let chunk = Chunk::open("chunk", &stream.key, sealed.bytes()).unwrap();
+    let mut parts = vec![sealed.bytes().slice(..usize::try_from(sealed.head_len()).unwrap())];
+    parts.extend(chunk.frames().map(|frame| {
+        let position = |at| usize::try_from(at).unwrap();
+        sealed.bytes().slice(position(frame.range.start)..position(frame.range.end))
+    }));
+    assert!(parts[1..].iter().all(|frame| frame.len() == parts[1].len()));
+    (Readers::new(stream, &sealed).await, parts)
+}
+
+/// I3. There is no bit for the last frame: the header counts the frames.
+#[tokio::test]
+async fn frames_that_are_swapped_dropped_or_doubled_are_noticed() {
+    let (readers, parts) = of_equal_frames().await;
+    for (what, order) in [
+        ("swapped", &[0, 2, 1, 3, 4][..]),
+        ("swapped at the end", &[0, 1, 2, 4, 3]),
+        ("dropped", &[0, 1, 2, 4]),
+        ("cut at a frame", &[0, 1, 2, 3]),
+        ("doubled", &[0, 1, 1, 2, 3, 4]),
+        ("replaced", &[0, 1, 1, 3, 4]),
+    ] {
+        let changed: Vec<_> = order.iter().map(|&part| parts[part].clone()).collect();
+        readers.refuse(&changed.concat(), what);
+    }
+    // Rows swapped together with their frames: the MAC of the head covers their order.
+    let mut head = parts[0].to_vec();
+    head[HEADER_LEN..HEADER_LEN + 160].rotate_left(80);
+    let swapped = [&head[..], &parts[2], &parts[1], &parts[3], &parts[4]].concat();
+    readers.refuse(&swapped, "swapped with their rows");
+}
+
+/// I3, with the table: a frame is moved, doubled or dropped together with its row, and the header
+/// tells the lengths and counts that fit. Without the key its MAC cannot be made.
+#[tokio::test]
+async fn frames_that_are_moved_with_their_rows_are_noticed() {
+    let (readers, parts) = of_equal_frames().await;
+    let head = &parts[0];
+    let rebuilt = |order: &[usize]| {
+        let chunk = Chunk::open("chunk", &readers.stream.key, head).unwrap();
+        let mut header = chunk.header().clone();
+        let row = |part: usize| &head[HEADER_LEN + 80 * (part - 1)..][..80];
+        let frames: Vec<_> = chunk.frames().collect();
+        let plain = |part: usize| u64::from(frames[part - 1].plain_len);
+        header.frame_count = u32::try_from(order.len()).unwrap();
+        header.batch_count = header.frame_count;
+        header.plain_bytes = order.iter().map(|&part| plain(part)).sum();
+        let head_len = frame::head_len(HEADER_LEN, header.frame_count).unwrap();
+        let frames_len: usize = order.iter().map(|&part| parts[part].len()).sum();
+        header.total_len = u64::try_from(head_len + frames_len).unwrap();
+        let mut bytes = header.encode();
+        order.iter().for_each(|&part| bytes.extend_from_slice(row(part)));
+        bytes.extend_from_slice(&head[head.len() - 32..]);
+        order.iter().for_each(|&part| bytes.extend_from_slice(&parts[part]));
+        bytes
+    };
+    assert_eq!(rebuilt(&[1, 2, 3, 4]), parts.concat(), "the control");
+    for (what, order) in [
+        ("moved", &[1, 3, 2, 4][..]),
+        ("moved to the end", &[1, 2, 4, 3]),
+        ("doubled", &[1, 2, 2, 3, 4]),
+        ("dropped", &[1, 2, 4]),
+        ("dropped at the end", &[1, 2, 3]),
+    ] {
+        readers.refuse(&rebuilt(order), what);
+    }
+}
+
+/// I4: other offsets, streams, generations, clusters, epochs, intents and histories.
+#[tokio::test]
+async fn a_chunk_does_not_stand_for_another_one() {
+    let (readers, own) = small().await;
+    let Stream { names, key, entropy } = &readers.stream;
+    let other_names = ObjectNames::new("test", ClusterId::new([0xc2; 16])).unwrap();
+    let identity = readers.stream.identity();
+    let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
+    let moved = [batch(8, 1_000, &["first", "second"]), batch(10, 1_001, &["third"])];
+    let other_stream = StreamId::new(78).unwrap();
+    for (what, identity, batches) in [
+        ("another attempt", identity, &batches),
+        ("another offset", identity, &moved),
+        ("another stream", Identity { stream_id: other_stream, ..identity }, &batches),
+        ("another generation", Identity { generation: 1, ..identity }, &batches),
+        ("another cluster", Identity { names: &other_names, ..identity }, &batches),
+        ("another epoch", Identity { epoch: 4, ..identity }, &batches),
+        ("another intent", Identity { intent: 6, ..identity }, &batches),
+        ("another history", Identity { digest_before: [1; 32], ..identity }, &batches),
+    ] {
+        let other = seal(&identity, batches, identity.digest_after(batches), entropy).unwrap();
+        // The bucket answers with another object of the same stream key.
+        let [by_itself, by_ref, by_location] = readers.open(other.bytes());
+        assert!(by_itself.is_ok(), "{what}: it is a good chunk");
+        assert!(by_ref.is_err(), "{what} by reference");
+        assert!(by_location.is_err(), "{what} by location");
+        if what == "another attempt" {
+            continue;
+        }
+        // Even if the reference held the other's hash, lengths and keys: names must agree.
+        let forged = stored::ChunkRef {
+            head_sha256: other.chunk_ref().head_sha256.clone(),
+            wrapped_key: other.chunk_ref().wrapped_key.clone(),
+            total_len: other.chunk_ref().total_len,
+            ..readers.chunk_ref.clone()
+        };
+        let opened = Chunk::open_ref(
+            names,
+            readers.stream.identity().stream_id,
+            &forged,
+            key,
+            other.bytes(),
+        );
+        if what != "another history" {
+            assert!(opened.is_err(), "{what} by a forged reference");
+        }
+        // A head of one and frames of the other.
+        let head_len = usize::try_from(other.head_len()).unwrap();
+        let mixed = [&own[..head_len], &other.bytes()[head_len..]].concat();
+        readers.refuse(&mixed, what);
+    }
+}
+
+/// I4.
+#[tokio::test]
+async fn an_old_generation_is_not_taken_for_the_new_one() {
+    let (readers, old) = small().await;
+    let stream_id = readers.stream.identity().stream_id;
+    let expected = stored::ChunkRef { generation: 1, ..readers.chunk_ref.clone() };
+    let Stream { names, key, .. } = &readers.stream;
+    assert!(Chunk::open_ref(names, stream_id, &expected, key, &old).is_err());
+    let expected = pb::ChunkLocation { generation: 1, ..readers.location.clone() };
+    assert!(Chunk::open_location(&expected, &old).is_err());
+}
+
+/// I5: cold, with the keys unwrapped from the object or the reference, and cached, with the keys of a
+/// location that were unwrapped before the exchange.
+#[tokio::test]
+async fn exchanged_and_foreign_keys_open_nothing() {
+    let (readers, bytes) = small().await;
+    let Stream { names, key, entropy } = &readers.stream;
+    let stream_id = readers.stream.identity().stream_id;
+    let other = readers.stream.seal(&run(100, 2, 50));
+
+    let mut exchanged = bytes.to_vec();
+    exchanged[120..160].copy_from_slice(&other.chunk_ref().wrapped_key);
+    readers.refuse(&exchanged, "a wrapped key of another chunk");
+    let head_len = usize::try_from(readers.chunk_ref.head_len).unwrap();
+    let forged = stored::ChunkRef {
+        wrapped_key: other.chunk_ref().wrapped_key.clone(),
+        head_sha256: Sha256::digest(&exchanged[..head_len]).to_vec().into(),
+        ..readers.chunk_ref.clone()
+    };
+    assert!(Chunk::open_ref(names, stream_id, &forged, key, &exchanged).is_err());
+
+    let foreign = StreamKey::random(entropy);
+    assert!(Chunk::open("chunk", &foreign, &bytes).is_err());
+    assert!(Chunk::open_ref(names, stream_id, &readers.chunk_ref, &foreign, &bytes).is_err());
+
+    let good = &readers.location;
+    for (what, location) in [
+        ("mac key", pb::ChunkLocation { mac_key: good.encryption_key.clone(), ..good.clone() }),
+        ("short key", pb::ChunkLocation { mac_key: good.mac_key.slice(1..), ..good.clone() }),
+        ("no key", pb::ChunkLocation { encryption_key: Bytes::new(), ..good.clone() }),
+        ("no cluster", pb::ChunkLocation { cluster_id: Bytes::new(), ..good.clone() }),
+        ("no hash", pb::ChunkLocation { head_sha256: Bytes::new(), ..good.clone() }),
+        ("long head", pb::ChunkLocation { head_len: u32::MAX, ..good.clone() }),
+        ("no head", pb::ChunkLocation { head_len: 0, ..good.clone() }),
+        ("long object", pb::ChunkLocation { total_len: u64::MAX, ..good.clone() }),
+    ] {
+        assert!(Chunk::open_location(&location, &bytes).is_err(), "{what}");
+    }
+    let swapped_cipher = pb::ChunkLocation { encryption_key: good.mac_key.clone(), ..good.clone() };
+    let opened = Chunk::open_location(&swapped_cipher, &bytes).unwrap().open_all(&bytes);
+    assert!(opened.is_err(), "cipher key");
+}
+
+#[tokio::test]
+async fn whoever_holds_the_keys_of_one_chunk_cannot_forge_its_head() {
+    let (readers, bytes) = small().await;
+    // With the keys of a location a new head with a valid MAC can be made, but not one with the
+    // hash that the log names.
+    let keys = &readers.location;
+    let keys = crate::keys::FrameKeys::from_slices(&keys.encryption_key, &keys.mac_key).unwrap();
+    let head_len = usize::try_from(readers.chunk_ref.head_len).unwrap();
+    let mut header = bytes[..HEADER_LEN].to_vec();
+    header[160] ^= 1;
+    let row = frame::Row::decode(&bytes[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
+    let mut forged = frame::seal_head(&header, &[row], &keys);
+    forged.extend_from_slice(&bytes[head_len..]);
+    let [by_itself, by_ref, by_location] = readers.open(&forged);
+    assert!(by_itself.is_ok(), "the MAC is valid");
+    assert!(by_ref.is_err() && by_location.is_err());
+}
+
+#[test]
+fn damage_names_the_object_and_shows_no_signature() {
+    let location = pb::ChunkLocation {
+        url: "https://host/bucket/a.pyc?X-Amz-Signature=secret#range=0..1".to_owned(),
+        ..pb::ChunkLocation::default()
+    };
+    let damaged = Chunk::open_location(&location, b"").unwrap_err();
+    assert_eq!(damaged, Damaged { object: "https://host/bucket/a.pyc".to_owned() });
+    assert_eq!(
+        damaged.to_string(),
+        "https://host/bucket/a.pyc is damaged: it is not what was stored, and nothing of it is used"
+    );
+}
+
+/// Two batches: offsets 7 to 10.
+fn batches() -> [Batch; 2] {
+    [batch(7, 1_000, &[[b'a'; 200], [b'b'; 200]]), batch(9, 1_001, &[[b'c'; 200]])]
+}
+
+fn plain(batches: &[Batch]) -> Vec<u8> {
+    let mut plain = Vec::new();
+    batches.iter().for_each(|batch| encode_batch(batch, &mut plain));
+    plain
+}
+
+fn zstd(plain: &[u8]) -> Vec<u8> {
+    zstd::bulk::compress(plain, 1).unwrap()
+}
+
+fn len(bytes: &[u8]) -> u32 {
+    u32::try_from(bytes.len()).unwrap()
+}
+
+/// The frame that an honest program would make.
+fn honest() -> Forged {
+    let plain = plain(&batches());
+    Forged {
+        first_offset: 7,
+        first_time_ms: 1_000,
+        batch_count: 2,
+        plain_len: len(&plain),
+        packed_len: None,
+        compressed: true,
+        packed: zstd(&plain),
+    }
+}
+
+fn raw(plain: &[u8]) -> Forged {
+    Forged { plain_len: len(plain), compressed: false, packed: plain.to_vec(), ..honest() }
+}
+
+fn packed(packed: Vec<u8>, plain_len: u32) -> Forged {
+    Forged { plain_len, packed, ..honest() }
+}
+
+/// A chunk of these frames, with a header that fits them except for `change`.
+fn open(frames: &[Forged], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
+    let stream = Stream::new(1);
+    let header = Header {
+        cluster_id: stream.names.cluster_id(),
+        epoch: 3,
+        stream_id: stream.identity().stream_id,
+        base_offset: Offset::new(7),
+        next_offset: Offset::new(10),
+        batch_count: 2,
+        frame_count: 0,
+        intent: 5,
+        generation: 0,
+        first_time_ms: 1_000,
+        last_time_ms: 1_001,
+        plain_bytes: 0,
+        total_len: 0,
+        wrapped_key: [0; WRAPPED_KEY_LEN],
+        digest_before: [0; 32],
+        digest_after: [0; 32],
+    };
+    let bytes = forge_chunk(header, frames, &stream.key, &stream.entropy, change);
+    Chunk::open("chunk", &stream.key, &bytes)
+        .and_then(|chunk| chunk.open_all(&bytes))
+        .map_err(|_| ())
+}
+
+fn unchanged(_: &mut Header) {}
+
+#[test]
+fn the_honest_chunk_opens() {
+    assert_eq!(open(&[honest()], unchanged), Ok(batches().to_vec()));
+    assert_eq!(open(&[raw(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
+}
+
+/// I9: bombs, under a valid MAC.
+#[test]
+fn a_frame_that_unpacks_to_more_than_its_row_says_is_refused() {
+    let bomb = zstd(&vec![0; 64 << 20]);
+    assert!(bomb.len() < 100_000, "a bomb is short");
+    let frame_len_max = u32::try_from(FRAME_LEN_MAX).unwrap();
+    for plain_len in [len(&bomb) + 1, frame_len_max, 64 << 20, u32::MAX] {
+        let open = open(&[packed(bomb.clone(), plain_len)], unchanged);
+        assert_eq!(open, Err(()), "{plain_len}");
+    }
+}
+
+/// I9: dictionaries, skippable frames and garbage, under a valid MAC.
+#[test]
+fn only_one_plain_zstd_frame_is_unpacked() {
+    let plain = plain(&batches());
+    let good = zstd(&plain);
+    let skippable = [0x184D_2A50_u32.to_le_bytes(), 4_u32.to_le_bytes(), *b"skip"].concat();
+
+    // The frame header's descriptor names a dictionary of one byte, and the byte follows.
+    let mut dictionary = good.clone();
+    dictionary[4] |= 1;
+    dictionary.insert(5, 7);
+    let mut without_size = zstd::bulk::Compressor::new(1).unwrap();
+    without_size.include_contentsize(false).unwrap();
+    let mut with_checksum_cut = good.clone();
+    with_checksum_cut.truncate(good.len() - 1);
+
+    for (what, bytes) in [
+        ("a skippable frame before", [&skippable[..], &good].concat()),
+        ("a skippable frame behind", [&good[..], &skippable].concat()),
+        ("only a skippable frame", skippable),
+        ("a dictionary", dictionary),
+        ("garbage behind", [&good[..], b"x"].concat()),
+        ("an empty frame behind", [&good[..], &zstd(b"")].concat()),
+        ("two frames", [zstd(&plain[..100]), zstd(&plain[100..])].concat()),
+        ("a cut", with_checksum_cut),
+        ("no content size", without_size.compress(&plain).unwrap()),
+        ("less than its row says", zstd(&plain[1..])),
+        ("no frame", vec![0; 100]),
+    ] {
+        assert!(len(&bytes) < len(&plain), "{what}: the row must be possible");
+        assert_eq!(open(&[packed(bytes, len(&plain))], unchanged), Err(()), "{what}");
+    }
+}
+
+/// I8.
+#[test]
+fn rows_that_do_not_fit_their_frame_are_refused() {
+    let plain_len = honest().plain_len;
+    for frame in [
+        Forged { packed_len: Some(u32::MAX), ..honest() },
+        Forged { packed_len: Some(len(&honest().packed) - 1), ..honest() },
+        Forged { packed_len: Some(len(&honest().packed) + 1), ..honest() },
+        Forged { packed_len: Some(0), ..honest() },
+        Forged { plain_len: plain_len + 1, ..honest() },
+        Forged { plain_len: plain_len - 1, ..honest() },
+        Forged { plain_len: u32::MAX, ..honest() },
+        Forged { plain_len: 0, ..honest() },
+        Forged { compressed: false, ..honest() },
+        Forged { compressed: true, ..raw(&plain(&batches())) },
+        Forged { batch_count: 1, ..honest() },
+        Forged { batch_count: 3, ..honest() },
+        Forged { batch_count: 0, ..honest() },
+        Forged { batch_count: u32::MAX, ..honest() },
+        Forged { first_offset: 6, ..honest() },
+        Forged { first_offset: 8, ..honest() },
+        Forged { first_time_ms: 999, ..honest() },
+        Forged { first_time_ms: 1_001, ..honest() },
+    ] {
+        // A header that agrees with the row, so that it is the frame which betrays it.
+        let agree = |header: &mut Header| {
+            header.batch_count = frame.batch_count;
+            header.base_offset = Offset::new(frame.first_offset);
+            header.first_time_ms = frame.first_time_ms;
+        };
+        assert_eq!(open(std::slice::from_ref(&frame), agree), Err(()), "{frame:?}");
+        assert_eq!(open(std::slice::from_ref(&frame), unchanged), Err(()), "{frame:?}");
+    }
+}
+
+/// I8, under a valid MAC.
+#[test]
+fn headers_that_do_not_fit_their_table_are_refused() {
+    let frame_len_max = u64::try_from(FRAME_LEN_MAX).unwrap();
+    type Change = fn(&mut Header);
+    let changes: [(&str, Change); 13] = [
+        ("batches", |header| header.batch_count += 1),
+        ("no batches", |header| header.batch_count = 0),
+        ("all frames there can be", |header| header.frame_count = u32::MAX),
+        ("one frame more", |header| header.frame_count = 2),
+        ("no frame", |header| header.frame_count = 0),
+        ("plain bytes", |header| header.plain_bytes += 1),
+        ("too many plain bytes", |header| header.plain_bytes = PLAIN_BYTES_MAX + 1),
+        ("all bytes there can be", |header| header.total_len = u64::MAX),
+        ("a byte less", |header| header.total_len -= 1),
+        ("a later end", |header| header.next_offset = Offset::new(11)),
+        ("an earlier end", |header| header.next_offset = Offset::new(9)),
+        ("no records", |header| header.next_offset = header.base_offset),
+        ("another time", |header| header.last_time_ms = 1_002),
+    ];
+    for (what, change) in changes {
+        assert_eq!(open(&[honest()], change), Err(()), "{what}");
+    }
+    assert!(frame_len_max < PLAIN_BYTES_MAX);
+}
+
+/// I8: counts, lengths and offsets at their largest, in objects that end behind the header. All are
+/// refused before a table of their size is read, by each way to open a chunk.
+#[test]
+fn a_header_that_claims_more_than_the_object_has_is_refused() {
+    let stream = Stream::new(1);
+    let sealed = stream.seal(&batches());
+    let good = sealed.bytes();
+    assert!(Chunk::open("chunk", &stream.key, good).is_ok(), "the control");
+    let most_frames = crate::chunk::FRAMES_MAX.to_le_bytes();
+    for (what, at, value) in [
+        ("base offset", 48, &[0xff; 8][..]),
+        ("next offset", 56, &[0xff; 8]),
+        ("batches", 64, &[0xff; 4]),
+        ("frames", 68, &[0xff; 4]),
+        ("batches and frames", 64, &[0xff; 8]),
+        ("as many frames as there may be", 68, &most_frames),
+        ("plain bytes", 104, &[0xff; 8]),
+        ("length", 112, &[0xff; 8]),
+        ("frames, lengths and all between", 64, &[0xff; 56]),
+    ] {
+        let mut changed = good.to_vec();
+        changed[at..at + value.len()].copy_from_slice(value);
+        for bytes in [&changed[..], &changed[..HEADER_LEN]] {
+            assert!(Chunk::open("chunk", &stream.key, bytes).is_err(), "{what}");
+        }
+    }
+}
+
+#[test]
+fn content_that_is_no_run_of_batches_is_refused() {
+    let [first, second] = batches();
+    let good = plain(&batches());
+    let damaged = Batch { records_crc32c: second.records_crc32c ^ 1, ..second.clone() };
+    let gap = Batch { base_offset: Offset::new(10), ..second.clone() };
+    let overlap = Batch { base_offset: Offset::new(8), ..second.clone() };
+    let older = Batch { append_time_ms: 999, ..second.clone() };
+    let younger = Batch { append_time_ms: 1_002, ..second.clone() };
+    let empty =
+        Batch { record_count: 0, records: Bytes::new(), records_crc32c: 0, ..second.clone() };
+    for (what, content) in [
+        ("a wrong checksum", plain(&[first.clone(), damaged])),
+        ("a gap", plain(&[first.clone(), gap])),
+        ("an overlap", plain(&[first.clone(), overlap])),
+        ("the wrong order", plain(&[second.clone(), first.clone()])),
+        ("a time before", plain(&[first.clone(), older])),
+        ("a time behind", plain(&[first.clone(), younger])),
+        ("no records", plain(&[first.clone(), empty])),
+        ("a batch less", plain(std::slice::from_ref(&first))),
+        ("another field", [&[0x12, 0x00][..], &good].concat()),
+        ("garbage behind", [&good[..], &[0x0a]].concat()),
+        ("a length behind the end", [&good[..], &[0x0a, 0x7f]].concat()),
+        ("the largest length", [&[0x0a; 1][..], &[0xff; 9], &[0x01], &good].concat()),
+        ("an endless length", [&[0x0a; 1][..], &[0xff; 20], &good].concat()),
+        ("an empty batch", [&[0x0a, 0x00][..], &good].concat()),
+        ("no message", vec![0xff; 50]),
+    ] {
+        assert_eq!(open(&[raw(&content)], unchanged), Err(()), "{what}");
+    }
+}
+
+#[test]
+fn times_that_go_back_within_a_frame_are_refused() {
+    let run = |middle| {
+        let batches = [
+            batch(7, 1_000, &["first"]),
+            batch(8, middle, &["second"]),
+            batch(9, 1_001, &["third"]),
+        ];
+        let frame = Forged { batch_count: 3, ..raw(&plain(&batches)) };
+        open(&[frame], |header| header.batch_count = 3).map(|opened| opened == batches)
+    };
+    assert_eq!([run(1_000), run(1_001)], [Ok(true), Ok(true)]);
+    assert_eq!([run(999), run(1_002)], [Err(()), Err(())]);
+}
+
+/// I3, under a valid MAC: what order and places alone show.
+#[test]
+fn two_frames_that_do_not_meet_are_refused() {
+    let [first, second] = batches();
+    let frame = |batch: &Batch| {
+        let plain = plain(std::slice::from_ref(batch));
+        Forged {
+            first_offset: batch.base_offset.get(),
+            first_time_ms: batch.append_time_ms,
+            batch_count: 1,
+            ..raw(&plain)
+        }
+    };
+    assert_eq!(open(&[frame(&first), frame(&second)], unchanged), Ok(batches().to_vec()));
+    let moved = |base| Batch { base_offset: Offset::new(base), ..second.clone() };
+    let late = Batch { append_time_ms: 1_002, ..first.clone() };
+    for (what, frames) in [
+        ("a gap", [frame(&first), frame(&moved(10))]),
+        ("an overlap", [frame(&first), frame(&moved(8))]),
+        ("the same frame twice", [frame(&first), frame(&first)]),
+        ("the wrong order", [frame(&second), frame(&first)]),
+        ("a row that lies", [frame(&first), Forged { first_offset: 8, ..frame(&second) }]),
+        ("times that go back", [Forged { first_time_ms: 1_000, ..frame(&late) }, frame(&second)]),
+    ] {
+        assert_eq!(open(&frames, unchanged), Err(()), "{what}");
+    }
+}
+
+#[test]
+fn the_longest_append_fits_one_frame() {
+    let stream = Stream::new(1);
+    let value = vec![b'x'; (1 << 20) - 8];
+    let records = [&value, &value].map(|value| pyramid_protocol::pb::v1::Record {
+        value: Bytes::copy_from_slice(value),
+        headers: Vec::new(),
+    });
+    let records = Records::encode(&records).unwrap();
+    let batch = Batch::new(Offset::new(0), 1, &records);
+    assert!(batch.encoded_len() > BATCH_LEN_MAX - 100);
+    stream.seal(&[batch]).verify(&stream.identity()).unwrap();
+}

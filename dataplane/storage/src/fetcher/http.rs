@@ -5,29 +5,53 @@
 //! secrets (see `address`). The bytes come in pieces, as fast as they are taken, never more than were
 //! asked for. Whoever takes them verifies them.
 
-pub(crate) mod address;
-pub(crate) mod answer;
-mod connector;
+#[cfg(test)]
+mod tests;
 
-use std::{ops::Range, path::PathBuf, time::Duration};
+use std::{
+    error::Error as StdError,
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    ops::Range,
+    path::PathBuf,
+    pin::Pin,
+    sync::Mutex,
+    task::{Context, Poll},
+    time::{Duration, SystemTime},
+    vec,
+};
 
-use ::http::{HeaderValue, Request, Uri, header};
 use bytes::Bytes;
+use http::{HeaderName, HeaderValue, Request, StatusCode, Uri, header, response::Parts};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
-use rustls::pki_types::ServerName;
-use tokio::time::timeout;
-
-use self::{
-    answer::Answered,
-    connector::{Connections, Refusing},
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::{
+    client::legacy::{
+        Client as LegacyClient,
+        connect::{
+            HttpConnector,
+            dns::{GaiResolver, Name},
+        },
+    },
+    rt::{TokioExecutor, TokioTimer},
 };
-use super::{ACTION, PIECE_LEN_MAX, length, refused};
+use rustls::pki_types::ServerName;
+use tokio::time::{Instant, timeout};
+use tower::Service;
+
 use crate::{
     object_store::Error,
-    transport::{Cause, cause},
-    trust::TrustError,
+    transport::{
+        Cause, ContentRange, TrustError, cause, client_config, is_allowed_address, read_ca_file,
+        trusting_nobody,
+    },
 };
+
+/// Longest piece of a body. Unit: bytes.
+pub(super) const PIECE_LEN_MAX: u64 = 256 << 10;
+
+pub(super) const ACTION: &str = "fetch";
 
 /// How long a server may take to answer with its headers, connecting included.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -108,7 +132,7 @@ impl Client {
             Err(_elapsed) => return Err(failed(name, &server, &Cause::Timeout)),
         };
         let (head, body) = response.into_parts();
-        match answer::of_head(&head, &range) {
+        match of_head(&head, &range) {
             Answered::Body { len } => Ok(HttpBody {
                 body: Some(body),
                 rest: Bytes::new(),
@@ -124,7 +148,7 @@ impl Client {
                     // The status alone has to do.
                     Ok(Err(_)) | Err(_) => Bytes::new(),
                 };
-                Err(answer::of_refusal(&head, &text, name, &server))
+                Err(of_refusal(&head, &text, name, &server))
             }
         }
     }
@@ -228,5 +252,328 @@ impl HttpBody {
     }
 }
 
-#[cfg(test)]
-mod tests;
+pub(super) fn refused(name: &str, reason: &str) -> Error {
+    Error::Refused { action: ACTION, key: name.to_owned(), reason: reason.to_owned() }
+}
+
+pub(super) fn length(bytes: &[u8]) -> u64 {
+    u64::try_from(bytes.len()).unwrap_or(u64::MAX)
+}
+
+/// Longest wait that a server may ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+
+/// What the head of an answer says of its body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Answered {
+    /// It is what was asked for, `len` bytes long.
+    Body {
+        /// Not 0.
+        len: u64,
+    },
+    /// The object ends before the range begins.
+    Nothing,
+    /// It is a text that says why not.
+    Refusal,
+}
+
+/// Reads the head of an answer to a request for `asked`, which is not empty.
+fn of_head(head: &Parts, asked: &Range<u64>) -> Answered {
+    let body_len =
+        header_text(head, &header::CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
+    match head.status {
+        StatusCode::PARTIAL_CONTENT => {
+            let Some(ContentRange { range, total_len }) =
+                header_text(head, &header::CONTENT_RANGE).and_then(|text| text.parse().ok())
+            else {
+                return Answered::Refusal;
+            };
+            let len = range.end - range.start;
+            let expected = asked.start..asked.end.min(total_len);
+            if range == expected && body_len.is_none_or(|body_len| body_len == len) {
+                Answered::Body { len }
+            } else {
+                Answered::Refusal
+            }
+        }
+        // The whole object: right if it is not longer than what was asked for.
+        StatusCode::OK => match body_len {
+            Some(0) => Answered::Nothing,
+            Some(len) if asked.start == 0 && len <= asked.end => Answered::Body { len },
+            Some(_) | None => Answered::Refusal,
+        },
+        StatusCode::RANGE_NOT_SATISFIABLE => Answered::Nothing,
+        _ => Answered::Refusal,
+    }
+}
+
+/// The error for an answer that is none. `body` is the front of its text.
+fn of_refusal(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
+    let status = head.status;
+    let code = code(body);
+    let said = match code {
+        Some(code) => format!("{} {code}", status.as_u16()),
+        None => status.as_u16().to_string(),
+    };
+    let unavailable = |reason| {
+        let wait =
+            header_text(head, &header::RETRY_AFTER).and_then(|text| text.trim().parse().ok());
+        let wait = wait.map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));
+        Error::Unavailable { action: ACTION, key: name.to_owned(), reason, wait }
+    };
+    // The URL was signed with a token or key that the store does not take any more.
+    let has_expired =
+        matches!(code, Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired"));
+    match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            Error::Expired { key: name.to_owned(), reason: format!("{server} answered {said}") }
+        }
+        StatusCode::BAD_REQUEST if has_expired => {
+            Error::Expired { key: name.to_owned(), reason: format!("{server} answered {said}") }
+        }
+        StatusCode::NOT_FOUND => Error::NotFound { key: name.to_owned() },
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS | StatusCode::TOO_EARLY => {
+            unavailable(format!("{server} answered {said}"))
+        }
+        _ if status.is_server_error() => unavailable(format!("{server} answered {said}")),
+        _ if status.is_redirection() => refused(
+            name,
+            &format!(
+                "{server} answered {said}, and a reader goes where it was told and not further"
+            ),
+        ),
+        StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
+            unavailable(format!("{server} answered with another range than was asked for"))
+        }
+        _ => refused(name, &format!("{server} answered {said}")),
+    }
+}
+
+fn header_text<'a>(head: &'a Parts, name: &HeaderName) -> Option<&'a str> {
+    head.headers.get(name)?.to_str().ok()
+}
+
+/// The code of an S3 error, such as `AccessDenied`. Nothing else of the text is ever shown: stores
+/// quote signatures in it.
+fn code(body: &[u8]) -> Option<&str> {
+    let body = std::str::from_utf8(body).ok()?;
+    let (_, rest) = body.split_once("<Code>")?;
+    let (code, _) = rest.split_once("</Code>")?;
+    let is_word =
+        (1..=64).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_word.then_some(code)
+}
+
+/// Any answer of a server, written as `status`, lines of the head, an empty line, and the body.
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) fn fuzz_response(bytes: &[u8]) {
+    const ASKED: Range<u64> = 3..9;
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    let status = lines.next().and_then(|status| StatusCode::from_bytes(status).ok());
+    let mut response = http::Response::new(());
+    *response.status_mut() = status.unwrap_or(StatusCode::OK);
+    for line in lines.by_ref().take_while(|line| !line.is_empty()) {
+        let mut parts = line.splitn(2, |byte| *byte == b':');
+        let (name, value) = (parts.next(), parts.next().unwrap_or_default());
+        let name = name.and_then(|name| HeaderName::from_bytes(name).ok());
+        if let (Some(name), Ok(value)) = (name, HeaderValue::from_bytes(value)) {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    let (head, ()) = response.into_parts();
+    if let Answered::Body { len } = of_head(&head, &ASKED) {
+        assert!((1..=ASKED.end).contains(&len), "{len} bytes are more than were asked for");
+    }
+    let body = lines.next().unwrap_or_default();
+    let said = of_refusal(&head, body, "name", "server").to_string();
+    assert!(said.len() < 400, "a server's text is repeated: {said}");
+}
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Connections that wait for the next request, for each server.
+const IDLE_MAX: usize = 16;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How much is read from a connection at once. Unit: bytes.
+const READ_LEN_MAX: usize = 256 << 10;
+
+/// How often the file with authorities is looked at.
+const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+type HttpClient = LegacyClient<Guard, Empty<Bytes>>;
+
+/// The pool, made anew when the file with certificate authorities changes.
+struct Connections {
+    ca_file: Option<PathBuf>,
+    state: Mutex<State>,
+}
+
+struct State {
+    client: HttpClient,
+    seen: Option<Stamp>,
+    looked_at: Instant,
+}
+
+/// Changes when a file is replaced or written.
+type Stamp = (SystemTime, u64);
+
+impl fmt::Debug for Connections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connections").field("ca_file", &self.ca_file).finish_non_exhaustive()
+    }
+}
+
+impl Connections {
+    fn new(ca_file: Option<PathBuf>) -> Result<Self, TrustError> {
+        let seen = ca_file.as_ref().and_then(stamp);
+        let client = client_of(ca_file.as_ref())?;
+        Ok(Self { ca_file, state: Mutex::new(State { client, seen, looked_at: Instant::now() }) })
+    }
+
+    /// Those that believe the authorities of a PEM text, for ever.
+    fn believing(ca_pem: &str) -> Result<Self, TrustError> {
+        let client = client(Some(ca_pem.as_bytes()))?;
+        let state = State { client, seen: None, looked_at: Instant::now() };
+        Ok(Self { ca_file: None, state: Mutex::new(state) })
+    }
+
+    /// The client for the next request. A changed file counts for requests from now on; one that
+    /// cannot be read leaves things as they are. It is a short local file, so it is read at once.
+    fn client(&self) -> HttpClient {
+        let mut state = self.state.lock().expect("no code panics while it holds this lock");
+        let Some(file) = &self.ca_file else { return state.client.clone() };
+        if state.looked_at.elapsed() < CA_CHECK_INTERVAL {
+            return state.client.clone();
+        }
+        state.looked_at = Instant::now();
+        let now = stamp(file);
+        if now.is_some() && now != state.seen {
+            match client_of(Some(file)) {
+                Ok(client) => {
+                    tracing::info!(file = %file.display(), "read the authorities of the object store again");
+                    state.client = client;
+                    state.seen = now;
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        error = &error as &dyn StdError,
+                        "the authorities of the object store changed and cannot be used; those \
+                         before stay in use"
+                    );
+                }
+            }
+        }
+        state.client.clone()
+    }
+}
+
+fn stamp(file: &PathBuf) -> Option<Stamp> {
+    let metadata = std::fs::metadata(file).ok()?;
+    Some((metadata.modified().ok()?, metadata.len()))
+}
+
+fn client_of(ca_file: Option<&PathBuf>) -> Result<HttpClient, TrustError> {
+    let pem = ca_file.map(|file| read_ca_file(file)).transpose()?;
+    client(pem.as_deref())
+}
+
+fn client(ca_pem: Option<&[u8]>) -> Result<HttpClient, TrustError> {
+    let tls = match client_config(ca_pem) {
+        Ok(tls) => tls,
+        // A reader of plain http: needs none; anybody else is told at the handshake.
+        Err(TrustError::NoNativeRoots) => trusting_nobody(),
+        Err(error @ TrustError::File { .. }) => return Err(error),
+    };
+    let mut tcp = HttpConnector::new_with_resolver(GuardedResolver(GaiResolver::new()));
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    let inner = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http()
+        .enable_http1()
+        .wrap_connector(tcp);
+    Ok(LegacyClient::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .pool_max_idle_per_host(IDLE_MAX)
+        .http1_max_buf_size(READ_LEN_MAX)
+        .build(Guard(inner)))
+}
+
+/// An address is not allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it leads to {0}, where machines keep secrets of their own and no object store can be")]
+struct Refusing(IpAddr);
+
+impl Refusing {
+    /// Finds it among what an error was made from.
+    fn of(error: &(dyn StdError + 'static)) -> Option<Self> {
+        let mut current = Some(error);
+        while let Some(error) = current {
+            if let Some(found) = error.downcast_ref::<Self>() {
+                return Some(*found);
+            }
+            let inside = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+            current = match inside {
+                Some(inside) => Some(inside),
+                None => error.source(),
+            };
+        }
+        None
+    }
+}
+
+type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
+
+/// Looks at addresses that stand in a URL: no resolver is asked for them.
+#[derive(Clone)]
+struct Guard(HttpsConnector<HttpConnector<GuardedResolver>>);
+
+impl Service<Uri> for Guard {
+    type Response = <HttpsConnector<HttpConnector<GuardedResolver>> as Service<Uri>>::Response;
+    type Error = Box<dyn StdError + Send + Sync>;
+    type Future = Connecting<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Service::<Uri>::poll_ready(&mut self.0, cx)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let host = uri.host().unwrap_or_default();
+        let literal = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+        if let Ok(address) = literal
+            && !is_allowed_address(address)
+        {
+            return Box::pin(async move { Err(Refusing(address).into()) });
+        }
+        self.0.call(uri)
+    }
+}
+
+/// Resolves names to addresses that are all allowed.
+#[derive(Clone)]
+struct GuardedResolver(GaiResolver);
+
+impl Service<Name> for GuardedResolver {
+    type Response = vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = Connecting<Self::Response, io::Error>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let resolving = self.0.call(name);
+        Box::pin(async move {
+            let addresses: Vec<_> = resolving.await?.collect();
+            match addresses.iter().find(|address| !is_allowed_address(address.ip())) {
+                // One bad address spoils the name: whoever set it up wanted it to be met.
+                Some(address) => Err(io::Error::other(Refusing(address.ip()))),
+                None => Ok(addresses.into_iter()),
+            }
+        })
+    }
+}

@@ -1,7 +1,7 @@
 //! Objects in memory, with the semantics of a real store and faults on demand.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap, VecDeque},
     ops::{Bound, Range},
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -9,13 +9,14 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use pyramid_protocol::{Entropy, SeededEntropy};
 use tokio::time::Instant;
 
-use super::{
+use super::api::{
     Condition, Error, LISTING_LEN_MAX, Listed, Listing, Object, ObjectKey, ObjectStore, Version,
-    memory_faults::{Call, Fault, FaultRates, Faults},
-    part, range_fragment,
+    part,
 };
+use crate::file_url::range_fragment;
 
 /// For unit tests and simulations. Its URLs are `mem:<key>#range=<start>..<end>`.
 #[derive(Debug, Default)]
@@ -272,5 +273,346 @@ impl ObjectStore for MemoryStore {
     }
 }
 
+/// The calls of an object store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Call {
+    /// [`super::ObjectStore::put`].
+    Put,
+    /// [`super::ObjectStore::get`].
+    Get,
+    /// [`super::ObjectStore::list`].
+    List,
+    /// [`super::ObjectStore::delete`].
+    Delete,
+    /// [`super::ObjectStore::locate`].
+    Locate,
+}
+
+impl Call {
+    pub(super) fn action(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::List => "list",
+            Self::Delete => "delete",
+            Self::Locate => "locate",
+        }
+    }
+}
+
+/// One thing that goes wrong.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// `Unavailable`, and nothing was done.
+    FailBefore,
+    /// `Unavailable`, but it was done: the answer was lost.
+    TimeoutAfter,
+    /// `Unavailable` with the wish to be left alone for a time, and nothing was done.
+    Busy(Duration),
+    /// `Refused`, and nothing was done.
+    Refuse,
+    /// `Expired`, as the reader of a URL sees it. For `get`.
+    Expire,
+    /// `NotFound`, whatever is there.
+    NotFound,
+    /// The object seems to end at this many bytes from its front. For `get`.
+    CutBody {
+        /// Unit: bytes of the object.
+        len: u64,
+    },
+    /// One bit of the answer is wrong. For `get`.
+    WrongBit {
+        /// Which bit, modulo the bits of the answer.
+        bit: u64,
+    },
+    /// It is done this much later, on tokio's clock.
+    Delay(Duration),
+    /// It never ends, and nothing was done.
+    Hang,
+}
+
+impl Fault {
+    /// Changes an answer whose first byte is at `start` of the object.
+    pub(super) fn change(&self, object: &mut Object, start: u64) {
+        match self {
+            Self::CutBody { len } => {
+                object.total_len = object.total_len.min(*len);
+                let left = usize::try_from(len.saturating_sub(start)).unwrap_or(usize::MAX);
+                object.bytes.truncate(left);
+            }
+            Self::WrongBit { bit } => object.bytes = flipped(&object.bytes, *bit),
+            Self::FailBefore
+            | Self::TimeoutAfter
+            | Self::Busy(_)
+            | Self::Refuse
+            | Self::Expire
+            | Self::NotFound
+            | Self::Delay(_)
+            | Self::Hang => {}
+        }
+    }
+}
+
+fn flipped(bytes: &Bytes, bit: u64) -> Bytes {
+    let mut changed = bytes.to_vec();
+    let bits = u64::try_from(changed.len()).unwrap_or(u64::MAX).saturating_mul(8);
+    let bit = bit.checked_rem(bits).unwrap_or(0);
+    let at = usize::try_from(bit / 8).unwrap_or(usize::MAX);
+    if let Some(byte) = changed.get_mut(at) {
+        *byte ^= 1 << (bit % 8);
+    }
+    changed.into()
+}
+
+/// How often calls meet faults. Unit: of 1,000 calls.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FaultRates {
+    /// [`Fault::FailBefore`].
+    pub fail_before: u16,
+    /// [`Fault::TimeoutAfter`].
+    pub timeout_after: u16,
+    /// [`Fault::NotFound`] of a `get`.
+    pub not_found: u16,
+    /// [`Fault::CutBody`] of a `get`, anywhere in the first MiB.
+    pub cut_body: u16,
+    /// [`Fault::WrongBit`] of a `get`.
+    pub wrong_bit: u16,
+    /// [`Fault::Delay`] of up to 10 s.
+    pub delay: u16,
+}
+
+/// What will go wrong.
+#[derive(Debug, Default)]
+pub(super) struct Faults {
+    next: HashMap<Call, VecDeque<Fault>>,
+    random: Option<(FaultRates, SeededEntropy)>,
+    /// What the keys of objects end with that are lost after their PUT.
+    lost_ending: Option<&'static str>,
+    /// What the keys of objects end with whose PUTs share a slow line, and how long each takes.
+    slow_puts: Option<(&'static str, Duration)>,
+    /// When each PUT over the slow line began.
+    slow_puts_began: Vec<Instant>,
+    /// An object that is never deleted.
+    locked: Option<ObjectKey>,
+    met: u64,
+    /// Calls that could have met one.
+    calls: u64,
+}
+
+impl Faults {
+    pub(super) fn add(&mut self, call: Call, fault: Fault) {
+        self.next.entry(call).or_default().push_back(fault);
+    }
+
+    pub(super) fn set_rates(&mut self, rates: FaultRates, seed: u64) {
+        self.random = Some((rates, SeededEntropy::new(seed)));
+    }
+
+    pub(super) fn set_lost_ending(&mut self, ending: &'static str) {
+        self.lost_ending = Some(ending);
+    }
+
+    pub(super) fn set_locked(&mut self, key: &ObjectKey) {
+        self.locked = Some(key.clone());
+    }
+
+    /// Whether a lock refuses the DELETE of an object.
+    pub(super) fn locks(&mut self, key: &ObjectKey) -> bool {
+        let is_locked = self.locked.as_ref() == Some(key);
+        self.met += u64::from(is_locked);
+        is_locked
+    }
+
+    pub(super) fn set_slow_puts(&mut self, ending: &'static str, time: Duration) {
+        self.slow_puts = Some((ending, time));
+    }
+
+    /// How long a PUT takes that begins now, if it goes over the slow line.
+    pub(super) fn begin_slow_put(&mut self, key: &ObjectKey, now: Instant) -> Option<Duration> {
+        let (_, time) = self.slow_puts.filter(|(ending, _)| key.as_str().ends_with(*ending))?;
+        self.slow_puts_began.push(now);
+        Some(time)
+    }
+
+    /// Whether other PUTs were on the slow line during the one that began then.
+    pub(super) fn was_shared(&mut self, began: Instant, time: Duration) -> bool {
+        let puts = self.slow_puts_began.iter();
+        let overlapping = puts.filter(|other| began.max(**other) - began.min(**other) < time);
+        let is_shared = overlapping.count() > 1;
+        self.met += u64::from(is_shared);
+        is_shared
+    }
+
+    /// Whether an object that was just stored is lost.
+    pub(super) fn loses(&mut self, key: &ObjectKey) -> bool {
+        let is_lost = self.lost_ending.is_some_and(|ending| key.as_str().ends_with(ending));
+        self.met += u64::from(is_lost);
+        is_lost
+    }
+
+    pub(super) fn end(&mut self) {
+        *self = Self { met: self.met, calls: self.calls, ..Self::default() };
+    }
+
+    pub(super) fn met(&self) -> u64 {
+        self.met
+    }
+
+    pub(super) fn calls(&self) -> u64 {
+        self.calls
+    }
+
+    pub(super) fn take(&mut self, call: Call) -> Option<Fault> {
+        self.calls += 1;
+        let planned = self.next.get_mut(&call).and_then(VecDeque::pop_front);
+        let fault = planned.or_else(|| {
+            let (rates, entropy) = self.random.as_ref()?;
+            draw(*rates, call, entropy)
+        });
+        self.met += u64::from(fault.is_some());
+        fault
+    }
+}
+
+/// Draws twice for every call, so that what one call meets does not depend on the rates of others.
+fn draw(rates: FaultRates, call: Call, entropy: &SeededEntropy) -> Option<Fault> {
+    let FaultRates { fail_before, timeout_after, not_found, cut_body, wrong_bit, delay } = rates;
+    let of_get = |rate| if call == Call::Get { rate } else { 0 };
+    let (mut roll, detail) = (entropy.u64() % 1000, entropy.u64());
+    [
+        (fail_before, Fault::FailBefore),
+        (timeout_after, Fault::TimeoutAfter),
+        (of_get(not_found), Fault::NotFound),
+        (of_get(cut_body), Fault::CutBody { len: detail % (1 << 20) }),
+        (of_get(wrong_bit), Fault::WrongBit { bit: detail }),
+        (delay, Fault::Delay(Duration::from_millis(detail % 10_000))),
+    ]
+    .into_iter()
+    .find_map(|(rate, fault)| {
+        let rate = u64::from(rate);
+        if roll < rate {
+            return Some(fault);
+        }
+        roll -= rate;
+        None
+    })
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::object_store::{Condition, Error, ObjectKey, ObjectStore};
+
+    const CONTENT: Bytes = Bytes::from_static(b"content");
+
+    fn key() -> ObjectKey {
+        "a".parse().unwrap()
+    }
+
+    async fn put(store: &MemoryStore) -> Result<(), Error> {
+        store.put(&key(), CONTENT, Condition::Absent).await.map(|_| ())
+    }
+
+    #[tokio::test]
+    async fn faults_happen_once_in_their_order_and_to_their_call() {
+        let store = MemoryStore::new();
+        store.fail_next(Call::Put, Fault::FailBefore);
+        store.fail_next(Call::Put, Fault::TimeoutAfter);
+        assert_eq!(store.list("", None).await.unwrap().objects, []);
+        assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
+        assert_eq!(store.objects(), [], "failed before");
+        assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
+        assert_eq!(store.objects(), [(key(), CONTENT)], "the answer was lost");
+        assert!(matches!(put(&store).await, Err(Error::ConditionFailed { .. })));
+        assert_eq!(store.faults_met(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_lost_object_is_gone_although_its_put_was_answered() {
+        let store = MemoryStore::new();
+        store.lose_puts("a");
+        put(&store).await.unwrap();
+        assert_eq!((store.objects().len(), store.faults_met()), (0, 1));
+        store.put(&"b".parse().unwrap(), CONTENT, Condition::Absent).await.unwrap();
+        store.mend();
+        put(&store).await.unwrap();
+        assert_eq!(store.objects().len(), 2);
+        store.lose(&key());
+        assert_eq!(store.objects().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn calls_are_counted_and_those_that_change_something() {
+        let store = MemoryStore::new();
+        put(&store).await.unwrap();
+        put(&store).await.unwrap_err();
+        store.get(&key(), 0..1).await.unwrap();
+        store.mend();
+        assert_eq!((store.calls(), store.changes()), (3, 1));
+        store.delete(&key()).await.unwrap();
+        assert_eq!((store.calls(), store.changes()), (4, 2));
+    }
+
+    #[tokio::test]
+    async fn bodies_are_cut_and_changed_for_one_answer_only() {
+        let store = MemoryStore::new();
+        put(&store).await.unwrap();
+        store.fail_next(Call::Get, Fault::CutBody { len: 4 });
+        store.fail_next(Call::Get, Fault::CutBody { len: 4 });
+        store.fail_next(Call::Get, Fault::WrongBit { bit: 8 });
+        store.fail_next(Call::Get, Fault::NotFound);
+        store.fail_next(Call::Get, Fault::Refuse);
+        for (range, expected) in [(0..7, "cont"), (2..7, "nt"), (0..7, "cnntent")] {
+            let object = store.get(&key(), range).await.unwrap();
+            assert_eq!(object.bytes, Bytes::from_static(expected.as_bytes()));
+        }
+        assert!(matches!(store.get(&key(), 0..7).await, Err(Error::NotFound { .. })));
+        assert!(matches!(store.get(&key(), 0..7).await, Err(Error::Refused { .. })));
+        assert_eq!(store.get(&key(), 0..7).await.unwrap().bytes, CONTENT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_are_late_or_never_end() {
+        let store = MemoryStore::new();
+        store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(5)));
+        let start = Instant::now();
+        put(&store).await.unwrap();
+        assert_eq!(start.elapsed(), Duration::from_secs(5));
+        store.fail_next(Call::Delete, Fault::Hang);
+        let key = key();
+        let delete = store.delete(&key);
+        assert!(tokio::time::timeout(Duration::from_secs(3600), delete).await.is_err());
+        assert_eq!(store.objects().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn random_faults_depend_on_the_seed_only() {
+        let rates = FaultRates { fail_before: 100, timeout_after: 100, ..FaultRates::default() };
+        let mut traces = Vec::new();
+        for seed in [1, 1, 2] {
+            let store = MemoryStore::new();
+            store.fail_at_random(rates, seed);
+            let mut trace = Vec::new();
+            for _ in 0..200 {
+                trace.push(store.put(&key(), CONTENT, Condition::None).await.is_ok());
+            }
+            assert!((20..60).contains(&store.faults_met()), "{}", store.faults_met());
+            store.fail_next(Call::Get, Fault::FailBefore);
+            store.mend();
+            assert!(store.get(&key(), 0..1).await.is_ok());
+            traces.push(trace);
+        }
+        assert_eq!(traces[0], traces[1]);
+        assert_ne!(traces[0], traces[2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn puts_over_a_slow_line_time_out_together() {
+        let store = MemoryStore::new();
+        store.slow_down_puts("a", Duration::from_secs(5));
+        let start = Instant::now();
+        assert!(matches!(tokio::join!(put(&store), put(&store)), (Err(_), Err(_))));
+        put(&store).await.unwrap();
+        assert_eq!((start.elapsed(), store.faults_met()), (Duration::from_secs(10), 2));
+    }
+}

@@ -14,10 +14,11 @@
 //! - **The clock of this machine counts.** The SDK would silently sign with the server's clock; but
 //!   URLs are signed with ours, so a wrong clock is told instead.
 
-mod answer;
 mod client;
 mod credentials;
 mod failure;
+#[cfg(test)]
+mod tests;
 mod transfer;
 
 use std::{
@@ -45,17 +46,19 @@ use pyramid_protocol::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use self::{
-    failure::{Context, Failure},
-    transfer::{BodySignature, Upload},
+    failure::{Context, Failure, from_sdk_error},
+    transfer::{BodySignature, CALL_TIMEOUT, Upload},
 };
 use super::{
-    Condition, Endpoint, Error, LISTING_LEN_MAX, Listed, Listing, Object, ObjectKey, ObjectStore,
-    OpenError, S3Settings, Version, range_fragment,
+    api::{
+        Condition, Error, LISTING_LEN_MAX, Listed, Listing, Object, ObjectKey, ObjectStore, Version,
+    },
+    settings::{Endpoint, OpenError, S3Settings},
 };
-use crate::{range::ContentRange, transport::Cause};
-
-/// How long a server may be silent: until it answers, and between two parts of an object.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::{
+    file_url::range_fragment,
+    transport::{Cause, ContentRange},
+};
 
 /// Positions behind it are taken for this one: no store has longer objects, and several fail on
 /// numbers that fill 64 bits. Unit: bytes.
@@ -134,7 +137,7 @@ impl S3Store {
     {
         let failure = match answer {
             Some(Ok(done)) => return Ok(done),
-            Some(Err(error)) => answer::failure(&error),
+            Some(Err(error)) => from_sdk_error(&error),
             None => Failure::Transport(Cause::Timeout),
         };
         Err(self.error(action, key, &failure))
@@ -167,7 +170,7 @@ impl S3Store {
                 if error.raw_response().is_some_and(|raw| raw.status().as_u16() == 404) {
                     return Err(Error::NotFound { key: key.to_string() });
                 }
-                return Err(self.error("get", key.as_str(), &answer::failure(&error)));
+                return Err(self.error("get", key.as_str(), &from_sdk_error(&error)));
             }
             Err(_elapsed) => {
                 let failure = Failure::Transport(Cause::Timeout);
@@ -294,7 +297,7 @@ impl ObjectStore for S3Store {
                     }
                     return Ok(end);
                 }
-                return Err(self.error("get", key.as_str(), &answer::failure(&error)));
+                return Err(self.error("get", key.as_str(), &from_sdk_error(&error)));
             }
             Err(_elapsed) => {
                 let failure = Failure::Transport(Cause::Timeout);
@@ -380,6 +383,3 @@ impl ObjectStore for S3Store {
         Ok(format!("{}{}", signed.uri(), range_fragment(&range)))
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -3,17 +3,13 @@
 //!
 //! The texts name the flags of the Writer, because whoever reads them has to change one.
 
-mod probe;
-
-use std::{fmt, net::IpAddr, path::PathBuf, sync::Arc};
+use std::{fmt, net::IpAddr, path::PathBuf};
 
 use http::Uri;
 use pyramid_protocol::net;
 
-pub use self::probe::{ProbeError, probe};
-use super::{DirectoryStore, Error, ObjectStore};
-use crate::fetcher::http::address::is_allowed;
-use crate::trust::TrustError;
+use super::api::{Error, ObjectKey, ObjectStore};
+use crate::transport::{TrustError, is_allowed_address};
 
 /// Lengths of a bucket's name. Unit: bytes.
 const BUCKET_LEN_MIN: usize = 3;
@@ -189,40 +185,6 @@ impl StoreSettings {
             )
         })
     }
-
-    /// Opens the store. A bucket is not asked yet: [`probe()`] does that.
-    ///
-    /// # Errors
-    ///
-    /// What must be changed before a start can succeed.
-    pub async fn open(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
-        match self {
-            Self::Directory(directory) => {
-                let store = DirectoryStore::open(directory).await.map_err(OpenError::Directory)?;
-                Ok(Arc::new(store))
-            }
-            #[cfg(feature = "s3")]
-            Self::S3(settings) => Ok(Arc::new(super::S3Store::open(settings).await?)),
-            #[cfg(not(feature = "s3"))]
-            Self::S3(_) => Err(OpenError::NoS3Support),
-        }
-    }
-
-    /// As [`Self::open`], for callers that neither put nor delete: a directory may lie on a read-only
-    /// volume.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::open`], and a directory must be there.
-    pub async fn open_to_read(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
-        match self {
-            Self::Directory(directory) => {
-                let store = DirectoryStore::open_to_read(directory).await;
-                Ok(Arc::new(store.map_err(OpenError::Directory)?))
-            }
-            Self::S3(_) => self.open().await,
-        }
-    }
 }
 
 /// As it was given, with what it was given with.
@@ -321,7 +283,7 @@ impl fmt::Display for Endpoint {
 fn may_be_a_store(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse::<IpAddr>() {
-        return is_allowed(address);
+        return is_allowed_address(address);
     }
     // Resolvers take numbers of other forms for addresses, too: 2852039166, 0xa9.254.169.254.
     let name = bare.trim_end_matches('.');
@@ -366,5 +328,270 @@ fn without_secrets(text: &str) -> String {
     if text.contains(['@', '?', '=']) { "(not shown)".to_owned() } else { text.to_owned() }
 }
 
+/// What a probe asks for; nothing ever has this name.
+const ABSENT: &str = "probe-of-a-key-that-is-never-written";
+
+/// Why a store is not ready for use.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProbeError {
+    /// The store did not do it. [`Error::Unavailable`] may pass by itself; anything else needs
+    /// somebody.
+    #[error("the object store cannot be used")]
+    Store(#[source] Error),
+    /// The prefix and a name together are no key.
+    #[error("no object key can start with --object-prefix {prefix}")]
+    Prefix {
+        /// What was given.
+        prefix: String,
+    },
+}
+
+/// Asks the store what it can answer without having anything: a list below `prefix` and an object
+/// that is not there. Bucket, endpoint, credentials, clock and the rights to list and to read are
+/// then known to be good; the right to write shows at the first put.
+///
+/// # Errors
+///
+/// What is wrong, in words for whoever can change it.
+pub async fn probe(store: &dyn ObjectStore, prefix: &str) -> Result<(), ProbeError> {
+    let below = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    let key: ObjectKey = format!("{below}{ABSENT}")
+        .parse()
+        .map_err(|_| ProbeError::Prefix { prefix: prefix.to_owned() })?;
+    store.list(&below, None).await.map_err(ProbeError::Store)?;
+    match store.get(&key, 0..1).await {
+        Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
+        Err(error) => Err(ProbeError::Store(error)),
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::object_store::{Call, Fault, MemoryStore};
+
+    fn options() -> S3Options {
+        S3Options::default()
+    }
+
+    fn at(endpoint: &str) -> S3Options {
+        S3Options { endpoint: Some(endpoint.to_owned()), ..options() }
+    }
+
+    fn parsed(url: &str, options: S3Options) -> Result<String, SettingsError> {
+        StoreSettings::parse(url, options).map(|settings| settings.to_string())
+    }
+
+    #[test]
+    fn a_directory_or_a_bucket_is_given() {
+        for (url, options, expected) in [
+            ("file:/var/chunks", options(), "file:/var/chunks"),
+            ("file:chunks", options(), "file:chunks"),
+            ("s3://chunks", options(), "s3://chunks"),
+            ("s3://chunks", at("https://s3.example"), "s3://chunks at https://s3.example"),
+            ("s3://chunks", at("http://10.0.0.1:9000/"), "s3://chunks at http://10.0.0.1:9000"),
+        ] {
+            assert_eq!(parsed(url, options), Ok(expected.to_owned()));
+        }
+        for url in ["", "file:", "/var/chunks", "s3:chunks", "S3://chunks", "https://chunks"] {
+            assert_eq!(parsed(url, options()), Err(SettingsError::Url { given: url.to_owned() }));
+        }
+        let secret = parsed("https://user:password@host", options()).unwrap_err();
+        assert!(!secret.to_string().contains("password"), "{secret}");
+    }
+
+    #[test]
+    fn a_store_in_clear_beyond_this_machine_is_warned_of() {
+        let warning =
+            |endpoint: &str| StoreSettings::parse("s3://chunks", at(endpoint)).unwrap().warning();
+        for endpoint in ["http://s3.example", "http://10.0.0.1:9000", "http://localhost.example:1"]
+        {
+            let warning = warning(endpoint).unwrap();
+            assert!(
+                warning.starts_with(&format!("--s3-endpoint {endpoint} has no TLS")),
+                "{warning}"
+            );
+        }
+        for endpoint in [
+            "https://s3.example",
+            "https://10.0.0.1:9000",
+            "http://127.0.0.1:9000",
+            "http://[::1]:9000",
+            "http://[::1]",
+            "http://localhost",
+        ] {
+            assert_eq!(warning(endpoint), None, "{endpoint}");
+        }
+        for url in ["s3://chunks", "file:/chunks"] {
+            assert_eq!(StoreSettings::parse(url, options()).unwrap().warning(), None, "{url}");
+        }
+    }
+
+    #[test]
+    fn a_bucket_has_a_name_that_s3_takes() {
+        let longest = "a".repeat(BUCKET_LEN_MAX);
+        for bucket in ["abc", "a-b.c", "0a1", "chunks-2026", &longest] {
+            assert!(parsed(&format!("s3://{bucket}"), options()).is_ok(), "{bucket}");
+        }
+        let too_long = format!("{longest}a");
+        for bucket in [
+            "",
+            "ab",
+            &too_long,
+            "Chunks",
+            "chun_ks",
+            "chun ks",
+            "-chunks",
+            "chunks-",
+            ".chunks",
+            "chunks.",
+            "chun..ks",
+            "10.0.0.1",
+            "chunks/",
+            "chunks/dev",
+            "chunks--x-s3",
+        ] {
+            let error = parsed(&format!("s3://{bucket}"), options()).unwrap_err();
+            assert!(matches!(&error, SettingsError::Bucket { .. }), "{bucket}: {error}");
+            assert!(error.to_string().starts_with(&format!("--object-store s3://{bucket}: ")));
+        }
+    }
+
+    #[test]
+    fn an_endpoint_is_a_server_and_nothing_more() {
+        for (given, expected) in [
+            ("https://s3.example", "https://s3.example"),
+            ("http://localhost:8333", "http://localhost:8333"),
+            ("http://localhost:8333/", "http://localhost:8333"),
+            ("https://[::1]:9000", "https://[::1]:9000"),
+            ("HTTPS://s3.example:1", "https://s3.example:1"),
+        ] {
+            assert_eq!(
+                Endpoint::parse(given).map(|endpoint| endpoint.to_string()),
+                Ok(expected.into())
+            );
+        }
+        assert!(Endpoint::parse("https://a").unwrap().is_https());
+        assert!(!Endpoint::parse("http://a").unwrap().is_https());
+        for given in [
+            "",
+            "s3.example",
+            "s3.example:9000",
+            "ftp://s3.example",
+            "https://",
+            "https://s3.example/path",
+            "https://s3.example?a=b",
+            "https://s3.example#a",
+            "https://s3.example:",
+            "https://s3.example:0",
+            "https://s3.example:65536",
+            "https://:9000",
+            "https://user@s3.example",
+            "https://a b",
+        ] {
+            assert!(
+                matches!(Endpoint::parse(given), Err(SettingsError::Endpoint { .. })),
+                "{given}"
+            );
+        }
+        let secret = Endpoint::parse("https://user:password@s3.example").unwrap_err();
+        assert!(!secret.to_string().contains("password"), "{secret}");
+    }
+
+    #[test]
+    fn an_endpoint_is_no_metadata_service_however_it_is_spelt() {
+        for given in [
+            "http://169.254.169.254",
+            "https://169.254.170.2:443",
+            "http://[fd00:ec2:0:0:0:0:0:254]",
+            "http://[::ffff:169.254.169.254]:80",
+            "http://[fe80::1]",
+            "http://0.0.0.0:9000",
+            "http://2852039166",
+            "http://0xA9.0xfe.0xa9.0xfe",
+            "http://169.254.43518.",
+        ] {
+            assert_eq!(
+                Endpoint::parse(given),
+                Err(SettingsError::Metadata { given: given.to_owned() })
+            );
+        }
+        for given in
+            ["http://169.253.255.255", "http://[fd00::10]:9000", "http://1.s3", "http://s3.0a"]
+        {
+            assert!(Endpoint::parse(given).is_ok(), "{given}");
+        }
+    }
+
+    #[test]
+    fn flags_that_contradict_each_other_are_refused() {
+        let ca = || S3Options { ca_file: Some("/ca.crt".into()), ..options() };
+        assert!(parsed("s3://chunks", ca()).is_ok(), "AWS through a proxy of one's own");
+        let with = |endpoint: &str| S3Options { ca_file: Some("/ca.crt".into()), ..at(endpoint) };
+        assert!(parsed("s3://chunks", with("https://a")).is_ok());
+        assert_eq!(
+            parsed("s3://chunks", with("http://a")),
+            Err(SettingsError::CaWithoutTls { endpoint: "http://a".to_owned() })
+        );
+        let region = |region: &str| S3Options { region: Some(region.to_owned()), ..options() };
+        assert!(parsed("s3://chunks", region("eu-west-1")).is_ok());
+        for odd in ["", "EU", "eu west", "eu/west", &"a".repeat(REGION_LEN_MAX + 1)] {
+            let expected = SettingsError::Region { given: odd.to_owned() };
+            assert_eq!(parsed("s3://chunks", region(odd)), Err(expected));
+        }
+        for (options, flag) in [
+            (at("https://a"), "--s3-endpoint"),
+            (region("eu-west-1"), "--s3-region"),
+            (ca(), "--s3-ca"),
+            (S3Options { credentials_dir: Some("/keys".into()), ..options() }, "--s3-credentials"),
+        ] {
+            assert_eq!(parsed("file:/a", options), Err(SettingsError::OnlyForS3 { flag }));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_directory_is_opened_and_a_file_in_its_place_is_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = |name: &str| {
+            let url = format!("file:{}", folder.path().join(name).display());
+            let settings = StoreSettings::parse(&url, options()).unwrap();
+            async move { settings.open().await }
+        };
+        probe(&*open("new/store").await.unwrap(), "dev").await.unwrap();
+        std::fs::write(folder.path().join("file"), "").unwrap();
+        assert!(matches!(open("file").await, Err(OpenError::Directory(Error::Refused { .. }))));
+    }
+
+    #[cfg(not(feature = "s3"))]
+    #[tokio::test]
+    async fn a_bucket_needs_a_build_with_s3_support() {
+        let settings = StoreSettings::parse("s3://chunks", options()).unwrap();
+        let error = settings.open().await.unwrap_err();
+        assert_eq!(error, OpenError::NoS3Support);
+        assert!(error.to_string().ends_with("build it with the cargo feature `s3`"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_probe_tells_what_the_store_says() {
+        let store = MemoryStore::new();
+        assert_eq!(probe(&store, "dev/a").await, Ok(()));
+        assert_eq!(probe(&store, "").await, Ok(()));
+        for call in [Call::List, Call::Get] {
+            store.fail_next(call, Fault::Refuse);
+            let refused = probe(&store, "dev").await;
+            assert!(matches!(refused, Err(ProbeError::Store(Error::Refused { .. }))), "{call:?}");
+            store.fail_next(call, Fault::FailBefore);
+            let failed = probe(&store, "dev").await;
+            assert!(
+                matches!(failed, Err(ProbeError::Store(Error::Unavailable { .. }))),
+                "{call:?}"
+            );
+        }
+        for prefix in ["/dev", "../dev", "a b"] {
+            assert!(
+                matches!(probe(&store, prefix).await, Err(ProbeError::Prefix { .. })),
+                "{prefix}"
+            );
+        }
+    }
+}

@@ -10,11 +10,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use pyramid_protocol::Offset;
+use pyramid_protocol::{Offset, StreamId};
 
 use super::{
-    Expected,
-    chunks::{Candidate, Facts},
+    objects::{Candidate, Facts},
     report::{Finding, Kind, Note, NoteKind, Span, StreamLabel, StreamTotal},
 };
 use crate::chunk::{DIGEST_LEN, DIGEST_START};
@@ -325,5 +324,56 @@ impl<'a> Walk<'a> {
             total.plain_bytes += chunk.facts.plain_bytes;
         }
         total
+    }
+}
+
+/// What a Writer says of its streams.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WriterView {
+    /// By id. Streams that are not here are checked by themselves.
+    pub streams: BTreeMap<StreamId, Expected>,
+}
+
+/// What a Writer says of one stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expected {
+    /// Its name.
+    pub name: String,
+    /// Oldest kept record.
+    pub first_offset: Offset,
+    /// All below is in the object store.
+    pub shipped_offset: Offset,
+    /// The chunks that hold the offsets between, in order.
+    pub heads: Vec<Head>,
+}
+
+/// A chunk that a Writer refers to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Head {
+    /// First offset.
+    pub base_offset: Offset,
+    /// Offset after the last record.
+    pub next_offset: Offset,
+    /// SHA-256 of header, table and MAC.
+    pub head_sha256: [u8; 32],
+}
+
+impl Expected {
+    /// Where the first chunk begins, which may be below the first offset.
+    pub(super) fn begin(&self) -> Offset {
+        self.heads.first().map_or(self.first_offset, |head| head.base_offset.min(self.first_offset))
+    }
+
+    pub(super) fn end(&self) -> Offset {
+        self.heads
+            .last()
+            .map_or(self.shipped_offset, |head| head.next_offset.max(self.shipped_offset))
+    }
+
+    pub(super) fn refers_to(&self, base: Offset, next: Offset, head_sha256: &[u8; 32]) -> bool {
+        let place = self.heads.partition_point(|head| head.base_offset < base);
+        self.heads.get(place).is_some_and(|head| {
+            head.base_offset == base && head.next_offset == next && head.head_sha256 == *head_sha256
+        })
     }
 }

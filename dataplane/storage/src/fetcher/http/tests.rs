@@ -1,12 +1,12 @@
 use std::fs;
 
-use ::http::Method;
+use http::Method;
 use tokio::time::Instant;
 
 use super::*;
 use crate::{
-    canned_server::{Authority, Canned, Server},
     fetcher::Fetcher,
+    test_server::{Authority, Canned, Server},
 };
 
 const SECRET: &str = "X-Amz-Signature=0123456789abcdef";

@@ -25,8 +25,8 @@ use aws_smithy_http_client::{
 
 use super::credentials::{FileCredentials, Source};
 use crate::{
-    object_store::{Endpoint, OpenError, S3Settings},
-    trust,
+    object_store::settings::{Endpoint, OpenError, S3Settings},
+    transport::{TrustError, client_config, read_ca_file},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,15 +48,15 @@ pub(super) struct Opened {
 
 pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
     let pem = match &settings.ca_file {
-        Some(file) => Some(trust::read(file).map_err(OpenError::Trust)?),
+        Some(file) => Some(read_ca_file(file).map_err(OpenError::Trust)?),
         None => None,
     };
     let needs_native_roots =
         pem.is_none() && settings.endpoint.as_ref().is_none_or(Endpoint::is_https);
     // The SDK would go on without any authority, and every handshake would fail.
-    let has_native_roots = trust::client_config(None).is_ok();
+    let has_native_roots = client_config(None).is_ok();
     if needs_native_roots && !has_native_roots {
-        return Err(OpenError::Trust(trust::TrustError::NoNativeRoots));
+        return Err(OpenError::Trust(TrustError::NoNativeRoots));
     }
     let trusted = match &pem {
         Some(pem) => TrustStore::empty().with_pem_certificate(pem.as_slice()),
@@ -161,11 +161,13 @@ fn http_client(trusted: TrustStore) -> SharedHttpClient {
 mod tests {
     use aws_config::imds::credentials::ImdsCredentialsProvider;
 
-    use super::super::{answer, failure::Failure};
     use super::*;
     use crate::{
-        canned_server::{Canned, Server},
-        object_store::S3Options,
+        object_store::{
+            S3Options,
+            s3::failure::{Failure, from_sdk_error},
+        },
+        test_server::{Canned, Server},
     };
 
     #[tokio::test]
@@ -190,7 +192,7 @@ mod tests {
         let list = Box::pin(client.list_objects_v2().bucket("chunks").send());
         let error = list.await.unwrap_err();
         let cause = Some("the metadata service of this machine answered 403".to_owned());
-        assert_eq!(answer::failure(&error), Failure::Credentials { is_lasting: true, cause });
+        assert_eq!(from_sdk_error(&error), Failure::Credentials { is_lasting: true, cause });
     }
 
     #[tokio::test]

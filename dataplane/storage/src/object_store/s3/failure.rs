@@ -1,11 +1,19 @@
 //! What a failed call means for whoever made it: one pure function over all that S3 can say.
 
-use std::time::Duration;
+use std::{error::Error as StdError, time::Duration};
 
-use super::credentials::Source;
+use aws_config::imds::client::error::{ImdsError, TokenError};
+use aws_credential_types::provider::error::CredentialsError;
+use aws_sdk_s3::{
+    config::http::HttpResponse,
+    error::{ProvideErrorMetadata, SdkError},
+    primitives::{DateTime, DateTimeFormat},
+};
+
+use super::credentials::{FileError, Source};
 use crate::{
-    object_store::Error,
-    transport::{Cause, shortened},
+    object_store::api::Error,
+    transport::{Cause, cause, shortened},
 };
 
 /// The setting that holds the authority of the endpoint.
@@ -343,5 +351,595 @@ fn refused(context: &Context<'_>, reason: String) -> Error {
     Error::Refused { action: context.action, key: context.key.to_owned(), reason }
 }
 
+/// Most that is looked at of a server's error. Unit: bytes.
+const BODY_LEN_MAX: usize = 64 << 10;
+
+pub(super) fn from_sdk_error<E>(error: &SdkError<E, HttpResponse>) -> Failure
+where
+    E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
+{
+    if let Some(failure) = of_credentials(error) {
+        return failure;
+    }
+    match error {
+        SdkError::ServiceError(context) => {
+            let (code, message) = (context.err().code(), context.err().message());
+            if code.is_none() && context.raw().status().is_success() {
+                return Failure::Unusable("an answer that cannot be read");
+            }
+            Failure::Answer(parse_error_response(context.raw(), code, message))
+        }
+        SdkError::ResponseError(context) => {
+            let answer = parse_error_response(context.raw(), None, None);
+            if answer.status < 300 {
+                Failure::Transport(lasting_is_passing(cause(error)))
+            } else {
+                Failure::Answer(answer)
+            }
+        }
+        SdkError::TimeoutError(_) => Failure::Transport(Cause::Timeout),
+        SdkError::DispatchFailure(dispatch) if dispatch.is_timeout() => {
+            Failure::Transport(Cause::Timeout)
+        }
+        SdkError::DispatchFailure(_) | SdkError::ConstructionFailure(_) | _ => {
+            Failure::Transport(cause(error))
+        }
+    }
+}
+
+/// An answer that began well and could not be read to its end is not a wrong setting.
+fn lasting_is_passing(cause: Cause) -> Cause {
+    if cause.is_lasting() { Cause::Closed } else { cause }
+}
+
+fn parse_error_response(raw: &HttpResponse, code: Option<&str>, message: Option<&str>) -> Answer {
+    let header = |name| raw.headers().get(name);
+    let body = raw.body().bytes().unwrap_or_default();
+    let body = String::from_utf8_lossy(body.get(..BODY_LEN_MAX).unwrap_or(body));
+    let time = |text: &str, format| {
+        DateTime::from_str(text, format).ok()?.to_millis().ok()?.try_into().ok()
+    };
+    let server_ms = header("date")
+        .and_then(|text| time(text, DateTimeFormat::HttpDate))
+        .or_else(|| time(element(&body, "ServerTime")?, DateTimeFormat::DateTime));
+    let region = header("x-amz-bucket-region").or_else(|| element(&body, "Region"));
+    let retry_after = header("retry-after").and_then(|text| text.trim().parse().ok());
+    Answer {
+        status: raw.status().as_u16(),
+        code: code.map(str::to_owned),
+        message: message.map(str::to_owned).or_else(|| plain_text(&body)),
+        region: region.map(str::to_owned),
+        server_ms,
+        retry_after: retry_after.map(Duration::from_secs),
+    }
+}
+
+/// The first sentence of a server that does not answer as S3 does.
+fn plain_text(body: &str) -> Option<String> {
+    let text = body.trim();
+    (!text.is_empty() && !text.starts_with('<')).then(|| shortened(text))
+}
+
+/// The text of an XML element that has nothing inside.
+fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = body.split_once(&format!("<{name}>"))?;
+    let (text, _) = rest.split_once("</")?;
+    Some(text.trim())
+}
+
+fn of_credentials(error: &(dyn StdError + 'static)) -> Option<Failure> {
+    let mut current = Some(error);
+    while let Some(error) = current {
+        if let Some(error) = error.downcast_ref::<FileError>() {
+            return Some(Failure::CredentialFiles(error.to_string()));
+        }
+        if let Some(found) = error.downcast_ref::<CredentialsError>() {
+            if found.source().is_some_and(|source| source.is::<FileError>()) {
+                current = found.source();
+                continue;
+            }
+            return Some(of_provider(found));
+        }
+        current = error.source();
+    }
+    None
+}
+
+/// What gives credentials on this machine gave none.
+fn of_provider(error: &CredentialsError) -> Failure {
+    if matches!(error, CredentialsError::CredentialsNotLoaded(_)) {
+        return Failure::Credentials { is_lasting: true, cause: None };
+    }
+    if let Some(status) = metadata_status(error) {
+        // A machine of another provider, or one whose metadata this program may not read.
+        let is_lasting = (400..500).contains(&status) && status != 429;
+        let cause = format!("the metadata service of this machine answered {status}");
+        return Failure::Credentials { is_lasting, cause: Some(cause) };
+    }
+    // Deeper errors could quote the answer that held the credentials.
+    let cause = Some(shortened(&error.to_string()));
+    let is_lasting = matches!(error, CredentialsError::InvalidConfiguration(_));
+    Failure::Credentials { is_lasting, cause }
+}
+
+/// The status with which the metadata service of this machine refused.
+fn metadata_status(error: &CredentialsError) -> Option<u16> {
+    let mut current = error.source();
+    while let Some(error) = current {
+        if let Some(ImdsError::ErrorResponse(refused)) = error.downcast_ref::<ImdsError>() {
+            return Some(refused.response().status().as_u16());
+        }
+        // It asks for a token first.
+        if let Some(refused) = error.downcast_ref::<SdkError<TokenError, HttpResponse>>() {
+            return refused.raw_response().map(|raw| raw.status().as_u16());
+        }
+        current = error.source();
+    }
+    None
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    const PLACE: &str = "https://s3.example:9000";
+
+    fn context<'a>(action: &'static str, credentials: &'a Source) -> Context<'a> {
+        Context {
+            action,
+            key: "dev/a",
+            bucket: "chunks",
+            place: PLACE,
+            has_endpoint: true,
+            credentials,
+            now_ms: 1_000_000_000,
+        }
+    }
+
+    fn answer(status: u16, code: &str) -> Failure {
+        let code = (!code.is_empty()).then(|| code.to_owned());
+        Failure::Answer(Answer { status, code, ..Answer::default() })
+    }
+
+    /// What somebody has to do about a failed put.
+    fn of_put(failure: &Failure) -> Error {
+        let source = Source::Directory("/keys".to_owned());
+        classify(failure, &context("put", &source))
+    }
+
+    /// Of a refusal.
+    fn reason(error: Error) -> String {
+        let Error::Refused { reason, .. } = error else { panic!("{error:?}") };
+        reason
+    }
+
+    fn refused_put(reason: &str) -> Error {
+        Error::Refused { action: "put", key: "dev/a".to_owned(), reason: reason.to_owned() }
+    }
+
+    fn unavailable_put(reason: &str) -> Error {
+        let (action, key, reason) = ("put", "dev/a".to_owned(), reason.to_owned());
+        Error::Unavailable { action, key, reason, wait: None }
+    }
+
+    #[test]
+    #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
+    fn every_answer_of_s3_says_what_to_do() {
+        let changed = "the bytes were changed on their way to https://s3.example:9000";
+        let slow = "https://s3.example:9000 asks for fewer requests";
+        let full = "https://s3.example:9000 is full; give it room";
+        let token = "the session token is not valid any more; renew the credentials in /keys";
+        let region = "the bucket chunks is not served at https://s3.example:9000; check --s3-endpoint \
+                      and --s3-region";
+        let clock = "the clock of this machine and that of https://s3.example:9000 are too far apart; \
+                     set the clock of this machine";
+        let denied = "the credentials in /keys may not put in bucket chunks; grant s3:PutObject";
+        let conflict = "another write to it was under way";
+        for (status, code, expected) in [
+            (404, "NoSuchKey", Error::NotFound { key: "dev/a".to_owned() }),
+            (
+                404,
+                "NoSuchBucket",
+                refused_put(
+                    "the bucket chunks does not exist at https://s3.example:9000; create it or change \
+                     --object-store",
+                ),
+            ),
+            (
+                400,
+                "InvalidBucketName",
+                refused_put(
+                    "https://s3.example:9000 takes no bucket of the name chunks; change --object-store",
+                ),
+            ),
+            (
+                404,
+                "",
+                refused_put(
+                    "https://s3.example:9000 answered 404, which says nothing of a bucket; is it an S3 \
+                     server?",
+                ),
+            ),
+            (412, "PreconditionFailed", Error::ConditionFailed { key: "dev/a".to_owned() }),
+            (412, "", Error::ConditionFailed { key: "dev/a".to_owned() }),
+            (409, "ConditionalRequestConflict", unavailable_put(conflict)),
+            (409, "OperationAborted", unavailable_put(conflict)),
+            (409, "", unavailable_put("https://s3.example:9000 answered 409")),
+            (403, "AccessDenied", refused_put(denied)),
+            (403, "AllAccessDisabled", refused_put(denied)),
+            (403, "AccountProblem", refused_put(denied)),
+            (
+                403,
+                "InvalidAccessKeyId",
+                refused_put(
+                    "https://s3.example:9000 does not know the access key; check the credentials in \
+                     /keys",
+                ),
+            ),
+            (
+                403,
+                "SignatureDoesNotMatch",
+                refused_put(
+                    "the secret key does not belong to the access key; check the credentials in /keys",
+                ),
+            ),
+            (403, "RequestTimeTooSkewed", refused_put(clock)),
+            (403, "RequestExpired", refused_put(clock)),
+            (400, "RequestInTheFuture", refused_put(clock)),
+            (400, "ExpiredToken", refused_put(token)),
+            (403, "ExpiredToken", refused_put(token)),
+            (400, "InvalidToken", refused_put(token)),
+            (400, "TokenRefreshRequired", refused_put(token)),
+            (403, "InvalidClientTokenId", refused_put(token)),
+            (
+                403,
+                "",
+                refused_put("https://s3.example:9000 answered 403; check the credentials in /keys"),
+            ),
+            (
+                401,
+                "Unauthorized",
+                refused_put(
+                    "https://s3.example:9000 answered 401 Unauthorized; check the credentials in /keys",
+                ),
+            ),
+            (301, "PermanentRedirect", refused_put(region)),
+            (307, "TemporaryRedirect", refused_put(region)),
+            (307, "Redirect", refused_put(region)),
+            (308, "", refused_put(region)),
+            (302, "", refused_put(region)),
+            (301, "", refused_put(region)),
+            (307, "", refused_put(region)),
+            (400, "AuthorizationHeaderMalformed", refused_put(region)),
+            (400, "IllegalLocationConstraintException", refused_put(region)),
+            (400, "InvalidRegion", refused_put(region)),
+            (400, "BadDigest", unavailable_put(changed)),
+            (400, "InvalidDigest", unavailable_put(changed)),
+            (400, "XAmzContentSHA256Mismatch", unavailable_put(changed)),
+            (400, "XAmzContentChecksumMismatch", unavailable_put(changed)),
+            (400, "ChecksumMismatch", unavailable_put(changed)),
+            (400, "IncompleteBody", unavailable_put(changed)),
+            (
+                400,
+                "RequestTimeout",
+                unavailable_put("the bytes came to https://s3.example:9000 too slowly"),
+            ),
+            (
+                400,
+                "EntityTooLarge",
+                refused_put(
+                    "https://s3.example:9000 takes no object so large; make chunks smaller",
+                ),
+            ),
+            (
+                400,
+                "InvalidRequest",
+                refused_put("https://s3.example:9000 answered 400 InvalidRequest"),
+            ),
+            (400, "", refused_put("https://s3.example:9000 answered 400")),
+            (
+                405,
+                "MethodNotAllowed",
+                refused_put("https://s3.example:9000 answered 405 MethodNotAllowed"),
+            ),
+            (408, "", unavailable_put("https://s3.example:9000 answered 408")),
+            (425, "", unavailable_put("https://s3.example:9000 answered 425")),
+            (429, "", unavailable_put("https://s3.example:9000 answered 429")),
+            (429, "TooManyRequests", unavailable_put(slow)),
+            (503, "SlowDown", unavailable_put(slow)),
+            (503, "ServiceUnavailable", unavailable_put(slow)),
+            (503, "Throttling", unavailable_put(slow)),
+            (400, "ThrottlingException", unavailable_put(slow)),
+            (503, "RequestLimitExceeded", unavailable_put(slow)),
+            (503, "XMinioServerNotInitialized", unavailable_put(slow)),
+            (507, "XMinioStorageFull", unavailable_put(full)),
+            (507, "InsufficientStorage", unavailable_put(full)),
+            (403, "QuotaExceeded", unavailable_put(full)),
+            (400, "ServiceQuotaExceeded", unavailable_put(full)),
+            (
+                500,
+                "InternalError",
+                unavailable_put("https://s3.example:9000 answered 500 InternalError"),
+            ),
+            (500, "", unavailable_put("https://s3.example:9000 answered 500")),
+            (502, "", unavailable_put("https://s3.example:9000 answered 502")),
+            (504, "", unavailable_put("https://s3.example:9000 answered 504")),
+            (599, "", unavailable_put("https://s3.example:9000 answered 599")),
+            (600, "", refused_put("https://s3.example:9000 answered 600")),
+            (
+                501,
+                "NotImplemented",
+                refused_put(
+                    "https://s3.example:9000 answered 501 NotImplemented: it lacks a call that is \
+                     needed; use another server",
+                ),
+            ),
+        ] {
+            assert_eq!(of_put(&answer(status, code)), expected, "{status} {code}");
+        }
+    }
+
+    #[test]
+    #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
+    fn what_is_no_answer_says_what_to_do() {
+        for (failure, expected) in [
+            (
+                Failure::Transport(Cause::UntrustedIssuer),
+                refused_put(
+                    "the certificate of https://s3.example:9000 is signed by an authority that is not \
+                     trusted here; give the right one with --s3-ca",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::WrongName),
+                refused_put(
+                    "the certificate of https://s3.example:9000 is for another name; use a name that \
+                     stands in it, or give the server a certificate for this one",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::NotValidNow),
+                refused_put(
+                    "the certificate of https://s3.example:9000 is not valid at this time; renew it, \
+                     or set the clock of this machine",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::NotTls),
+                refused_put(
+                    "https://s3.example:9000 does not speak TLS; use http:// or another port",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::NotHttp),
+                refused_put(
+                    "https://s3.example:9000 does not speak plain HTTP; use https:// if it has TLS",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::Tls("odd".to_owned())),
+                refused_put("the TLS handshake with https://s3.example:9000 failed: odd"),
+            ),
+            (
+                Failure::Transport(Cause::NameUnknown),
+                unavailable_put("the name of https://s3.example:9000 has no address; is it right?"),
+            ),
+            (
+                Failure::Transport(Cause::ConnectRefused),
+                unavailable_put(
+                    "nothing listens at https://s3.example:9000; is the address right and the server \
+                     running?",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::Unreachable),
+                unavailable_put("no network route leads to https://s3.example:9000"),
+            ),
+            (
+                Failure::Transport(Cause::Timeout),
+                unavailable_put("https://s3.example:9000 did not answer in time"),
+            ),
+            (
+                Failure::Transport(Cause::Closed),
+                unavailable_put(
+                    "https://s3.example:9000 ended the connection before its answer was complete",
+                ),
+            ),
+            (
+                Failure::Transport(Cause::Other("odd".to_owned())),
+                unavailable_put("https://s3.example:9000: odd"),
+            ),
+            (
+                Failure::CredentialFiles("/keys/accessKeyId: there is no such file".to_owned()),
+                refused_put(
+                    "the credentials cannot be read: /keys/accessKeyId: there is no such file; see \
+                     --s3-credentials",
+                ),
+            ),
+            (
+                Failure::Credentials { is_lasting: true, cause: None },
+                refused_put(
+                    "no credentials were found: give --s3-credentials, set AWS_ACCESS_KEY_ID and \
+                     AWS_SECRET_ACCESS_KEY, or give this machine or pod a role",
+                ),
+            ),
+            (
+                Failure::Credentials { is_lasting: false, cause: Some("it is odd".to_owned()) },
+                unavailable_put(
+                    "no credentials were found, it is odd: give --s3-credentials, set \
+                     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine or pod a role",
+                ),
+            ),
+            (
+                Failure::Unusable("half of a list"),
+                unavailable_put("https://s3.example:9000 sent half of a list; is it an S3 server?"),
+            ),
+            (
+                Failure::Unordered,
+                refused_put(
+                    "https://s3.example:9000 does not list the keys of chunks in order, so objects \
+                     could be missed; use a server that does",
+                ),
+            ),
+            (
+                Failure::LifeTooLong,
+                refused_put("a URL lives at most 7 days; shorten the life of URLs"),
+            ),
+        ] {
+            assert_eq!(of_put(&failure), expected, "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn a_missing_bucket_is_told_of_every_call() {
+        for action in ["put", "get", "list", "delete", "locate"] {
+            let error = classify(&answer(404, "NoSuchBucket"), &context(action, &Source::Ambient));
+            let expected = format!(
+                "{action} dev/a is refused: the bucket chunks does not exist at {PLACE}; create it or \
+                 change --object-store"
+            );
+            assert_eq!(error.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn a_missing_right_is_named() {
+        for (action, right) in [
+            ("put", "s3:PutObject"),
+            ("get", "s3:GetObject and s3:ListBucket"),
+            ("list", "s3:ListBucket"),
+            ("delete", "s3:DeleteObject"),
+        ] {
+            let error = classify(&answer(403, "AccessDenied"), &context(action, &Source::Ambient));
+            let expected = format!(
+                "{action} dev/a is refused: the credentials of this machine's environment may not \
+                 {action} in bucket chunks; grant {right}"
+            );
+            assert_eq!(error.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn the_right_region_is_named_if_the_server_told_it() {
+        let told = |region: Option<&str>, message: Option<&str>, has_endpoint| {
+            let failure = Failure::Answer(Answer {
+                status: 400,
+                code: Some("AuthorizationHeaderMalformed".to_owned()),
+                region: region.map(str::to_owned),
+                message: message.map(str::to_owned),
+                ..Answer::default()
+            });
+            let source = Source::Ambient;
+            reason(classify(&failure, &Context { has_endpoint, ..context("get", &source) }))
+        };
+        let right = "the bucket chunks is in region eu-west-1; give --s3-region eu-west-1";
+        assert_eq!(told(Some("eu-west-1"), None, false), right);
+        let message = "the region 'us-east-1' is wrong; expecting 'eu-west-1'";
+        assert_eq!(told(None, Some(message), false), right);
+        let unknown = "the bucket chunks is not in this region; change --s3-region";
+        assert_eq!(told(None, Some("the region is wrong"), false), unknown);
+        assert_eq!(told(Some("eu west; rm -r"), None, false), unknown);
+        assert_eq!(told(None, None, false), unknown);
+    }
+
+    #[test]
+    fn a_wrong_clock_is_told_with_the_difference() {
+        let minutes = |minutes: i64, code: &str| {
+            let server_ms = 1_000_000_000 + minutes * 60_000;
+            let failure = Failure::Answer(Answer {
+                status: 403,
+                code: Some(code.to_owned()),
+                server_ms: Some(u64::try_from(server_ms).unwrap()),
+                ..Answer::default()
+            });
+            reason(of_put(&failure))
+        };
+        for (difference, expected) in [
+            (16, "16 minutes behind"),
+            (-16, "16 minutes ahead of"),
+            (59, "59 minutes behind"),
+            (60, "1 hours behind"),
+            (24 * 60, "24 hours behind"),
+            (-48 * 60 + 1, "47 hours ahead of"),
+            (-48 * 60, "2 days ahead of"),
+        ] {
+            assert_eq!(
+                minutes(difference, "RequestTimeTooSkewed"),
+                format!(
+                    "the clock of this machine is {expected} that of {PLACE}; set the clock of this \
+                     machine"
+                )
+            );
+        }
+        let key =
+            "the secret key does not belong to the access key; check the credentials in /keys";
+        assert_eq!(minutes(0, "SignatureDoesNotMatch"), key);
+        assert_eq!(
+            minutes(24 * 60, "SignatureDoesNotMatch"),
+            format!("{key}; and the clock of this machine is 24 hours behind that of {PLACE}")
+        );
+    }
+
+    #[test]
+    fn a_server_may_ask_for_a_wait_but_not_for_a_day() {
+        let wait = |status, seconds| {
+            let failure = Failure::Answer(Answer {
+                status,
+                retry_after: Some(Duration::from_secs(seconds)),
+                ..Answer::default()
+            });
+            of_put(&failure).wait()
+        };
+        for status in [429, 503, 500] {
+            assert_eq!(wait(status, 0), Some(Duration::ZERO));
+            assert_eq!(wait(status, 300), Some(Duration::from_secs(300)));
+            assert_eq!(wait(status, 301), Some(Duration::from_secs(300)));
+        }
+        assert_eq!(wait(403, 5), None, "nobody waits for what stays refused");
+    }
+
+    #[test]
+    fn texts_of_servers_are_quoted_unless_they_could_hold_a_secret() {
+        let said = |message: &str| {
+            let failure = Failure::Answer(Answer {
+                status: 500,
+                code: Some("InternalError".to_owned()),
+                message: Some(message.to_owned()),
+                ..Answer::default()
+            });
+            of_put(&failure).to_string()
+        };
+        assert!(said("no free volumes left").contains("500 InternalError (no free volumes left)"));
+        for secret in [
+            "StringToSign AWS4-HMAC-SHA256, Signature=abc",
+            "X-Amz-Credential=AKIA/2026",
+            "the token abc is bad",
+            "secret abc",
+        ] {
+            assert!(said(secret).contains("answered 500 InternalError;"), "{}", said(secret));
+        }
+        let long = said(&"a".repeat(10_000));
+        assert!(long.len() < 400, "{} bytes", long.len());
+        assert!(!said("two\nlines").contains('\n'));
+        let odd_code = answer(500, "<script>");
+        assert_eq!(of_put(&odd_code), unavailable_put("https://s3.example:9000 answered 500"));
+    }
+
+    #[test]
+    fn a_server_with_tls_that_was_asked_without_is_told_as_such() {
+        let failure = |message: &str| {
+            let message = Some(message.to_owned());
+            of_put(&Failure::Answer(Answer { status: 400, message, ..Answer::default() }))
+        };
+        assert_eq!(
+            failure("Client sent an HTTP request to an HTTPS server."),
+            refused_put(
+                "https://s3.example:9000 does not speak plain HTTP; use https:// if it has TLS"
+            )
+        );
+        assert_eq!(
+            failure("bad request"),
+            refused_put("https://s3.example:9000 answered 400 (bad request)")
+        );
+    }
+}

@@ -1,17 +1,20 @@
 //! The store against canned answers: what is sent, and what each answer becomes.
 
-mod slow;
-mod trouble;
-
 use std::{fs, path::Path};
 
 use sha2::{Digest, Sha256};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpSocket, TcpStream},
+    sync::{mpsc, watch},
+    task::{JoinSet, spawn_blocking},
+    time::advance,
+};
 
 use super::*;
 use crate::{
-    canned_server::{Asked, Authority, Canned, Server},
-    hex,
     object_store::{S3Options, StoreSettings, probe},
+    test_server::{Asked, Authority, Canned, Server},
 };
 
 const ACCESS: &str = "AKIATESTTESTTEST";
@@ -83,7 +86,7 @@ async fn a_put_sends_its_condition_and_proves_its_body() {
     let sent = |header| asked.iter().map(|one| one.header(header)).collect::<Vec<_>>();
     assert_eq!(sent("if-none-match"), [None, Some("*"), None]);
     assert_eq!(sent("if-match"), [None, None, Some("\"before\"")]);
-    let sha256 = hex::encode(&Sha256::digest(&body));
+    let sha256 = hex::encode(Sha256::digest(&body));
     let crc32c = BASE64_STANDARD.encode(crc32c::crc32c(&body).to_be_bytes());
     for one in &asked {
         assert_eq!((one.method.as_str(), &one.body), ("PUT", &body));
@@ -325,4 +328,307 @@ async fn a_location_is_read_by_the_fetcher() {
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"34567"))));
     assert_eq!(body.next().await, Ok(None));
     assert_eq!(server.one().header("authorization"), None);
+}
+
+#[tokio::test]
+async fn nothing_is_tried_twice_here() {
+    let (store, server, _keys) =
+        store(|_| Canned::s3_error(503, "SlowDown", "").with("retry-after", "7")).await;
+    let error = store.put(&key("a"), Bytes::from_static(b"a"), Condition::Absent).await;
+    assert_eq!(error.unwrap_err().wait(), Some(Duration::from_secs(7)));
+    server.one();
+}
+
+#[tokio::test]
+async fn answers_are_told_by_what_to_do() {
+    let later = "Sun, 01 Jan 3000 00:00:00 GMT";
+    for (canned, expected) in [
+        (
+            Canned::s3_error(404, "NoSuchBucket", ""),
+            "the bucket chunks does not exist at http://127",
+        ),
+        (Canned::s3_error(403, "AccessDenied", ""), "may not list in bucket chunks; grant s3:List"),
+        (Canned::s3_error(403, "InvalidAccessKeyId", SECRET), "does not know the access key"),
+        (
+            Canned::s3_error(403, "RequestTimeTooSkewed", "").with("date", later),
+            "days behind that of http://127.0.0.1",
+        ),
+        (
+            Canned::s3_error(
+                403,
+                "RequestTimeTooSkewed",
+                "<ServerTime>3000-01-01T00:00:00Z</ServerTime>",
+            )
+            .with("date", "yesterday"),
+            "days behind that of http://127.0.0.1",
+        ),
+        (
+            Canned::s3_error(301, "PermanentRedirect", "").with("x-amz-bucket-region", "eu-west-1"),
+            "give --s3-region eu-west-1",
+        ),
+        (
+            Canned::s3_error(400, "AuthorizationHeaderMalformed", "<Region>eu-west-1</Region>"),
+            "give --s3-region eu-west-1",
+        ),
+        (Canned::s3_error(500, "InternalError", ""), "500 InternalError (text of InternalError)"),
+        (Canned::new(502, "<html>bad gateway</html>"), "answered 502; this is retried"),
+        (Canned::new(400, "Client sent an HTTP request to an HTTPS server."), "use https://"),
+        (Canned::new(200, "no XML"), "this is retried"),
+    ] {
+        let said = format!("{canned:?}");
+        let (store, _server, _keys) = store(move |_| canned.clone()).await;
+        let error = text(&store.list("dev/", None).await.unwrap_err());
+        assert!(error.contains(expected), "{said}: {error}");
+    }
+}
+
+struct AClock(u64);
+
+impl Clock for AClock {
+    fn wall_ms(&self) -> u64 {
+        self.0
+    }
+}
+
+#[tokio::test]
+async fn a_clock_that_is_wrong_by_a_day_is_told_and_not_worked_around() {
+    // 1 January 2000, told by the server.
+    let (store, server, _keys) = store(|_| {
+        Canned::s3_error(403, "RequestTimeTooSkewed", "")
+            .with("date", "Sat, 01 Jan 2000 00:00:00 GMT")
+    })
+    .await;
+    let store = store.with_clock(Arc::new(AClock(946_684_800_000 + 24 * 3_600_000)));
+    for _ in 0..2 {
+        let error = text(&store.list("dev/", None).await.unwrap_err());
+        assert!(error.contains("is 24 hours ahead of that of http://127.0.0.1"), "{error}");
+        assert!(error.ends_with("set the clock of this machine"), "{error}");
+    }
+    let asked = server.asked();
+    assert!(asked.iter().all(|asked| asked.header("x-amz-date") > Some("2001")));
+}
+
+#[tokio::test]
+async fn changed_credentials_count_without_a_restart() {
+    let (store, server, keys) = store(|_| page(&[], None)).await;
+    store.list("", None).await.unwrap();
+    write_credentials(keys.path(), "AKIANEW", SECRET);
+    tokio::time::pause();
+    advance(Duration::from_secs(1)).await;
+    tokio::time::resume();
+    store.list("", None).await.unwrap();
+    let used: Vec<_> = server
+        .asked()
+        .iter()
+        .map(|asked| {
+            let (_, rest) =
+                asked.header("authorization").unwrap().split_once("Credential=").unwrap();
+            rest.split('/').next().unwrap().to_owned()
+        })
+        .collect();
+    assert_eq!(used, [ACCESS, "AKIANEW"]);
+
+    fs::remove_file(keys.path().join("accessKeyId")).unwrap();
+    tokio::time::pause();
+    advance(Duration::from_secs(1)).await;
+    tokio::time::resume();
+    for error in [
+        store.list("", None).await.unwrap_err(),
+        store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap_err(),
+        store.get(&key("a"), 0..1).await.unwrap_err(),
+    ] {
+        assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
+        assert!(text(&error).contains("accessKeyId: there is no such file"), "{error}");
+    }
+    assert_eq!(server.asked().len(), 2);
+}
+
+#[tokio::test]
+async fn only_the_authority_of_the_settings_is_believed() {
+    let (right, wrong) = (Authority::new("right"), Authority::new("wrong"));
+    let server = Server::start_tls(&right.issue(), |_| page(&[], None)).await;
+    let keys = credentials();
+    let open = |name: &'static str, pem: String| {
+        let path = keys.path().join(name);
+        fs::write(&path, pem).unwrap();
+        let settings = settings(&server.url(), keys.path(), Some(&path));
+        async move { S3Store::open(&settings).await.unwrap() }
+    };
+    let good = open("right.crt", right.pem()).await;
+    assert_eq!(good.list("", None).await, Ok(Listing::default()));
+    let both = open("both.crt", wrong.pem() + &right.pem()).await;
+    assert_eq!(both.list("", None).await, Ok(Listing::default()));
+
+    let mut others = vec![open("wrong.crt", wrong.pem()).await];
+    match S3Store::open(&settings(&server.url(), keys.path(), None)).await {
+        Ok(store) => others.push(store),
+        // A machine without a bundle says so even earlier.
+        Err(error) => assert_eq!(error, OpenError::Trust(crate::TrustError::NoNativeRoots)),
+    }
+    for store in others {
+        let error = store.list("", None).await.unwrap_err();
+        assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
+        assert!(text(&error).ends_with("give the right one with --s3-ca"), "{error}");
+    }
+    for pem in ["", "no PEM"] {
+        let path = keys.path().join("bad.crt");
+        fs::write(&path, pem).unwrap();
+        let opened = S3Store::open(&settings(&server.url(), keys.path(), Some(&path))).await;
+        assert!(matches!(opened, Err(OpenError::Trust(_))), "{pem}");
+    }
+}
+
+#[tokio::test]
+async fn tls_and_no_tls_are_told_apart() {
+    let authority = Authority::new("right");
+    let tls = Server::start_tls(&authority.issue(), |_| page(&[], None)).await;
+    let clear = Server::start(|_| page(&[], None)).await;
+    let keys = credentials();
+    let without = settings(&tls.url().replace("https:", "http:"), keys.path(), None);
+    let error = S3Store::open(&without).await.unwrap().list("", None).await.unwrap_err();
+    assert!(text(&error).contains("does not speak plain HTTP"), "{error}");
+    let with = settings(&clear.url().replace("http:", "https:"), keys.path(), None);
+    let error = S3Store::open(&with).await.unwrap().list("", None).await.unwrap_err();
+    assert!(text(&error).contains("does not speak TLS"), "{error}");
+}
+
+#[tokio::test]
+async fn a_server_that_cannot_be_reached_is_unavailable() {
+    let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = free.local_addr().unwrap();
+    let keys = credentials();
+    let at = |endpoint: String| {
+        let settings = settings(&endpoint, keys.path(), None);
+        async move { S3Store::open(&settings).await.unwrap().list("", None).await.unwrap_err() }
+    };
+    drop(free);
+    let refused = at(format!("http://{address}")).await;
+    assert!(matches!(&refused, Error::Unavailable { .. }), "{refused:?}");
+    assert!(text(&refused).contains(&format!("nothing listens at http://{address}")), "{refused}");
+    let unknown = at("http://no-such-name.invalid:9".to_owned()).await;
+    assert!(matches!(&unknown, Error::Unavailable { .. }), "{unknown:?}");
+    assert!(text(&unknown).contains("has no address; is it right?"), "{unknown}");
+}
+
+#[tokio::test]
+async fn a_server_that_says_nothing_is_given_up_after_a_time() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let keys = credentials();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let store = S3Store::open(&settings(&endpoint, keys.path(), None)).await.unwrap();
+    // Credentials are read from files on other threads, which a stopped clock would not wait for.
+    store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap();
+    tokio::time::pause();
+    let began = tokio::time::Instant::now();
+    let error = store.list("", None).await.unwrap_err();
+    assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
+    assert!(text(&error).contains("did not answer in time"), "{error}");
+    assert!(began.elapsed() <= CALL_TIMEOUT + Duration::from_secs(1));
+}
+
+#[tokio::test]
+async fn a_probe_sees_a_good_bucket_and_a_missing_one() {
+    let answer = |bucket_code: &'static str| {
+        move |asked: &Asked| match asked.target.contains("list-type=2") {
+            true if bucket_code.is_empty() => page(&[], None),
+            true => Canned::s3_error(404, bucket_code, ""),
+            false => Canned::s3_error(404, "NoSuchKey", ""),
+        }
+    };
+    let (good, server, _keys) = store(answer("")).await;
+    assert_eq!(probe(&good, "dev").await, Ok(()));
+    assert_eq!(server.asked().len(), 2);
+    let (missing, _server, _keys) = store(answer("NoSuchBucket")).await;
+    assert!(probe(&missing, "dev").await.is_err());
+}
+
+#[tokio::test]
+async fn a_store_shows_where_it_is_and_no_secret() {
+    let (store, server, keys) = store(|_| stored()).await;
+    assert_eq!(format!("{store:?}"), format!("bucket chunks at {}", server.url()));
+    let settings = StoreSettings::S3(settings(&server.url(), keys.path(), None));
+    assert_eq!(settings.to_string(), format!("s3://chunks at {}", server.url()));
+    assert!(settings.open().await.is_ok());
+}
+
+const UPLOADS: usize = 4;
+
+/// What the server takes of each upload at a time: more than the buffers on the way there hold, so that the
+/// store gives more to the connection each time. Unit: bytes.
+const STEP: usize = 6 << 20;
+
+const STEPS: usize = 6;
+
+/// All steps together take longer than any upload was ever waited for.
+const STEP_TIME: Duration = Duration::from_secs(50);
+
+/// Takes `allowed` bytes of one upload, and then sends whether they came.
+async fn serve(
+    mut socket: TcpStream,
+    mut allowed: watch::Receiver<usize>,
+    reached: mpsc::Sender<bool>,
+) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(socket.read_u8().await.unwrap());
+    }
+    let (mut taken, mut buffer) = (0, vec![0; 64 << 10]);
+    while taken < STEPS * STEP {
+        let left = *allowed.borrow_and_update() - taken;
+        if left == 0 {
+            allowed.changed().await.unwrap();
+            continue;
+        }
+        let room = left.min(buffer.len());
+        let len = socket.read(&mut buffer[..room]).await.unwrap_or(0);
+        taken += len;
+        if len == 0 || len == left {
+            reached.send(len == left).await.unwrap();
+        }
+        if len == 0 {
+            return;
+        }
+    }
+    let answer = format!("HTTP/1.1 200 OK\r\netag: {ETAG}\r\ncontent-length: 0\r\n\r\n");
+    socket.write_all(answer.as_bytes()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_that_share_a_slow_line_all_arrive() {
+    // While a blocking task runs, the clock moves only by `advance`.
+    let (_release, held) = std::sync::mpsc::channel::<()>();
+    let _clock = spawn_blocking(move || held.recv().is_err());
+
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(256 << 10).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(16).unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let (allow, allowed) = watch::channel(0);
+    let (reached, mut steps) = mpsc::channel(UPLOADS);
+    let mut server: JoinSet<()> = JoinSet::new();
+    server.spawn(async move {
+        let mut connections = JoinSet::new();
+        loop {
+            let (socket, _) = listener.accept().await.unwrap();
+            connections.spawn(serve(socket, allowed.clone(), reached.clone()));
+        }
+    });
+
+    let keys = credentials();
+    let store = S3Store::open(&settings(&endpoint, keys.path(), None)).await.unwrap();
+    let (store, body) = (Arc::new(store), Bytes::from(vec![7; STEPS * STEP]));
+    let mut uploads = JoinSet::new();
+    for number in 0..UPLOADS {
+        let (store, body, key) = (Arc::clone(&store), body.clone(), key(&format!("dev/{number}")));
+        uploads.spawn(async move { store.put(&key, body, Condition::Absent).await });
+    }
+    for step in 1..=STEPS {
+        allow.send_replace(step * STEP);
+        for _ in 0..UPLOADS {
+            assert_eq!(steps.recv().await, Some(true), "an upload was given up at step {step}");
+        }
+        advance(STEP_TIME).await;
+    }
+    assert_eq!(uploads.join_all().await, vec![Ok(Version::new(ETAG)); UPLOADS]);
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use pyramid_protocol::Entropy;
 use tokio::sync::Mutex;
 
-use super::fixture::{Bucket, CLUSTER, counts, span};
+use super::{Bucket, CLUSTER, counts, span};
 use crate::{
     chunk::fixture::batch,
     cluster_id::ClusterId,
@@ -25,7 +25,7 @@ use crate::{
     },
     verify::{
         Cluster, Error, Kind, Options, Progress, UNREADABLE_MAX, clusters,
-        reading::{PIECE_LEN, TRIES_MAX},
+        objects::{PIECE_LEN, TRIES_MAX},
         verify,
     },
 };

@@ -1,14 +1,32 @@
 //! The fixed part at the front of a chunk.
+//!
+//! The digest chain: what a stream held, batch by batch, under a key of its own.
+//!
+//! `digest' = BLAKE3(digest key, record bytes ‖ base_offset ‖ append_time_ms ‖ record_count ‖ digest)`,
+//! in its keyed mode, integers little endian. Each chunk holds the digest before and after it, so chunks of
+//! one history follow one another and of another history do not. Without the stream key nobody can
+//! tell whether a guessed record is in it.
 
-use bytes::{Buf, BufMut};
-use pyramid_protocol::{Offset, StreamId};
+use std::ops::Range;
 
-use super::{DIGEST_LEN, FRAMES_MAX, PLAIN_BYTES_MAX, content};
+use bytes::{Buf, BufMut, Bytes};
+use pyramid_protocol::{Batch, Offset, StreamId, batch::FIXED_LEN, limits::APPEND_BYTES_MAX};
+
 use crate::{
     cluster_id::ClusterId,
-    frame::{Bad, Bounds, Table},
-    keys::WRAPPED_KEY_LEN,
+    frame::{self, Bad, Bounds, Mac, Table},
+    keys::{StreamKey, WRAPPED_KEY_LEN},
 };
+
+/// Most plain bytes of one chunk. The default size is 8 MiB.
+pub const PLAIN_BYTES_MAX: u64 = 256 << 20;
+
+/// Most frames of one chunk. Two neighbours always hold more than one target together, so a chunk
+/// of [`PLAIN_BYTES_MAX`] has at most 2,048 and some.
+pub const FRAMES_MAX: u32 = 4096;
+
+/// What frame keys are derived for.
+pub(super) const KIND: &str = "chunk";
 
 /// Unit: bytes.
 pub const HEADER_LEN: usize = 224;
@@ -171,7 +189,7 @@ impl Header {
     /// The table behind this header in `head`.
     pub(super) fn table(&self, head: &[u8]) -> Result<Table, Bad> {
         let bounds = Bounds {
-            frame_len_max: content::FRAME_LEN_MAX,
+            frame_len_max: FRAME_LEN_MAX,
             plain_len: self.plain_bytes,
             total_len: self.total_len,
         };
@@ -193,4 +211,160 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Bad> {
     let (taken, behind) = rest.split_first_chunk::<N>().ok_or(Bad)?;
     *rest = behind;
     Ok(*taken)
+}
+
+/// An object is not what the Writer stored. Nothing of it may be used.
+///
+/// Cut, changed, swapped, replayed and sealed under another key all look the same.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{object} is damaged: it is not what was stored, and nothing of it is used")]
+pub struct Damaged {
+    /// The object's key, or its URL without what signs it.
+    pub object: String,
+}
+
+impl Damaged {
+    pub(super) fn new(object: &str) -> Self {
+        Self { object: object.to_owned() }
+    }
+
+    pub(super) fn because(object: &str) -> impl Fn(Bad) -> Self + '_ {
+        |Bad| Self::new(object)
+    }
+}
+
+/// Tag of `ChunkContent.batches`: field 1, length-delimited.
+const BATCHES_TAG: u8 = 1 << 3 | 2;
+
+/// Longest length in front of a batch. Unit: bytes.
+const LEN_BYTES_MAX: usize = 5;
+
+/// Longest batch. Unit: bytes.
+pub(super) const BATCH_LEN_MAX: usize = APPEND_BYTES_MAX + FIXED_LEN;
+
+/// Longest frame: one batch that is larger than the target. Unit: bytes.
+pub(super) const FRAME_LEN_MAX: usize = BATCH_LEN_MAX + 1 + LEN_BYTES_MAX;
+
+const _: () = assert!(frame::TARGET_LEN <= FRAME_LEN_MAX, "a frame of small batches fits too");
+
+/// Length of a batch with tag and length. Unit: bytes.
+pub(super) fn field_len(batch: &Batch) -> usize {
+    let len = batch.encoded_len();
+    1 + prost::length_delimiter_len(len) + len
+}
+
+/// Puts a batch behind others.
+pub(super) fn encode_batch(batch: &Batch, content: &mut Vec<u8>) {
+    content.push(BATCHES_TAG);
+    prost::encode_length_delimiter(batch.encoded_len(), content)
+        .expect("a Vec takes all that is written");
+    batch.encode_to(content);
+}
+
+/// The batches of a frame. Their checksums are compared; their places are not.
+pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, Bad> {
+    let mut batches = Vec::new();
+    while content.has_remaining() {
+        if content.get_u8() != BATCHES_TAG {
+            return Err(Bad);
+        }
+        let len = prost::decode_length_delimiter(&mut content).map_err(|_| Bad)?;
+        if len > content.remaining() {
+            return Err(Bad);
+        }
+        let batch = Batch::decode(content.split_to(len)).map_err(|_| Bad)?;
+        batch.verify().map_err(|_| Bad)?;
+        batches.push(batch);
+    }
+    Ok(batches)
+}
+
+/// Unit: bytes.
+pub const DIGEST_LEN: usize = 32;
+
+/// The digest of an empty stream.
+pub const DIGEST_START: [u8; DIGEST_LEN] = [0; DIGEST_LEN];
+
+/// The chain at one place of a stream.
+#[derive(Clone, Debug)]
+pub struct DigestChain {
+    mac: Mac,
+    digest: [u8; DIGEST_LEN],
+}
+
+impl DigestChain {
+    /// Continues after `digest`.
+    #[must_use]
+    pub fn new(stream_key: &StreamKey, digest: [u8; DIGEST_LEN]) -> Self {
+        Self { mac: Mac::new(stream_key.digest_key().as_bytes()), digest }
+    }
+
+    /// Adds the next batch.
+    pub fn push(&mut self, batch: &Batch) {
+        self.mac.update(&batch.records);
+        self.mac.update(&batch.base_offset.get().to_le_bytes());
+        self.mac.update(&batch.append_time_ms.to_le_bytes());
+        self.mac.update(&batch.record_count.to_le_bytes());
+        self.mac.update(&self.digest);
+        self.digest = self.mac.finish();
+    }
+
+    /// The digest of all batches so far.
+    #[must_use]
+    pub fn digest(&self) -> [u8; DIGEST_LEN] {
+        self.digest
+    }
+}
+
+/// The layout that a chunk claims to have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outline {
+    /// What the chunk says of itself.
+    pub header: Header,
+    /// Length of header, table and MAC. Unit: bytes.
+    pub head_len: usize,
+    /// The frames, in order.
+    pub frames: Vec<Frame>,
+}
+
+/// One row of the frame table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// First offset in the frame.
+    pub first_offset: Offset,
+    /// Log time of its first batch. Unit: milliseconds since 1970 UTC.
+    pub first_time_ms: u64,
+    /// Whole batches in the frame.
+    pub batch_count: u32,
+    /// Length of its content. Unit: bytes.
+    pub plain_len: u32,
+    /// Where its ciphertext lies in the chunk. Unit: bytes.
+    pub range: Range<u64>,
+}
+
+/// Reads the layout at the front of `bytes`, unauthenticated.
+///
+/// # Errors
+///
+/// It is no chunk.
+pub fn outline(object: &str, bytes: &[u8]) -> Result<Outline, Damaged> {
+    let read = || {
+        let header = Header::decode(bytes)?;
+        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Bad)?;
+        let table = header.table(bytes.get(..head_len).ok_or(Bad)?)?;
+        Ok(Outline { header, head_len, frames: table_frames(&table).collect() })
+    };
+    read().map_err(Damaged::because(object))
+}
+
+pub(super) fn table_frames(table: &Table) -> impl Iterator<Item = Frame> {
+    table.rows().iter().enumerate().filter_map(|(frame, row)| {
+        Some(Frame {
+            first_offset: Offset::new(row.first_offset),
+            first_time_ms: row.first_time_ms,
+            batch_count: row.batch_count,
+            plain_len: row.plain_len,
+            range: table.range(frame)?,
+        })
+    })
 }

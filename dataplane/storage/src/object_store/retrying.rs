@@ -9,7 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Condition, Error, Listing, Object, ObjectKey, ObjectStore, Version};
+use super::api::{Condition, Error, Listing, Object, ObjectKey, ObjectStore, Version};
 
 /// Wait after the first try; twice as long after each other one.
 const FIRST_WAIT: Duration = Duration::from_millis(100);

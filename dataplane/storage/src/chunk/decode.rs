@@ -8,7 +8,7 @@ use pyramid_protocol::{
 };
 use sha2::{Digest, Sha256};
 
-use super::{Damaged, Frame, HEADER_LEN, Header, KIND, content};
+use super::format::{Damaged, Frame, HEADER_LEN, Header, KIND, decode_batches, table_frames};
 use crate::{
     cluster_id::ClusterId,
     frame::{self, Bad, Decompressor, Place, Row, Table},
@@ -170,7 +170,7 @@ impl Chunk {
 
     /// The frames, in order.
     pub fn frames(&self) -> impl Iterator<Item = Frame> {
-        super::outline::frames(&self.table)
+        table_frames(&self.table)
     }
 
     /// Where the ciphertext of a frame lies in the chunk, or `None` behind the last one.
@@ -257,7 +257,7 @@ impl Chunk {
         let number = u32::try_from(frame).map_err(|_| Bad)?;
         let place = Place { number, context: &self.context, keys: &self.keys };
         let plain = frame::open(row, &place, ciphertext, decompressor)?;
-        let batches = content::decode(plain.into())?;
+        let batches = decode_batches(plain.into())?;
         if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(Bad) }
     }
 

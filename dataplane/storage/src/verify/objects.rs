@@ -1,0 +1,540 @@
+//! Reading with patience, and in pieces.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use pyramid_protocol::{Offset, StreamId};
+use sha2::{Digest, Sha256};
+
+use super::report::{Kind, StreamLabel};
+use crate::{
+    chunk::{Chunk, DIGEST_LEN, DigestChain, Header},
+    frame::Bad,
+    key_object::{KeyObject, OpenError},
+    keys::{Keks, StreamKey},
+    object_names::{ChunkName, ObjectNames},
+    object_store::{Error, Listing, ObjectKey, ObjectStore, PatientStore},
+    sealed_object::{self, Kind as SealedKind, Name, Sealed},
+};
+
+/// Bytes of one object that are in memory at once. The longest head and the longest frame are
+/// shorter. Unit: bytes.
+pub(super) const PIECE_LEN: u64 = 4 << 20;
+
+/// Tries of one call, so that a store that is restarted or sheds load for some seconds is waited
+/// for.
+pub(super) const TRIES_MAX: u32 = 6;
+
+/// An object store that is asked again when it is not available.
+#[derive(Clone, Debug)]
+pub(super) struct Patient(PatientStore);
+
+impl Patient {
+    pub(super) fn new(store: Arc<dyn ObjectStore>) -> Self {
+        Self(PatientStore::new(store, TRIES_MAX))
+    }
+
+    /// The part of an object in `range`, and the length of the whole. `None`: there is no such
+    /// object.
+    pub(super) async fn get(
+        &self,
+        key: &ObjectKey,
+        range: Range<u64>,
+    ) -> Result<Option<(Bytes, u64)>, Error> {
+        match self.0.get(key, range).await {
+            Ok(object) => Ok(Some((object.bytes, object.total_len))),
+            Err(Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) async fn list(
+        &self,
+        prefix: &str,
+        after: Option<&ObjectKey>,
+    ) -> Result<Listing, Error> {
+        self.0.list(prefix, after).await
+    }
+}
+
+/// What is made of a table of frames, and is opened one frame after the other.
+pub(super) trait Framed: Send + Sync + 'static {
+    /// What is known of the frames so far.
+    type State: Send + 'static;
+
+    /// Opens the next frame.
+    fn open(&self, frame: usize, ciphertext: &[u8], state: &mut Self::State) -> Result<(), Bad>;
+
+    /// Length of the object. Unit: bytes.
+    fn total_len(&self) -> u64;
+    fn frame_count(&self) -> usize;
+    fn frame_range(&self, frame: usize) -> Option<Range<u64>>;
+}
+
+/// Some neighbouring frames that are read at once.
+struct Group {
+    frames: Range<usize>,
+    /// Of the object. Unit: bytes.
+    range: Range<u64>,
+}
+
+/// The frames from `first` on that fit into one piece; at least one. `None` behind the last one.
+fn group<O: Framed>(object: &O, first: usize) -> Option<Group> {
+    let mut range = object.frame_range(first)?;
+    let mut end = first.checked_add(1)?;
+    while let Some(next) = object.frame_range(end) {
+        if next.end - range.start > PIECE_LEN {
+            break;
+        }
+        range.end = next.end;
+        end = end.checked_add(1)?;
+    }
+    Some(Group { frames: first..end, range })
+}
+
+/// The part of `bytes`, which begin at `start` of the object, that lies in `range` of the object.
+fn part(bytes: &Bytes, start: u64, range: &Range<u64>) -> Option<Bytes> {
+    let from = usize::try_from(range.start.checked_sub(start)?).ok()?;
+    let to = usize::try_from(range.end.checked_sub(start)?).ok()?;
+    (from <= to && to <= bytes.len()).then(|| bytes.slice(from..to))
+}
+
+/// Why an object was not opened to its end.
+#[derive(Debug)]
+pub(super) enum Stopped {
+    /// It is not what was stored.
+    Bad,
+    /// It is not there any more.
+    Gone,
+    /// The store did not deliver it.
+    Store(Error),
+}
+
+/// Opens all frames, in order, on threads that may block. `front` are the first bytes of the
+/// object, which are not read again. Holds one piece and one frame of the object in memory.
+pub(super) async fn open_frames<O: Framed>(
+    store: &Patient,
+    key: &ObjectKey,
+    object: &Arc<O>,
+    front: &Bytes,
+    mut state: O::State,
+) -> Result<O::State, Stopped> {
+    let mut next = 0;
+    while let Some(Group { frames, range }) = group(object.as_ref(), next) {
+        let bytes = match part(front, 0, &range) {
+            Some(bytes) => bytes,
+            None => read_piece(store, key, &range, object.total_len()).await?,
+        };
+        next = frames.end;
+        let object = Arc::clone(object);
+        let opened = tokio::task::spawn_blocking(move || {
+            for frame in frames {
+                let place = object.frame_range(frame).ok_or(Bad)?;
+                let ciphertext = part(&bytes, range.start, &place).ok_or(Bad)?;
+                object.open(frame, &ciphertext, &mut state)?;
+            }
+            Ok(state)
+        });
+        // A blocking task is lost only by a panic, and the decoder has none to offer.
+        state = opened.await.unwrap_or(Err(Bad)).map_err(|Bad| Stopped::Bad)?;
+    }
+    if next == object.frame_count() { Ok(state) } else { Err(Stopped::Bad) }
+}
+
+async fn read_piece(
+    store: &Patient,
+    key: &ObjectKey,
+    range: &Range<u64>,
+    total_len: u64,
+) -> Result<Bytes, Stopped> {
+    let read = store.get(key, range.clone()).await.map_err(Stopped::Store)?;
+    let (bytes, found_len) = read.ok_or(Stopped::Gone)?;
+    if found_len == total_len { Ok(bytes) } else { Err(Stopped::Bad) }
+}
+
+/// What is known of the keys of all streams.
+#[derive(Debug, Default)]
+pub(super) struct KeyTable {
+    streams: BTreeMap<StreamId, StreamKeys>,
+}
+
+/// The key objects of one stream.
+#[derive(Debug, Default)]
+pub(super) struct StreamKeys {
+    pub(super) name: Option<String>,
+    /// Different ones that were opened: one, unless somebody has put a wrong one there.
+    keys: Vec<StreamKey>,
+    /// Objects that open, and are not the first one with their key.
+    pub(super) extra: Vec<ObjectKey>,
+    /// Objects that do not open.
+    pub(super) bad: Vec<(ObjectKey, Kind)>,
+}
+
+/// A key object as it was read.
+pub(super) struct ReadKeyObject {
+    pub(super) key: ObjectKey,
+    pub(super) stream_id: StreamId,
+    pub(super) bytes: Result<Bytes, Kind>,
+}
+
+impl KeyTable {
+    /// Opens all key objects.
+    pub(super) fn open(objects: Vec<ReadKeyObject>, names: &ObjectNames, keks: &Keks) -> Self {
+        let mut table = Self::default();
+        let mut good_keks = Vec::new();
+        for ReadKeyObject { key, stream_id, bytes } in objects {
+            let opened = bytes.and_then(|bytes| {
+                let opened = open_key_object(&key, &bytes, stream_id, names, keks)?;
+                good_keks.extend(sealed_object::claims(&bytes).map(|(_, kek_id)| kek_id));
+                Ok(opened)
+            });
+            let stream = table.streams.entry(stream_id).or_default();
+            match opened {
+                Ok(opened) => stream.add(key, opened),
+                Err(problem) => stream.bad.push((key, problem)),
+            }
+        }
+        // A KEK that opens other objects is the right one: then this object is damaged.
+        for (_, problem) in table.streams.values_mut().flat_map(|stream| &mut stream.bad) {
+            if let Kind::WrongKek { kek_id, is_known: true } = problem
+                && good_keks.contains(kek_id)
+            {
+                *problem = Kind::Damaged;
+            }
+        }
+        table
+    }
+
+    /// What opens the stream; empty if nothing does.
+    pub(super) fn of(&self, stream_id: StreamId) -> &[StreamKey] {
+        self.streams.get(&stream_id).map_or(&[], |stream| &stream.keys)
+    }
+
+    pub(super) fn label(&self, stream_id: StreamId) -> StreamLabel {
+        let name = self.streams.get(&stream_id).and_then(|stream| stream.name.clone());
+        StreamLabel { id: stream_id, name }
+    }
+
+    /// Whether the stream has a key object, even one that does not open.
+    pub(super) fn holds(&self, stream_id: StreamId) -> bool {
+        self.streams.contains_key(&stream_id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (StreamId, &StreamKeys)> {
+        self.streams.iter().map(|(stream_id, keys)| (*stream_id, keys))
+    }
+}
+
+impl StreamKeys {
+    pub(super) fn opens(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    fn add(&mut self, key: ObjectKey, opened: KeyObject) {
+        self.name.get_or_insert(opened.name);
+        if self.keys.iter().any(|known| known.as_bytes() == opened.key.as_bytes()) {
+            self.extra.push(key);
+        } else {
+            self.keys.push(opened.key);
+        }
+    }
+}
+
+fn open_key_object(
+    key: &ObjectKey,
+    bytes: &[u8],
+    stream_id: StreamId,
+    names: &ObjectNames,
+    keks: &Keks,
+) -> Result<KeyObject, Kind> {
+    let cluster_id = names.cluster_id();
+    let open = |stream_id| KeyObject::open(key.as_str(), bytes, cluster_id, stream_id, keks);
+    let error = match open(stream_id) {
+        Ok(opened) => return Ok(opened),
+        Err(error) => error,
+    };
+    Err(match error {
+        OpenError::UnknownKek { kek_id, .. } => Kind::WrongKek { kek_id, is_known: false },
+        OpenError::WrongKek { kek_id, .. } => Kind::WrongKek { kek_id, is_known: true },
+        OpenError::Damaged(_) if sealed_object::is_of_another_version(bytes) => {
+            Kind::UnknownVersion
+        }
+        OpenError::Damaged(_) => match sealed_object::claims(bytes) {
+            Some((name, _)) if name.cluster_id != cluster_id => Kind::Foreign,
+            Some((name, _)) => {
+                let claimed = name.ident.first().copied().and_then(StreamId::new);
+                let is_other = claimed.is_some_and(|id| id != stream_id && open(id).is_ok());
+                if is_other { Kind::Misplaced } else { Kind::Damaged }
+            }
+            None => Kind::Damaged,
+        },
+    })
+}
+
+/// Reads of an object before it is called damaged: bytes may be changed on the way, too.
+const READS_MAX: u32 = 2;
+
+/// What is authentic of a chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Facts {
+    pub(super) next_offset: Offset,
+    pub(super) epoch: u32,
+    pub(super) generation: u32,
+    pub(super) first_time_ms: u64,
+    pub(super) last_time_ms: u64,
+    pub(super) plain_bytes: u64,
+    pub(super) total_len: u64,
+    pub(super) digest_before: [u8; DIGEST_LEN],
+    pub(super) digest_after: [u8; DIGEST_LEN],
+    pub(super) head_sha256: [u8; 32],
+}
+
+/// An object that claims to hold a range of a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Candidate {
+    pub(super) key: ObjectKey,
+    pub(super) name: ChunkName,
+    /// Set if the head is authentic and is that of this name; frames may still be damaged.
+    pub(super) facts: Option<Facts>,
+    /// What is wrong with it.
+    pub(super) problem: Option<Kind>,
+    /// Where a head that is not authentic says that it ends: better than nothing, for people.
+    pub(super) claimed_next: Option<Offset>,
+}
+
+/// What all checks of one run share.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) store: Patient,
+    pub(super) names: ObjectNames,
+    pub(super) keys: KeyTable,
+}
+
+/// One attempt.
+struct Attempt {
+    facts: Option<Facts>,
+    problem: Option<Kind>,
+    claimed_next: Option<Offset>,
+}
+
+impl Attempt {
+    fn bad(problem: Kind, claimed_next: Option<Offset>) -> Self {
+        Self { facts: None, problem: Some(problem), claimed_next }
+    }
+}
+
+/// Checks the chunk `name`, which lies under `key`. `None`: it was removed meanwhile.
+pub(super) async fn check_chunk(
+    context: &Context,
+    key: ObjectKey,
+    name: ChunkName,
+) -> Option<Candidate> {
+    let mut read = 1;
+    loop {
+        let attempt = attempt(context, &key, &name).await?;
+        let is_damaged = matches!(attempt.problem, Some(Kind::Damaged | Kind::UnknownVersion));
+        if !is_damaged || read == READS_MAX {
+            let Attempt { facts, problem, claimed_next } = attempt;
+            return Some(Candidate { key, name, facts, problem, claimed_next });
+        }
+        read += 1;
+    }
+}
+
+async fn attempt(context: &Context, key: &ObjectKey, name: &ChunkName) -> Option<Attempt> {
+    let (front, total_len) = match context.store.get(key, 0..PIECE_LEN).await {
+        Ok(read) => read?,
+        Err(error) => return Some(Attempt::bad(unreadable(&error), None)),
+    };
+    let (chunk, stream_key) = match open_head(context, name, &front) {
+        Ok(opened) => opened,
+        Err(problem) => return Some(Attempt::bad(problem, claimed_next(name, &front))),
+    };
+    let facts = facts(&chunk, &front);
+    let mut found = Attempt { facts, problem: None, claimed_next: None };
+    let header = chunk.header().clone();
+    if header.total_len != total_len {
+        found.problem = Some(Kind::Damaged);
+        return Some(found);
+    }
+    let digest = DigestChain::new(&stream_key, header.digest_before);
+    let opened = open_frames(&context.store, key, &Arc::new(chunk), &front, digest).await;
+    found.problem = match opened {
+        Ok(digest) if digest.digest() == header.digest_after => None,
+        Ok(_) | Err(Stopped::Bad) => Some(Kind::Damaged),
+        Err(Stopped::Store(error)) => Some(unreadable(&error)),
+        Err(Stopped::Gone) => return None,
+    };
+    Some(found)
+}
+
+impl Framed for Chunk {
+    type State = DigestChain;
+
+    /// Tag, cipher, compression, checksums, places and times are [`Chunk::open_frame`]'s.
+    fn open(&self, frame: usize, ciphertext: &[u8], digest: &mut DigestChain) -> Result<(), Bad> {
+        let batches = self.open_frame(frame, ciphertext).map_err(|_damaged| Bad)?;
+        batches.iter().for_each(|batch| digest.push(batch));
+        Ok(())
+    }
+
+    fn total_len(&self) -> u64 {
+        self.header().total_len
+    }
+
+    fn frame_count(&self) -> usize {
+        self.frame_count()
+    }
+
+    fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
+        self.frame_range(frame)
+    }
+}
+
+/// The store's error as a finding.
+pub(super) fn unreadable(error: &Error) -> Kind {
+    Kind::Unreadable { reason: error.to_string() }
+}
+
+/// Opens the head with a key of the stream that the name names, or tells what else it is.
+fn open_head(
+    context: &Context,
+    name: &ChunkName,
+    front: &[u8],
+) -> Result<(Chunk, StreamKey), Kind> {
+    let Context { names, keys, .. } = context;
+    let Ok(header) = Header::decode(front) else {
+        let is_newer = Header::is_of_another_version(front);
+        return Err(if is_newer { Kind::UnknownVersion } else { Kind::Damaged });
+    };
+    let open = |stream_id: StreamId| {
+        keys.of(stream_id)
+            .iter()
+            .find_map(|key| Chunk::open("", key, front).ok().map(|chunk| (chunk, key.clone())))
+    };
+    if let Some(opened) = open(name.stream_id) {
+        let is_named = header.cluster_id == names.cluster_id()
+            && header.stream_id == name.stream_id
+            && header.base_offset == name.base_offset
+            && header.intent == name.intent;
+        return if is_named { Ok(opened) } else { Err(Kind::Misplaced) };
+    }
+    // The wrap of the chunk key tells for whom it was made; what else the header says is not
+    // authentic.
+    let own = keys.of(name.stream_id).iter().any(|key| key.unwrap(&header.wrapped_key).is_some());
+    if own {
+        Err(Kind::Damaged)
+    } else if header.stream_id != name.stream_id && open(header.stream_id).is_some() {
+        Err(Kind::Misplaced)
+    } else if header.cluster_id != names.cluster_id() {
+        Err(Kind::Foreign)
+    } else {
+        Err(Kind::Damaged)
+    }
+}
+
+fn facts(chunk: &Chunk, front: &Bytes) -> Option<Facts> {
+    let header = chunk.header();
+    let head_len = usize::try_from(chunk.frame_range(0)?.start).ok()?;
+    Some(Facts {
+        next_offset: header.next_offset,
+        epoch: header.epoch,
+        generation: header.generation,
+        first_time_ms: header.first_time_ms,
+        last_time_ms: header.last_time_ms,
+        plain_bytes: header.plain_bytes,
+        total_len: header.total_len,
+        digest_before: header.digest_before,
+        digest_after: header.digest_after,
+        head_sha256: Sha256::digest(front.get(..head_len)?).into(),
+    })
+}
+
+fn claimed_next(name: &ChunkName, front: &[u8]) -> Option<Offset> {
+    let header = Header::decode(front).ok()?;
+    (header.base_offset == name.base_offset).then_some(header.next_offset)
+}
+
+/// What is wrong with the snapshot of this place of the log. `None`: nothing, or it was removed
+/// meanwhile.
+pub(super) async fn check_snapshot(
+    store: &Patient,
+    names: &ObjectNames,
+    keks: &Keks,
+    key: &ObjectKey,
+    (index, term): (u64, u64),
+) -> Option<Kind> {
+    let front = match read_front(store, key).await {
+        Ok(front) => front?,
+        Err(problem) => return Some(problem),
+    };
+    let name =
+        Name { kind: SealedKind::Snapshot, cluster_id: names.cluster_id(), ident: [index, term] };
+    let object = match Sealed::open(&name, &front.bytes, keks) {
+        Ok(object) => object,
+        Err(sealed_object::OpenError::UnknownKek { kek_id }) => {
+            return Some(Kind::WrongKek { kek_id, is_known: false });
+        }
+        Err(sealed_object::OpenError::WrongKek { kek_id }) => {
+            return Some(Kind::WrongKek { kek_id, is_known: true });
+        }
+        Err(sealed_object::OpenError::Damaged) => return Some(misfit(&name, &front.bytes)),
+    };
+    if object.total_len() != front.total_len {
+        return Some(Kind::Damaged);
+    }
+    match open_frames(store, key, &Arc::new(object), &front.bytes, ()).await {
+        Ok(()) | Err(Stopped::Gone) => None,
+        Err(Stopped::Bad) => Some(Kind::Damaged),
+        Err(Stopped::Store(error)) => Some(unreadable(&error)),
+    }
+}
+
+/// The first bytes of an object.
+struct Front {
+    bytes: Bytes,
+    total_len: u64,
+}
+
+/// One piece, or the whole head if that is longer: the table of a large snapshot is.
+async fn read_front(store: &Patient, key: &ObjectKey) -> Result<Option<Front>, Kind> {
+    let get = async |len| store.get(key, 0..len).await.map_err(|error| unreadable(&error));
+    let Some((bytes, total_len)) = get(PIECE_LEN).await? else { return Ok(None) };
+    let head_len = Sealed::head_len(&bytes).and_then(|len| u64::try_from(len).ok());
+    match head_len {
+        Some(len) if len > PIECE_LEN && len <= total_len => {
+            Ok(get(len).await?.map(|(bytes, total_len)| Front { bytes, total_len }))
+        }
+        Some(_) | None => Ok(Some(Front { bytes, total_len })),
+    }
+}
+
+fn misfit(expected: &Name, bytes: &[u8]) -> Kind {
+    if sealed_object::is_of_another_version(bytes) {
+        return Kind::UnknownVersion;
+    }
+    match sealed_object::claims(bytes) {
+        Some((name, _)) if name.cluster_id != expected.cluster_id => Kind::Foreign,
+        Some(_) | None => Kind::Damaged,
+    }
+}
+
+impl Framed for Sealed {
+    type State = ();
+
+    fn open(&self, frame: usize, ciphertext: &[u8], (): &mut ()) -> Result<(), Bad> {
+        self.open_frame(frame, ciphertext).map(|_content| ()).map_err(|_damaged| Bad)
+    }
+
+    fn total_len(&self) -> u64 {
+        self.total_len()
+    }
+
+    fn frame_count(&self) -> usize {
+        self.frame_count()
+    }
+
+    fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
+        self.frame_range(frame)
+    }
+}

@@ -1,0 +1,405 @@
+//! Labels with a fixed set of values, so that a metric has a fixed number of series.
+
+use std::{
+    fmt,
+    marker::PhantomData,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use prometheus_client::{
+    encoding::{EncodeMetric, MetricEncoder},
+    metrics::{MetricType, gauge::Gauge},
+};
+use pyramid_protocol::pb::v1::{PushState, Reason};
+
+/// A label and all of its values.
+pub trait Label: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
+    /// The label's name.
+    const NAME: &'static str;
+    /// Each value once.
+    const ALL: &'static [Self];
+
+    /// As it is shown.
+    fn text(self) -> &'static str;
+}
+
+/// What tells the series of one metric apart: a [`Label`], or two of them.
+pub trait Key: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
+    /// Each once, in the order of [`Key::index`].
+    fn all() -> Vec<Self>;
+
+    /// Its place among all; a value that is missing there has none.
+    fn index(self) -> Option<usize>;
+
+    /// Names and values.
+    fn labels(self) -> Vec<(&'static str, &'static str)>;
+}
+
+impl<L: Label> Key for L {
+    fn all() -> Vec<Self> {
+        L::ALL.to_vec()
+    }
+
+    fn index(self) -> Option<usize> {
+        L::ALL.iter().position(|label| *label == self)
+    }
+
+    fn labels(self) -> Vec<(&'static str, &'static str)> {
+        vec![(L::NAME, self.text())]
+    }
+}
+
+impl<A: Label, B: Label> Key for (A, B) {
+    fn all() -> Vec<Self> {
+        A::ALL.iter().flat_map(|a| B::ALL.iter().map(|b| (*a, *b))).collect()
+    }
+
+    fn index(self) -> Option<usize> {
+        Some(self.0.index()? * B::ALL.len() + self.1.index()?)
+    }
+
+    fn labels(self) -> Vec<(&'static str, &'static str)> {
+        vec![(A::NAME, self.0.text()), (B::NAME, self.1.text())]
+    }
+}
+
+/// Why a request was refused, as the wire and error messages name it.
+impl Label for Reason {
+    const NAME: &'static str = "reason";
+    const ALL: &'static [Self] = &[
+        Self::Unspecified,
+        Self::Invalid,
+        Self::NotFound,
+        Self::Closed,
+        Self::StreamRecreated,
+        Self::WrongOffset,
+        Self::EpochChanged,
+        Self::StaleRevision,
+        Self::Fenced,
+        Self::OutOfOrder,
+        Self::UnknownProducer,
+        Self::TooManyProducers,
+        Self::SessionBroken,
+        Self::ResourceExhausted,
+        Self::WalFull,
+        Self::NotLeader,
+        Self::Unavailable,
+        Self::Trimmed,
+        Self::BeyondNext,
+        Self::AlreadyExists,
+        Self::Dropped,
+        Self::Foreign,
+        Self::Damaged,
+        Self::Internal,
+        Self::Unimplemented,
+        Self::Denied,
+    ];
+
+    fn text(self) -> &'static str {
+        self.as_str_name()
+    }
+}
+
+/// What a stream of a pusher is doing, as reports name it.
+impl Label for PushState {
+    const NAME: &'static str = "state";
+    const ALL: &'static [Self] = &[
+        Self::Unspecified,
+        Self::Asking,
+        Self::Pushing,
+        Self::Waiting,
+        Self::Retrying,
+        Self::Paused,
+        Self::Standby,
+        Self::HaltedStreamReplaced,
+        Self::HaltedEpochChanged,
+        Self::HaltedTrimmed,
+        Self::HaltedAheadOfStream,
+        Self::HaltedRejected,
+    ];
+
+    fn text(self) -> &'static str {
+        self.as_str_name()
+    }
+}
+
+/// Counters, one for each key. Clones are the same counters.
+pub struct Counters<K> {
+    counts: Arc<[AtomicU64]>,
+    keys: PhantomData<fn(K)>,
+}
+
+impl<K: Key> Counters<K> {
+    /// Counts one more.
+    pub fn inc(&self, key: K) {
+        self.inc_by(key, 1);
+    }
+
+    /// Counts `by` more.
+    pub fn inc_by(&self, key: K, by: u64) {
+        if let Some(count) = key.index().and_then(|index| self.counts.get(index)) {
+            count.fetch_add(by, Ordering::Relaxed);
+        }
+    }
+
+    /// How many there were.
+    #[must_use]
+    pub fn get(&self, key: K) -> u64 {
+        let count = key.index().and_then(|index| self.counts.get(index));
+        count.map_or(0, |count| count.load(Ordering::Relaxed))
+    }
+}
+
+impl<K: Key> Default for Counters<K> {
+    fn default() -> Self {
+        let counts = K::all().iter().map(|_| AtomicU64::new(0)).collect();
+        Self { counts, keys: PhantomData }
+    }
+}
+
+impl<K> Clone for Counters<K> {
+    fn clone(&self) -> Self {
+        Self { counts: Arc::clone(&self.counts), keys: PhantomData }
+    }
+}
+
+impl<K> fmt::Debug for Counters<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.counts.fmt(f)
+    }
+}
+
+impl<K: Key> EncodeMetric for Counters<K> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for key in K::all() {
+            let labels = key.labels();
+            encoder
+                .encode_family(&labels)?
+                .encode_counter::<[(&str, &str); 0], _, u64>(&self.get(key), None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
+    }
+}
+
+/// How many there are now, for each key. Clones are the same.
+pub struct Gauges<K> {
+    each: Arc<[Gauge]>,
+    keys: PhantomData<fn(K)>,
+}
+
+impl<K: Key> Gauges<K> {
+    /// One more, until the returned value is dropped.
+    #[must_use]
+    pub fn hold(&self, key: K) -> Held {
+        let gauge = key.index().and_then(|index| self.each.get(index)).cloned();
+        if let Some(gauge) = &gauge {
+            gauge.inc();
+        }
+        Held(gauge)
+    }
+}
+
+impl<K: Key> Default for Gauges<K> {
+    fn default() -> Self {
+        Self { each: K::all().iter().map(|_| Gauge::default()).collect(), keys: PhantomData }
+    }
+}
+
+impl<K> Clone for Gauges<K> {
+    fn clone(&self) -> Self {
+        Self { each: Arc::clone(&self.each), keys: PhantomData }
+    }
+}
+
+impl<K> fmt::Debug for Gauges<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.each.fmt(f)
+    }
+}
+
+impl<K: Key> EncodeMetric for Gauges<K> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for (key, gauge) in K::all().into_iter().zip(self.each.iter()) {
+            let labels = key.labels();
+            encoder.encode_family(&labels)?.encode_gauge(&gauge.get())?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Gauge
+    }
+}
+
+/// Counts as one until it is dropped.
+#[derive(Debug)]
+pub struct Held(Option<Gauge>);
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some(gauge) = &self.0 {
+            gauge.dec();
+        }
+    }
+}
+
+/// Upper bounds of the buckets of every latency, so that they can be compared; one more bucket holds
+/// what took longer. Unit: microseconds.
+pub const LATENCY_BOUNDS_US: [u64; BOUNDS] = [
+    100,
+    250,
+    500,
+    1_000,
+    2_500,
+    5_000,
+    10_000,
+    25_000,
+    50_000,
+    100_000,
+    250_000,
+    500_000,
+    1_000_000,
+    2_500_000,
+    5_000_000,
+    10_000_000,
+    30_000_000,
+    60_000_000,
+    300_000_000,
+];
+const BOUNDS: usize = 19;
+
+/// Latencies. Clones are the same histogram.
+#[derive(Clone, Default)]
+pub struct Histogram(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    counts: [AtomicU64; BOUNDS + 1],
+    sum_us: AtomicU64,
+}
+
+impl Histogram {
+    /// Records one.
+    pub fn observe(&self, took: Duration) {
+        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        // The first bound that is not below it: exact to the microsecond, which is rounded down.
+        let bucket = LATENCY_BOUNDS_US.partition_point(|bound| *bound < us);
+        if let Some(count) = self.0.counts.get(bucket) {
+            count.fetch_add(1, Ordering::Relaxed);
+            self.0.sum_us.fetch_add(us, Ordering::Relaxed);
+        }
+    }
+
+    /// How many were recorded.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
+    fn write(&self, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
+        let bounds = LATENCY_BOUNDS_US.iter().map(|bound| seconds(*bound)).chain([f64::INFINITY]);
+        let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
+        let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
+        // From the same look, so that the last bucket and the count agree.
+        let count = buckets.iter().map(|(_, count)| count).sum();
+        let sum = seconds(self.0.sum_us.load(Ordering::Relaxed));
+        encoder.encode_histogram::<[(&str, &str); 0]>(sum, count, &buckets, None)
+    }
+}
+
+fn seconds(us: u64) -> f64 {
+    Duration::from_micros(us).as_secs_f64()
+}
+
+impl fmt::Debug for Histogram {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.counts.fmt(f)
+    }
+}
+
+impl EncodeMetric for Histogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        self.write(&mut encoder)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
+}
+
+/// Latencies, one [`Histogram`] for each key.
+#[derive(Clone)]
+pub struct Histograms<K> {
+    each: Arc<[Histogram]>,
+    keys: PhantomData<fn(K)>,
+}
+
+impl<K: Key> Histograms<K> {
+    /// Records one.
+    pub fn observe(&self, key: K, took: Duration) {
+        if let Some(histogram) = key.index().and_then(|index| self.each.get(index)) {
+            histogram.observe(took);
+        }
+    }
+}
+
+impl<K: Key> Default for Histograms<K> {
+    fn default() -> Self {
+        let each = K::all().iter().map(|_| Histogram::default()).collect();
+        Self { each, keys: PhantomData }
+    }
+}
+
+impl<K> fmt::Debug for Histograms<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.each.fmt(f)
+    }
+}
+
+impl<K: Key> EncodeMetric for Histograms<K> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for (key, histogram) in K::all().into_iter().zip(self.each.iter()) {
+            let labels = key.labels();
+            histogram.write(&mut encoder.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_value_of_the_wire_is_missing() {
+        for number in 0..1_000 {
+            if let Ok(reason) = Reason::try_from(number) {
+                assert!(reason.index().is_some(), "{reason:?}");
+            }
+            if let Ok(state) = PushState::try_from(number) {
+                assert!(state.index().is_some(), "{state:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn two_labels_have_each_pair_once() {
+        let all = <(Reason, PushState)>::all();
+        assert_eq!(all.len(), Reason::ALL.len() * PushState::ALL.len());
+        for (place, pair) in all.into_iter().enumerate() {
+            assert_eq!(pair.index(), Some(place));
+        }
+    }
+}
