@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use pyramid_client::budget::Held;
+use pyramid_client::budget::BytePermit;
 use pyramid_client::read::{self, Batches, Item};
 use pyramid_client::{ByteBudget, Client, Reader};
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
@@ -54,7 +54,7 @@ struct Piece {
     encoded: Bytes,
     batch: Batch,
     // Its bytes in the pusher's budget.
-    _held: Held,
+    _held: BytePermit,
 }
 
 /// Some batches, ready to be pushed. The last one may be shortened at its end.

@@ -1,23 +1,22 @@
-//! [`AppendSession`]: several appends on their way at once, answered in their order.
+//! [`AppendSession`]: pipelined appends that complete in order.
 //!
-//! A session has no holes: once an append of a stream is answered with anything but success, every
-//! later append of this session to that stream is refused with `SESSION_BROKEN`; the caller begins
-//! a new session when it has decided what to do. Connections come and go below it:
+//! A session has no gaps: once an append to a stream fails, every later append to that stream is
+//! refused with `SESSION_BROKEN`. The caller resolves the failure and then starts a new session.
+//! The session reconnects transparently:
 //!
-//! - An append that was refused without effect for a passing reason (no leader, too much in flight)
-//!   is sent again, and with it those behind it, in the same order.
-//! - An append with a producer that lost its connection is sent again with the same sequence; the
-//!   Writer knows it if it was written.
-//! - An append without a producer that lost its connection may have been written. It is answered
-//!   with effect `UNKNOWN` and never sent again. An append counts as on its way from the moment that
-//!   the connection has taken it, because an abandoned connection may still deliver it.
+//! - An append that was refused without effect for a transient reason (no leader, overload) is
+//!   resent in order, together with the appends after it.
+//! - If the connection is lost, an append with a producer is resent with the same sequence number,
+//!   and the Writer deduplicates it.
+//! - If the connection is lost, an append without a producer may have been written. It fails with
+//!   the effect `UNKNOWN` and is never resent. An append counts as in flight as soon as the
+//!   connection has taken it, because an abandoned connection may still deliver it.
 //!
-//! Connections of great age end as well; no append is interrupted by that ([`Options::call_age`]).
+//! Connection age limits do not interrupt appends; see [`Options::call_age`].
 //!
-//! An append that is not answered in time is answered with what is known then. While the Writer writes
-//! others of the session, the time starts again: a slow line carries one after the other.
+//! An append that times out fails with whatever is known about it at that point. Each successful
+//! append restarts the timeout of the others, so that a slow link can still make progress.
 
-mod driver;
 mod queue;
 
 use std::pin::Pin;
@@ -25,33 +24,35 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures::{Stream, StreamExt, TryFutureExt};
+use parking_lot::Mutex;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::net::Age;
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::pb::v1::append_response::Answer as PbResponse;
+use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::Status;
 
-use crate::append::driver::Driver;
-use crate::append::queue::Entry;
-use crate::connection::Client;
+use crate::append::queue::{Entry, Queue};
+use crate::connection::{Client, RETRY, Writer, retry_delay};
 
-/// What became of an append: written, or why not and with what effect.
-pub type Answer = Result<pb::Appended, Refusal>;
+/// The outcome of an append: its offsets, or a refusal with the reason and the effect.
+pub type AppendResult = Result<pb::Appended, Refusal>;
 
-/// Bounds of an [`AppendSession`].
+/// The limits of an [`AppendSession`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Appends without an answer; one more waits. At least 1.
+    /// The maximum number of unacknowledged appends, at least 1. Further appends wait.
     pub in_flight_max: usize,
-    /// Bytes of those; at least one append is always let in.
+    /// The maximum total size of unacknowledged appends. One append is always admitted.
     pub in_flight_bytes_max: u32,
-    /// An append is answered after this time, whatever happens, if the Writer has written no other one of
-    /// the session since. Each that it writes gives this time again to all that it has not refused.
+    /// The time after which an append fails. Each successful append of the session restarts the
+    /// timeout of all appends that have not been refused.
     pub timeout: Duration,
-    /// A call is replaced by a new one, with nothing on its way, after this time. A Writer cuts off
-    /// a connection some time ([`Age::grace`]) after it has told the client to open another; calls
-    /// that are younger than that are never cut off.
+    /// The age at which a call is drained and replaced. A Writer aborts a connection [`Age::grace`]
+    /// after sending `GOAWAY`, so calls that are younger than that are never aborted.
     ///
     /// [`Age::grace`]: pyramid_protocol::net::Age::grace
     pub call_age: Duration,
@@ -63,32 +64,33 @@ impl Default for Options {
             in_flight_max: 256,
             in_flight_bytes_max: 16 << 20,
             timeout: Duration::from_secs(30),
-            // Leaves time for the answers to what is on its way.
+            // This leaves time for the responses to in-flight appends.
             call_age: Age::default().grace / 2,
         }
     }
 }
 
-/// Appends of one caller. Dropped, it leaves what is not answered: that may still be written.
+/// An ordered sequence of appends. Dropping the session abandons its unacknowledged appends, which
+/// may still be written.
 #[derive(Debug)]
 pub struct AppendSession {
     queue: mpsc::Sender<Entry>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     options: Options,
-    // Ends the driver with the session.
+    // Dropping the session aborts the driver task.
     _driver: JoinSet<()>,
 }
 
-/// An append on its way. Dropping it does not take the append back.
+/// An in-flight append. Dropping it does not cancel the append.
 #[derive(Debug)]
 pub struct Pending {
-    answer: oneshot::Receiver<Answer>,
+    result: oneshot::Receiver<AppendResult>,
     has_producer: bool,
 }
 
 impl AppendSession {
-    /// A session that connects at its first append.
+    /// Creates a session that connects on its first append.
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
         let (sender, incoming) = mpsc::channel(options.in_flight_max.max(1));
@@ -96,7 +98,7 @@ impl AppendSession {
         tasks.spawn(Driver::new(client, incoming, &options).run());
         Self {
             queue: sender,
-            places: Arc::new(Semaphore::new(options.in_flight_max.max(1))),
+            slots: Arc::new(Semaphore::new(options.in_flight_max.max(1))),
             bytes: Arc::new(Semaphore::new(
                 usize::try_from(options.in_flight_bytes_max).unwrap_or(Semaphore::MAX_PERMITS),
             )),
@@ -105,63 +107,280 @@ impl AppendSession {
         }
     }
 
-    /// Waits for a place, then sends the append on its way. Calls made one after the other are
-    /// written in that order.
+    /// Waits for capacity and then queues the append. Appends are written in the order of the
+    /// calls.
     ///
     /// # Cancel safety
     ///
-    /// Dropped before it returns, nothing was sent.
+    /// If the future is dropped before it completes, nothing was sent.
     pub async fn append(&self, request: pb::AppendRequest) -> Pending {
-        self.place(request.records.len()).await.append(request)
+        self.reserve(request.records.len()).await.append(request)
     }
 
-    /// Waits for a place for an append of `records_len` bytes.
-    ///
-    /// # Cancel safety
-    ///
-    /// Safe to drop.
-    pub(crate) async fn place(&self, records_len: usize) -> Place<'_> {
+    /// Reserves capacity for an append of `records_len` bytes. This method is cancel safe.
+    pub(crate) async fn reserve(&self, records_len: usize) -> Reservation<'_> {
         let bytes = u32::try_from(records_len.min(APPEND_BYTES_MAX)).unwrap_or(u32::MAX);
         let bytes = bytes.clamp(1, self.options.in_flight_bytes_max.max(1));
-        let place = Arc::clone(&self.places).acquire_owned().await;
+        let slot = Arc::clone(&self.slots).acquire_owned().await;
         let bytes = Arc::clone(&self.bytes).acquire_many_owned(bytes).await;
-        let held = [
-            place.expect("the session's semaphores are never closed"),
+        let permits = [
+            slot.expect("the session's semaphores are never closed"),
             bytes.expect("the session's semaphores are never closed"),
         ];
-        Place { session: self, held }
+        Reservation { session: self, permits }
     }
 }
 
-/// A place for one append.
+/// Reserved capacity for one append.
 #[derive(Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct Reservation<'a> {
     session: &'a AppendSession,
-    held: [tokio::sync::OwnedSemaphorePermit; 2],
+    permits: [tokio::sync::OwnedSemaphorePermit; 2],
 }
 
-impl Place<'_> {
-    /// Sends the append on its way; waits for nothing.
+impl Reservation<'_> {
+    /// Queues the append without waiting.
     pub(crate) fn append(self, request: pb::AppendRequest) -> Pending {
-        let (answer, pending) = oneshot::channel();
+        let (result, pending) = oneshot::channel();
         let has_producer = request.producer.is_some();
         let deadline = Instant::now() + self.session.options.timeout;
-        let entry = Entry::new(request, answer, deadline, self.held);
-        // The queue has as many places as there are permits, so it is full only if the driver is
-        // gone; the entry is dropped then, and its `Pending` says so.
+        let entry = Entry::new(request, result, deadline, self.permits);
+        // The channel has one slot per permit, so sending only fails if the driver has exited. The
+        // entry is then dropped, and its `Pending` reports the error.
         drop(self.session.queue.try_send(entry));
-        Pending { answer: pending, has_producer }
+        Pending { result: pending, has_producer }
     }
 }
 
 impl Future for Pending {
-    type Output = Answer;
+    type Output = AppendResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
-        let answer = ready!(Pin::new(&mut self.answer).poll(cx));
-        Poll::Ready(answer.unwrap_or_else(|_gone| {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AppendResult> {
+        let result = ready!(Pin::new(&mut self.result).poll(cx));
+        Poll::Ready(result.unwrap_or_else(|_gone| {
             let refusal = Refusal::unknown(Reason::Unavailable, "the append session was closed");
             Err(refusal.for_append(self.has_producer))
         }))
     }
+}
+
+/// The number of requests that may be buffered before the connection takes them.
+const OUTGOING_LEN_MAX: usize = 16;
+
+/// The task behind a session. It sends queued appends, dispatches the responses and reconnects
+/// until the session is dropped.
+struct Driver {
+    client: Client,
+    incoming: mpsc::Receiver<Entry>,
+    queue: Queue,
+    timeout: Duration,
+    call_age: Duration,
+}
+
+/// The reason why a call ended.
+enum CallEnd {
+    /// The session was dropped.
+    Finished,
+    /// The call reached its maximum age and has no appends in flight.
+    Aged,
+    /// A refusal may not recur on another connection, and no unacknowledged append was written.
+    Refused(Refusal),
+    /// The connection broke, or a response timed out.
+    Lost(Refusal),
+}
+
+/// The responses received on one call.
+#[derive(Default)]
+struct Received {
+    count: usize,
+    /// Whether any of them was a success.
+    appended: bool,
+}
+
+impl Driver {
+    fn new(client: Client, incoming: mpsc::Receiver<Entry>, options: &Options) -> Self {
+        let Options { timeout, call_age, .. } = *options;
+        Self { client, incoming, queue: Queue::default(), timeout, call_age }
+    }
+
+    async fn run(mut self) {
+        let mut backoff = RETRY;
+        loop {
+            if self.queue.is_empty() {
+                match self.incoming.recv().await {
+                    Some(entry) => self.queue.push(entry),
+                    None => return,
+                }
+                continue;
+            }
+            let writer = self.client.writer();
+            let (outgoing, queued) = mpsc::channel(OUTGOING_LEN_MAX);
+            let requests = Requests::new(queued);
+            let mut responses = Box::pin(call(&writer, requests.clone()));
+            let mut received = Received::default();
+            let end = self.drive_call(outgoing, &mut responses, &mut received).await;
+            // The requests must be closed explicitly. Otherwise the connection keeps sending them
+            // after the response stream is dropped.
+            let taken = requests.close();
+            drop(responses);
+            if received.appended {
+                backoff.reset();
+            }
+            let (refusal, unacknowledged) = match end {
+                CallEnd::Finished => return,
+                CallEnd::Aged => continue,
+                CallEnd::Refused(refusal) => (refusal, 0),
+                CallEnd::Lost(refusal) => (refusal, taken.saturating_sub(received.count)),
+            };
+            writer.failed(&refusal);
+            self.queue.disconnected(unacknowledged, Instant::now(), &refusal);
+            if !self.queue.is_empty() {
+                self.pause(retry_delay(&refusal, &mut backoff, self.client.entropy()), &refusal)
+                    .await;
+            }
+        }
+    }
+
+    /// Sends requests and processes responses until the call has to end.
+    async fn drive_call(
+        &mut self,
+        outgoing: mpsc::Sender<pb::AppendRequest>,
+        responses: &mut (impl Stream<Item = Result<pb::AppendResponse, Status>> + Unpin),
+        received: &mut Received,
+    ) -> CallEnd {
+        let mut refused: Option<Refusal> = None;
+        let (mut open, aged_at) = (true, Instant::now() + self.call_age);
+        loop {
+            if let Some(refusal) = &refused
+                && self.queue.needs_new_connection()
+                && self.queue.sent() == 0
+            {
+                return CallEnd::Refused(refusal.clone());
+            }
+            let is_aged = Instant::now() >= aged_at;
+            if is_aged && self.queue.sent() == 0 {
+                return CallEnd::Aged;
+            }
+            let to_send = self.queue.next_to_send().filter(|_| !is_aged).cloned();
+            let deadline = self.queue.deadline();
+            tokio::select! {
+                biased;
+                result = responses.next() => match result {
+                    Some(Ok(pb::AppendResponse { answer: Some(result) })) => {
+                        let result = match result {
+                            PbResponse::Appended(appended) => Ok(appended),
+                            PbResponse::Refused(refusal) => Err(refusal),
+                        };
+                        if let Err(refusal) = &result && refused.is_none() {
+                            refused = Some(refusal.clone());
+                        }
+                        received.count += 1;
+                        if result.is_ok() {
+                            received.appended = true;
+                            self.queue.extend_deadlines(Instant::now() + self.timeout);
+                        }
+                        if !self.queue.handle_response(result) {
+                            return CallEnd::Lost(unavailable("the Writer sent a response without a request"));
+                        }
+                        if !self.queue.needs_new_connection() {
+                            refused = None;
+                        }
+                    }
+                    Some(Ok(pb::AppendResponse { answer: None })) => {
+                        return CallEnd::Lost(unavailable("the Writer sent an empty response"));
+                    }
+                    Some(Err(status)) => return match Refusal::from_trailer(&status) {
+                        // The Writer acknowledged everything it wrote before it closed the call.
+                        Some(end) if end.effect() == Effect::NoEffect => {
+                            CallEnd::Refused(refused.unwrap_or(end))
+                        }
+                        Some(_) | None => CallEnd::Lost(Refusal::from_status(&status)),
+                    },
+                    None => return CallEnd::Lost(unavailable("the Writer closed the session")),
+                },
+                slot = outgoing.reserve(), if open && to_send.is_some() => {
+                    match (slot, to_send) {
+                        (Ok(slot), Some(request)) => {
+                            slot.send(request);
+                            self.queue.mark_sent();
+                        }
+                        // The call has ended. The response stream will report why.
+                        _ => open = false,
+                    }
+                }
+                entry = self.incoming.recv() => match entry {
+                    Some(entry) => self.queue.push(entry),
+                    // The session was dropped.
+                    None => return CallEnd::Finished,
+                },
+                () = sleep_until(aged_at), if !is_aged => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    return CallEnd::Lost(unavailable("the Writer did not respond in time"));
+                }
+            }
+        }
+    }
+
+    /// Backs off while still queueing new appends, then fails the expired ones with the reason for
+    /// the backoff.
+    async fn pause(&mut self, pause: Duration, cause: &Refusal) {
+        let until = Instant::now() + pause;
+        while let Ok(Some(entry)) = timeout_at(until, self.incoming.recv()).await {
+            self.queue.push(entry);
+        }
+        sleep(until.saturating_duration_since(Instant::now())).await;
+        self.queue.disconnected(0, Instant::now(), cause);
+    }
+}
+
+/// The request stream of one call. The connection pulls from it whenever it has capacity, even
+/// after the response stream is dropped, until [`Requests::close`] is called.
+#[derive(Clone)]
+struct Requests(Arc<Mutex<Outgoing>>);
+
+struct Outgoing {
+    /// The buffered requests, or `None` after closing.
+    queued: Option<mpsc::Receiver<pb::AppendRequest>>,
+    /// The number of requests that the connection has taken. Any of them may reach the Writer.
+    taken: usize,
+}
+
+impl Requests {
+    fn new(queued: mpsc::Receiver<pb::AppendRequest>) -> Self {
+        Self(Arc::new(Mutex::new(Outgoing { queued: Some(queued), taken: 0 })))
+    }
+
+    /// Discards the buffered requests and returns the number that the connection has taken.
+    fn close(&self) -> usize {
+        let mut outgoing = self.0.lock();
+        outgoing.queued = None;
+        outgoing.taken
+    }
+}
+
+impl Stream for Requests {
+    type Item = pb::AppendRequest;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut outgoing = self.0.lock();
+        let Some(queued) = &mut outgoing.queued else { return Poll::Ready(None) };
+        let request = ready!(queued.poll_recv(cx));
+        outgoing.taken += usize::from(request.is_some());
+        Poll::Ready(request)
+    }
+}
+
+/// Starts an `Append` call and returns its responses. If connecting fails, no requests are taken.
+fn call(
+    writer: &Writer,
+    requests: Requests,
+) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + use<> {
+    let mut calls = writer.calls();
+    async move { calls.append(requests).await }
+        .map_ok(tonic::Response::into_inner)
+        .try_flatten_stream()
+}
+
+fn unavailable(message: &str) -> Refusal {
+    Refusal::unknown(Reason::Unavailable, message)
 }

@@ -1,24 +1,22 @@
-//! A bound on the bytes of records that several readers hold together, fair to those that hold
-//! little.
+//! A memory limit shared by several readers, with fairness for those that hold little.
 //!
-//! All parts of a budget share one pool. A reader that stands still, because nobody takes what it
-//! has read, holds bytes of the pool and must not starve the others: each part has a reserve of its
-//! own, from which only a reader that holds nothing may take. So a part whose readers all stand
-//! still does not stop another one, and within a part it takes many readers that stand still to
-//! stop one that does not.
+//! All partitions of a budget share one pool. A reader whose consumer has stalled keeps its bytes,
+//! and must not starve the others. Each partition therefore has its own reserve, which only readers
+//! that hold nothing may use. A stalled partition cannot block another one, and within a partition
+//! it takes many stalled readers to block an active one.
 //!
-//! A chunk is opened a few frames ahead of its reader. Those are not counted one by one; instead
-//! only a few chunks of a part are open at once.
+//! Chunks are decoded a few frames ahead of their reader. These frames are not counted; instead,
+//! the number of open chunks per partition is limited.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// Chunks that are open at once in a part that was not told otherwise.
+/// The default number of concurrently open chunks.
 const CHUNKS_MAX: usize = 4;
 
-/// So many bytes may be held at once. Cheap to clone; clones share the bound.
+/// A limit on buffered bytes. Clones are cheap and share the limit.
 #[derive(Clone, Debug)]
 pub struct ByteBudget {
     pool: Pool,
@@ -33,29 +31,29 @@ struct Pool {
     max: u32,
 }
 
-/// What one reader holds of a budget.
+/// One reader's account in a [`ByteBudget`].
 #[derive(Debug)]
 pub struct Share {
     budget: ByteBudget,
-    own: Arc<Own>,
+    usage: Arc<Usage>,
 }
 
 #[derive(Debug, Default)]
-struct Own {
+struct Usage {
     bytes: AtomicUsize,
-    /// Told when `bytes` becomes 0.
+    /// Notified when `bytes` drops to 0.
     emptied: Notify,
 }
 
-/// Bytes that are held; dropped, they are free again.
+/// Bytes reserved from a budget. Dropping the permit releases them.
 #[derive(Debug)]
-pub struct Held {
+pub struct BytePermit {
     permit: OwnedSemaphorePermit,
     bytes: usize,
-    own: Arc<Own>,
+    usage: Arc<Usage>,
 }
 
-/// An open chunk.
+/// A permit for one open chunk.
 #[derive(Debug)]
 pub(crate) struct OpenChunk {
     _permit: OwnedSemaphorePermit,
@@ -68,7 +66,7 @@ impl Pool {
     }
 
     async fn take(&self, bytes: usize) -> OwnedSemaphorePermit {
-        // More than all counts as all, so that one large item is never stuck.
+        // Cap the request at the pool size, so that an oversized item cannot block forever.
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.max);
         let permit = Arc::clone(&self.free).acquire_many_owned(bytes).await;
         permit.expect("a budget's semaphores are never closed")
@@ -76,7 +74,7 @@ impl Pool {
 }
 
 impl ByteBudget {
-    /// A budget of `bytes`, in one part without a reserve.
+    /// Creates a budget of `bytes` with a single partition and no reserve.
     #[must_use]
     pub fn new(bytes: u32) -> Self {
         let pool = Pool::new(bytes);
@@ -84,8 +82,8 @@ impl ByteBudget {
         Self { reserve: pool.clone(), pool, chunks, chunks_max: CHUNKS_MAX }
     }
 
-    /// A part of this budget with `reserve_bytes` on top for readers that hold nothing, in which at
-    /// most `chunks_max` chunks are open at once. Both are at least 1.
+    /// Creates a partition with an additional `reserve_bytes` for readers that hold nothing, and at
+    /// most `chunks_max` open chunks. Both values are raised to at least 1.
     #[must_use]
     pub fn part(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
         let chunks_max = chunks_max.max(1);
@@ -97,33 +95,33 @@ impl ByteBudget {
         }
     }
 
-    /// The share of one reader, which holds nothing yet.
+    /// Creates an empty account for one reader.
     #[must_use]
     pub fn share(&self) -> Share {
-        Share { budget: self.clone(), own: Arc::default() }
+        Share { budget: self.clone(), usage: Arc::default() }
     }
 
-    /// There is plenty in the pool.
+    /// Returns whether at least half of the pool is free.
     #[must_use]
     pub fn is_half_free(&self) -> bool {
         self.free() >= usize::try_from(self.pool.max / 2).unwrap_or(usize::MAX)
     }
 
-    /// What is left in the pool. Unit: bytes.
+    /// Returns the number of free bytes in the pool.
     #[must_use]
     pub fn free(&self) -> usize {
         self.pool.free.available_permits()
     }
 
-    /// Waits until one more chunk may be open.
+    /// Waits for a permit to open a chunk.
     pub(crate) async fn open_chunk(&self) -> OpenChunk {
         let permit = Arc::clone(&self.chunks).acquire_owned().await;
         OpenChunk { _permit: permit.expect("a budget's semaphores are never closed") }
     }
 
-    /// The same for a chunk that nobody waits for yet: only while more than half of the places are
-    /// free, so that it takes none from a reader that has no chunk.
-    pub(crate) fn open_chunk_ahead(&self) -> Option<OpenChunk> {
+    /// Returns a permit to prefetch a chunk, but only while more than half of the permits are free,
+    /// so that prefetching never starves a reader without a chunk.
+    pub(crate) fn try_prefetch_chunk(&self) -> Option<OpenChunk> {
         if self.chunks.available_permits() * 2 <= self.chunks_max {
             return None;
         }
@@ -133,50 +131,50 @@ impl ByteBudget {
 }
 
 impl Share {
-    /// Waits until `bytes` are free.
+    /// Waits until `bytes` are free and reserves them.
     ///
     /// # Panics
     ///
-    /// Never: nothing closes a budget.
-    pub async fn hold(&self, bytes: usize) -> Held {
+    /// Does not panic, because a budget is never closed.
+    pub async fn hold(&self, bytes: usize) -> BytePermit {
         let ByteBudget { pool, reserve, .. } = &self.budget;
         loop {
-            // Made before the look at `bytes`, so that no emptying is missed.
-            let emptied = self.own.emptied.notified();
-            let holds_nothing = self.own.bytes.load(Ordering::Acquire) == 0;
+            // Register before loading `bytes`, so that no notification is missed.
+            let emptied = self.usage.emptied.notified();
+            let holds_nothing = self.usage.bytes.load(Ordering::Acquire) == 0;
             let permit = tokio::select! {
                 biased;
                 permit = pool.take(bytes) => permit,
                 permit = reserve.take(bytes), if holds_nothing => permit,
                 () = emptied, if !holds_nothing => continue,
             };
-            self.own.bytes.fetch_add(bytes, Ordering::AcqRel);
-            return Held { permit, bytes, own: Arc::clone(&self.own) };
+            self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
+            return BytePermit { permit, bytes, usage: Arc::clone(&self.usage) };
         }
     }
 }
 
-impl Held {
-    /// Takes `bytes` of these apart; all of them if there are less.
+impl BytePermit {
+    /// Splits off a permit for up to `bytes`.
     ///
     /// # Panics
     ///
-    /// Never: no more is split off than there is.
+    /// Does not panic, because the amount is capped at what is held.
     #[must_use]
     pub fn split(&mut self, bytes: usize) -> Self {
         let permits = bytes.min(self.permit.num_permits());
-        let permit = self.permit.split(permits).expect("no more than there are");
+        let permit = self.permit.split(permits).expect("the amount is capped above");
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        Self { permit, bytes, own: Arc::clone(&self.own) }
+        Self { permit, bytes, usage: Arc::clone(&self.usage) }
     }
 }
 
-impl Drop for Held {
+impl Drop for BytePermit {
     fn drop(&mut self) {
-        let before = self.own.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
+        let before = self.usage.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
         if before == self.bytes && self.bytes > 0 {
-            self.own.emptied.notify_waiters();
+            self.usage.emptied.notify_waiters();
         }
     }
 }
@@ -187,12 +185,12 @@ mod tests {
 
     use super::*;
 
-    fn now(share: &Share, bytes: usize) -> Option<Held> {
+    fn now(share: &Share, bytes: usize) -> Option<BytePermit> {
         share.hold(bytes).now_or_never()
     }
 
     #[tokio::test]
-    async fn no_more_than_the_budget_is_held() {
+    async fn budget_is_never_exceeded() {
         let budget = ByteBudget::new(10);
         let (first, second) = (budget.share(), budget.share());
         let held = first.hold(6).await;
@@ -204,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_item_above_the_budget_takes_all_of_it() {
+    async fn oversized_item_takes_the_whole_budget() {
         let budget = ByteBudget::new(10);
         let held = budget.share().hold(11).await;
         assert_eq!(budget.free(), 0);
@@ -213,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_is_given_back_alone() {
+    async fn split_permit_is_released_separately() {
         let budget = ByteBudget::new(10);
         let mut held = budget.share().hold(6).await;
         drop(held.split(2));
@@ -223,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_holds_nothing_may_take_from_the_reserve() {
+    async fn only_empty_readers_may_use_the_reserve() {
         let budget = ByteBudget::new(10);
         let part = budget.part(5, 1);
         let (greedy, modest) = (part.share(), part.share());
@@ -231,15 +229,15 @@ mod tests {
         assert!(now(&greedy, 1).is_none());
         let held = now(&modest, 3);
         assert!(held.is_some());
-        assert!(now(&modest, 1).is_none(), "it holds something now");
-        assert!(now(&part.share(), 3).is_none(), "the reserve has its bound too");
-        assert!(now(&budget.part(5, 1).share(), 3).is_some(), "another part has its own");
+        assert!(now(&modest, 1).is_none(), "the reader already holds bytes");
+        assert!(now(&part.share(), 3).is_none(), "the reserve is limited too");
+        assert!(now(&budget.part(5, 1).share(), 3).is_some(), "each partition has a reserve");
         drop(held);
         assert!(now(&modest, 5).is_some());
     }
 
     #[tokio::test]
-    async fn a_reader_that_waits_takes_from_the_reserve_as_soon_as_it_holds_nothing() {
+    async fn waiting_reader_uses_the_reserve_once_empty() {
         let budget = ByteBudget::new(10);
         let part = budget.part(5, 1);
         let (greedy, modest) = (part.share(), part.share());
@@ -252,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn few_chunks_are_open_at_once() {
+    async fn open_chunks_are_limited() {
         let part = ByteBudget::new(10).part(5, 1);
         let open = part.open_chunk().await;
         assert!(part.open_chunk().now_or_never().is_none());
@@ -261,11 +259,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chunks_are_opened_ahead_while_more_than_half_of_the_places_are_free() {
+    async fn prefetch_uses_at_most_half_of_the_permits() {
         let part = ByteBudget::new(10).part(5, 4);
-        let open: Vec<_> = std::iter::from_fn(|| part.open_chunk_ahead()).collect();
+        let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk()).collect();
         assert_eq!(open.len(), 2);
         assert!(part.open_chunk().now_or_never().is_some());
-        assert!(ByteBudget::new(10).part(5, 1).open_chunk_ahead().is_some());
+        assert!(ByteBudget::new(10).part(5, 1).try_prefetch_chunk().is_some());
     }
 }

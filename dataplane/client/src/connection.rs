@@ -1,46 +1,45 @@
-//! [`Client`]: which replica leads, and calls that are retried until they are answered.
+//! [`Client`]: leader discovery and retries for unary calls.
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::net::{self, Connect};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_protocol::{Backoff, Entropy, SystemEntropy};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use pyramid_protocol::Backoff;
-
-/// First and longest wait before a lost Writer is tried again.
+/// The backoff for reconnecting to a Writer.
 pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
-/// How long a unary call is retried, unless said otherwise.
+/// The default time for which a unary call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// One attempt of a unary call; a replica that hangs must not use up the whole time.
+/// The timeout for one attempt, so that a hung replica does not use up the whole call timeout.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Channels that are kept. Leaders that were named in answers count too.
+/// The maximum number of cached channels, including those to leaders learned from redirects.
 const CHANNELS_MAX: usize = 16;
 
-/// What a [`Client`] is made from.
+/// The configuration of a [`Client`].
 #[derive(Clone)]
 pub struct Options {
-    /// `host:port` of replicas, at least one; tried in turn until one leads.
+    /// The `host:port` of at least one replica. They are tried in turn until the leader is found.
     pub addresses: Vec<String>,
-    /// Opens connections.
+    /// The transport, for example plain TCP or TLS.
     pub connect: Arc<dyn Connect>,
-    /// Jitter of retries.
+    /// The random source for retry jitter.
     pub entropy: Arc<dyn Entropy>,
     /// How long a unary call is retried.
     pub call_timeout: Duration,
 }
 
 impl Options {
-    /// Plain TCP to these addresses.
+    /// Returns options for plain TCP connections to these addresses.
     #[must_use]
     pub fn tcp(addresses: Vec<String>) -> Self {
         Self {
@@ -58,30 +57,30 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Why a call did not do what was asked.
+/// The error from a call to the Writer.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The addresses cannot be used. Change them.
-    #[error("{address:?} is not an address; give host:port of at least one Writer replica")]
+    /// The configured addresses are invalid.
+    #[error("invalid address {address:?}; specify host:port of at least one Writer replica")]
     Address {
-        /// The first one that is wrong; empty if there is none.
+        /// The first invalid address, or empty if the list is empty.
         address: String,
     },
-    /// The Writer said no. The refusal says whether and when to ask again.
+    /// The Writer refused the call. The refusal indicates whether and when to retry.
     #[error("{}", .0.message)]
     Refused(Box<Refusal>),
-    /// No replica answered in time. Try again later; a call with an effect may have had it.
-    #[error("no answer from the Writer at {address}: {}", .last.message)]
+    /// No replica responded in time. Retry later. The call may have taken effect.
+    #[error("no response from the Writer at {address}: {}", .last.message)]
     NoAnswer {
-        /// The replica that was asked last.
+        /// The replica that was tried last.
         address: String,
-        /// What it, or the network, said.
+        /// The last error from that replica or the network.
         last: Box<Refusal>,
     },
 }
 
 impl Error {
-    /// The refusal inside.
+    /// Converts the error into a refusal.
     #[must_use]
     pub fn into_refusal(self) -> Refusal {
         match self {
@@ -91,7 +90,7 @@ impl Error {
     }
 }
 
-/// The Writer, as its callers see it. Cheap to clone; clones share connections.
+/// A client for a Writer. Clones are cheap and share connections.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -102,14 +101,14 @@ struct Shared {
     target: Mutex<Target>,
 }
 
-/// Which replica is asked now.
+/// The replica that calls are currently sent to.
 struct Target {
-    /// `host:port` of the replicas that are tried in turn.
+    /// The `host:port` of the replicas to try in turn.
     addresses: Vec<String>,
     address: String,
-    /// Rises whenever another replica is chosen.
+    /// A counter that increases whenever the target changes.
     generation: u64,
-    /// Which of the addresses is tried after this one.
+    /// The index of the next address to try.
     next: usize,
     channels: HashMap<String, Channel>,
 }
@@ -120,7 +119,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// One replica, to make a call on, and to be told how it went.
+/// A handle for calling one replica and reporting its failures.
 #[derive(Clone, Debug)]
 pub struct Writer {
     client: Client,
@@ -130,11 +129,11 @@ pub struct Writer {
 }
 
 impl Client {
-    /// A client that connects at its first call.
+    /// Creates a client that connects on its first call.
     ///
     /// # Errors
     ///
-    /// [`Error::Address`].
+    /// Returns [`Error::Address`] if an address is invalid or none is given.
     pub fn new(options: Options) -> Result<Self, Error> {
         let addresses = options.addresses.clone();
         let channels = channels(&options.connect, &addresses)?;
@@ -143,12 +142,12 @@ impl Client {
         Ok(Self { shared: Arc::new(Shared { options, target }) })
     }
 
-    /// Tries replicas at these addresses from now on. A replica that answers and is still among them
-    /// is asked further on; calls under way are left alone.
+    /// Replaces the replica addresses. The current replica remains the target if it is still
+    /// listed. Calls in flight are not affected.
     ///
     /// # Errors
     ///
-    /// [`Error::Address`]; nothing has changed then.
+    /// Returns [`Error::Address`] and leaves the client unchanged if the addresses are invalid.
     pub fn set_addresses(&self, addresses: Vec<String>) -> Result<(), Error> {
         let mut channels = channels(&self.shared.options.connect, &addresses)?;
         let mut target = self.target();
@@ -167,11 +166,11 @@ impl Client {
         Ok(())
     }
 
-    /// The replica that is asked now.
+    /// Returns a handle for the current target replica.
     ///
     /// # Panics
     ///
-    /// Never: the target always has a channel.
+    /// Does not panic, because the target always has a channel.
     #[must_use]
     pub fn writer(&self) -> Writer {
         let target = self.target();
@@ -187,88 +186,70 @@ impl Client {
         }
     }
 
-    /// Jitter of retries.
+    /// Returns the random source for retry jitter.
     #[must_use]
     pub fn entropy(&self) -> &dyn Entropy {
         &*self.shared.options.entropy
     }
 
-    /// One stream, as its leader knows it.
+    /// Returns the leader's view of a stream.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn get_stream(&self, request: pb::GetStreamRequest) -> Result<pb::StreamInfo, Error> {
-        self.call(|mut calls| {
-            let request = request.clone();
-            async move { calls.get_stream(request).await }
-        })
-        .await
+        self.call(request, |mut grpc, request| async move { grpc.get_stream(request).await }).await
     }
 
-    /// Streams in the order of their names.
+    /// Lists streams, ordered by name.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn list_streams(
         &self,
         request: pb::ListStreamsRequest,
     ) -> Result<pb::ListStreamsResponse, Error> {
-        self.call(|mut calls| {
-            let request = request.clone();
-            async move { calls.list_streams(request).await }
-        })
-        .await
+        self.call(request, |mut grpc, request| async move { grpc.list_streams(request).await })
+            .await
     }
 
-    /// Makes or takes over a producer. Asked again after a lost answer, it takes over what it has
-    /// just made.
+    /// Creates or takes over a producer. A retry after a lost response takes over the producer that
+    /// the first attempt created.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn init_producer(
         &self,
         request: pb::InitProducerRequest,
     ) -> Result<pb::InitProducerResponse, Error> {
-        self.call(|mut calls| {
-            let request = request.clone();
-            async move { calls.init_producer(request).await }
-        })
-        .await
+        self.call(request, |mut grpc, request| async move { grpc.init_producer(request).await })
+            .await
     }
 
-    /// Moves the first offset up. Needs the right `manage`.
+    /// Advances the first offset of a stream. Requires the `manage` permission.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn trim(&self, request: pb::TrimRequest) -> Result<pb::TrimResponse, Error> {
-        self.call(|mut calls| {
-            let request = request.clone();
-            async move { calls.trim(request).await }
-        })
-        .await
+        self.call(request, |mut grpc, request| async move { grpc.trim(request).await }).await
     }
 
-    /// Cuts the unsealed records into a chunk now. Needs the right `manage`.
+    /// Seals the unsealed records into a chunk immediately. Requires the `manage` permission.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn seal(&self, request: pb::SealRequest) -> Result<pb::SealResponse, Error> {
-        self.call(|mut calls| {
-            let request = request.clone();
-            async move { calls.seal(request).await }
-        })
-        .await
+        self.call(request, |mut grpc, request| async move { grpc.seal(request).await }).await
     }
 
-    /// Calls until there is an answer that would not change by asking again, or no time left.
-    async fn call<T, F, Fut>(&self, attempt: F) -> Result<T, Error>
+    /// Retries a call until it succeeds, fails permanently or times out.
+    async fn call<R: Clone, T, F, Fut>(&self, request: R, attempt: F) -> Result<T, Error>
     where
-        F: Fn(WriterClient<Channel>) -> Fut,
+        F: Fn(WriterClient<Channel>, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + self.shared.options.call_timeout;
@@ -276,16 +257,17 @@ impl Client {
         loop {
             let writer = self.writer();
             let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-            let refusal = match timeout_at(attempt_deadline, attempt(writer.calls())).await {
+            let response = attempt(writer.calls(), request.clone());
+            let refusal = match timeout_at(attempt_deadline, response).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => Refusal::from_status(&status),
-                Err(_elapsed) => Refusal::unknown(Reason::Unavailable, "no answer in time"),
+                Err(_elapsed) => Refusal::unknown(Reason::Unavailable, "request timed out"),
             };
             writer.failed(&refusal);
             if !refusal.retry {
                 return Err(Error::Refused(Box::new(refusal)));
             }
-            let retry_at = Instant::now() + wait(&refusal, &mut backoff, self.entropy());
+            let retry_at = Instant::now() + retry_delay(&refusal, &mut backoff, self.entropy());
             if retry_at >= deadline {
                 return Err(Error::NoAnswer { address: writer.address, last: Box::new(refusal) });
             }
@@ -294,17 +276,17 @@ impl Client {
     }
 
     fn target(&self) -> MutexGuard<'_, Target> {
-        self.shared.target.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.target.lock()
     }
 
-    /// Asks another replica from now on, if that is still the one that failed.
-    fn leave(&self, generation: u64, refusal: &Refusal) {
+    /// Switches to another replica, unless the target has already changed since the failed call.
+    fn switch_replica(&self, generation: u64, refusal: &Refusal) {
         let options = &self.shared.options;
         let mut target = self.target();
         if target.generation != generation {
             return;
         }
-        let named = match (&refusal.detail, refusal.reason()) {
+        let leader = match (&refusal.detail, refusal.reason()) {
             (Some(Detail::LeaderAddress(address)), Reason::NotLeader) if !address.is_empty() => {
                 net::channel(Arc::clone(&options.connect), address)
                     .ok()
@@ -312,7 +294,7 @@ impl Client {
             }
             _ => None,
         };
-        if let Some((address, channel)) = named {
+        if let Some((address, channel)) = leader {
             if target.channels.len() >= CHANNELS_MAX {
                 let Target { channels, addresses, .. } = &mut *target;
                 channels.retain(|kept, _| addresses.contains(kept));
@@ -330,7 +312,7 @@ impl Client {
     }
 }
 
-/// A channel to each address; at least one.
+/// Creates a channel for each address. The list must not be empty.
 fn channels(
     connect: &Arc<dyn Connect>,
     addresses: &[String],
@@ -346,32 +328,36 @@ fn channels(
 }
 
 impl Writer {
-    /// To make calls with.
+    /// Returns the gRPC client for this replica.
     #[must_use]
     pub fn calls(&self) -> WriterClient<Channel> {
         self.calls.clone()
     }
 
-    /// `host:port`.
+    /// Returns the replica's `host:port`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Tells that a call was refused; another replica is asked next if this one cannot serve.
+    /// Reports a refusal. If this replica cannot serve calls, the client switches to another one.
     pub fn failed(&self, refusal: &Refusal) {
         if refusal.reason() == Reason::NotLeader || refusal.reason() == Reason::Unavailable {
-            self.client.leave(self.generation, refusal);
+            self.client.switch_replica(self.generation, refusal);
         }
     }
 }
 
-/// How long to wait after a refusal: as it advises, else as the backoff says.
-pub(crate) fn wait(refusal: &Refusal, backoff: &mut Backoff, entropy: &dyn Entropy) -> Duration {
+/// Returns the delay before a retry: the backoff, or the Writer's suggestion if that is longer.
+pub(crate) fn retry_delay(
+    refusal: &Refusal,
+    backoff: &mut Backoff,
+    entropy: &dyn Entropy,
+) -> Duration {
     let advised = Duration::from_millis(refusal.retry_after_ms.into());
-    // A leader that was named is asked at once, unless replicas send us in a circle.
-    let at_once = matches!(&refusal.detail, Some(Detail::LeaderAddress(address)) if !address.is_empty())
+    // Follow the first redirect immediately. Later ones back off, in case of a redirect loop.
+    let is_first_redirect = matches!(&refusal.detail, Some(Detail::LeaderAddress(address)) if !address.is_empty())
         && backoff.failures() == 0;
     let own = backoff.next_jittered(entropy);
-    if at_once { Duration::ZERO } else { own.max(advised) }
+    if is_first_redirect { Duration::ZERO } else { own.max(advised) }
 }

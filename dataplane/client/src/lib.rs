@@ -1,14 +1,66 @@
-//! Append sessions, producers and reads for Rust users of Pyramid.
+//! The Rust client for Pyramid: append sessions, producers and readers.
 //!
-//! A [`Client`] knows addresses of a Writer's replicas and finds the leader among them. Unary calls
-//! are retried until a deadline. An [`AppendSession`] keeps several appends on their way; a
-//! [`Producer`] numbers them, so that the session may send them again over new connections until
-//! they are answered, and each is written once. A [`Reader`] asks the Writer for the places of
-//! shipped chunks, reads those itself, goes on with live batches, and proves on the way that no
-//! record is missing and none comes twice.
+//! A [`Client`] finds the leader among a Writer's replicas and retries unary calls until a
+//! deadline. An [`AppendSession`] pipelines appends. A [`Producer`] adds sequence numbers, so that
+//! appends can be resent after a reconnect and are still written exactly once. A [`Reader`] fetches
+//! shipped chunks directly from the object store, continues with live batches from the Writer, and
+//! verifies that no record is missing or duplicated.
 //!
-//! Absent on purpose: a hidden retry of an append without a producer (its effect is reported as
-//! unknown), and a reset of a position (a reader that cannot go on says why and ends).
+//! Two things are deliberately absent. An append without a producer is never silently retried if it
+//! may have been written; its effect is reported as unknown. A reader never resets its position; if
+//! it cannot continue, it returns an error.
+//!
+//! # Examples
+//!
+//! Append a record exactly once and read the stream back. This needs a running Writer that accepts
+//! plaintext connections and has a stream named `orders`.
+//!
+//! ```no_run
+//! use futures::StreamExt;
+//! use pyramid_client::producer::Resume;
+//! use pyramid_client::{Client, Producer, Reader, append, connection, read};
+//! use pyramid_protocol::{Offset, Records, StreamName, pb::v1::Record};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::new(connection::Options::tcp(vec!["127.0.0.1:7400".to_owned()]))?;
+//! let stream: StreamName = "orders".parse()?;
+//!
+//! let options = append::Options::default();
+//! let mut producer = Producer::open(&client, stream.clone(), "shop", Resume::New, options).await?;
+//! let records = Records::encode(&[Record { value: "order 1".into(), headers: vec![] }])?;
+//! // The first await queues the append. The second waits until it is durable.
+//! let appended = producer.append(&records).await.await.map_err(|refusal| refusal.message)?;
+//! println!("appended at {:?}", appended.first_offset);
+//!
+//! let options = read::Options::new(stream, read::Start::Offset(Offset::START));
+//! let mut reader = Reader::new(client, options);
+//! while let Some(item) = reader.next().await {
+//!     let read::Item::Batches(item) = item? else { continue };
+//!     for batch in &item.batches {
+//!         for record in batch.iter() {
+//!             let (offset, record) = record?;
+//!             println!("{offset}: {:?}", record.value);
+//!         }
+//!     }
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Readers that share a [`ByteBudget`] stay within one memory limit:
+//!
+//! ```
+//! use pyramid_client::{ByteBudget, read};
+//!
+//! let budget = ByteBudget::new(8 << 20);
+//! let options = read::Options {
+//!     follow: true,
+//!     budget: budget.clone(),
+//!     ..read::Options::new("orders".parse()?, read::Start::LastRecords(10))
+//! };
+//! assert_eq!(options.budget.free(), 8 << 20);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 pub mod append;
 pub mod budget;

@@ -1,4 +1,4 @@
-//! [`Producer`]: each append is written once, whatever happens to connections and leaders.
+//! [`Producer`]: exactly-once appends across reconnects and leader changes.
 
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Records, StreamName};
@@ -6,12 +6,12 @@ use pyramid_protocol::{Records, StreamName};
 use crate::append::{self, AppendSession, Pending};
 use crate::connection::{Client, Error};
 
-/// Numbers the appends of one name to one stream.
+/// Assigns sequence numbers to the appends of one producer name on one stream.
 ///
-/// Up to as many appends as the Writer remembers are on their way at once; they are sent again
-/// until they are answered, with the same sequences. After an answer that is not a success every
-/// later append is refused: make a new producer with [`Resume::From`] the first sequence that is
-/// not known to be written.
+/// The producer keeps as many appends in flight as the Writer can deduplicate, and resends them
+/// with the same sequence numbers until they complete. After a failed append, all later ones are
+/// refused. To continue, open a new producer with [`Resume::From`] and the first sequence number
+/// that is not known to be written.
 #[derive(Debug)]
 pub struct Producer {
     session: AppendSession,
@@ -22,25 +22,24 @@ pub struct Producer {
     written_crc32c: Option<u32>,
 }
 
-/// Whether this name was ever used.
+/// Whether a producer name has been used before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resume {
-    /// Nothing was ever sent under this name: an unknown name begins at 0.
+    /// Nothing has been sent under this name. An unknown name starts at sequence 0.
     New,
-    /// This sequence is the first one not known to be written. An unknown name is refused, because
-    /// the Writer has forgotten what was written.
+    /// Resumes at the first sequence number that is not known to be written. An unknown name is
+    /// refused, because the Writer no longer knows what was written.
     From(u64),
 }
 
 impl Producer {
-    /// Makes or takes over the producer of this name; an older one of the name is fenced.
+    /// Creates or takes over the producer with this name, fencing any previous instance.
     ///
-    /// Returns the sequence too that the Writer expects next: records of earlier appends below it
-    /// are written.
+    /// All records below [`Producer::next_sequence`] have already been written.
     ///
     /// # Errors
     ///
-    /// `UNKNOWN_PRODUCER`, `TOO_MANY_PRODUCERS`, `NOT_FOUND`, or no answer.
+    /// Fails with `UNKNOWN_PRODUCER`, `TOO_MANY_PRODUCERS` or `NOT_FOUND`, or on a timeout.
     pub async fn open(
         client: &Client,
         stream: StreamName,
@@ -67,29 +66,30 @@ impl Producer {
         Ok(Self { session, stream, id, epoch, next_sequence, written_crc32c })
     }
 
-    /// The sequence of the next append. Unit: records of this producer.
+    /// Returns the sequence number of the next append, counted in records.
     #[must_use]
     pub fn next_sequence(&self) -> u64 {
         self.next_sequence
     }
 
-    /// CRC-32C over all records that this name had written when it was opened, encoded, one behind the
-    /// other. `None` if the Writer does not know it.
+    /// Returns the CRC-32C of all encoded records that this name had written when it was opened, or
+    /// `None` if the Writer does not know it.
     #[must_use]
     pub fn written_crc32c(&self) -> Option<u32> {
         self.written_crc32c
     }
 
-    /// Waits for a place, then sends the append on its way.
+    /// Waits for capacity and then queues the append.
     ///
     /// # Cancel safety
     ///
-    /// Dropped before it returns, nothing was sent and no sequence is used.
+    /// If the future is dropped before it completes, nothing was sent and no sequence number was
+    /// used.
     pub async fn append(&mut self, records: &Records) -> Pending {
-        let place = self.session.place(records.bytes().len()).await;
+        let slot = self.session.reserve(records.bytes().len()).await;
         let sequence = self.next_sequence;
         self.next_sequence += u64::from(records.count());
-        place.append(pb::AppendRequest {
+        slot.append(pb::AppendRequest {
             stream: self.stream.to_string(),
             stream_id: None,
             records: records.bytes().clone(),

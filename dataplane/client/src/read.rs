@@ -1,74 +1,78 @@
-//! [`Reader`]: one stream in order, from chunks in the object store and live from the Writer.
+//! [`Reader`]: reads a stream in order, from chunks in the object store and live from the Writer.
 //!
-//! The Writer tells where shipped chunks lie; the reader fetches, checks and opens them itself and
-//! goes on with what the Writer sends live. Each item must begin where the one before ended, so the
-//! way from a chunk to live records has no gap and no record twice, and so has a reconnect, which
-//! asks for the offset that was reached, in the stream and epoch in which it was reached.
+//! The Writer sends the locations of shipped chunks. The reader fetches, verifies and decrypts them
+//! itself, then continues with live batches. Each item must start where the previous one ended, so
+//! the switch from chunks to live records has no gaps or duplicates. The same holds for a
+//! reconnect, which resumes at the last offset in the same stream id and epoch.
 
-mod chunk;
 mod progress;
-mod session;
 
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::Stream;
-use pyramid_protocol::pb::v1::Refusal;
-use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
-use pyramid_storage::Fetcher;
+use futures::{FutureExt, Stream};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::read_response::Item as PbItem;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::{Backoff, Batch, Offset, Position, StreamId, StreamName, batch};
+use pyramid_storage::chunk::{self, ReadError};
+use pyramid_storage::{ChunkReader, Fetcher, object_store};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Streaming;
 
-use crate::budget::{ByteBudget, Held};
-use crate::connection::Client;
-use crate::read::session::Session;
+use crate::budget::{ByteBudget, BytePermit, OpenChunk, Share};
+use crate::connection::{Client, RETRY, Writer, retry_delay};
+use crate::read::progress::{Admitted, Progress, Violation};
 
-/// Where a read begins.
+/// Where a read starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// At this offset.
+    /// Starts at this offset.
     Offset(Offset),
-    /// At the first batch appended at or after this log time. Unit: milliseconds since 1970 UTC.
+    /// Starts at the first batch appended at or after this log time (Unix milliseconds).
     TimeMs(u64),
-    /// This many records before the end, or at the first one.
+    /// Starts this many records before the end, or at the first record if there are fewer.
     LastRecords(u64),
 }
 
-/// What is read, and how.
+/// The configuration of a [`Reader`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Which stream.
+    /// The stream to read.
     pub stream: StreamName,
-    /// Ends with `STREAM_RECREATED` if the name belongs to another stream.
+    /// If set, the read fails with `STREAM_RECREATED` unless the stream has this id.
     pub stream_id: Option<StreamId>,
-    /// The epoch of the start; ends with `EPOCH_CHANGED` above its safe offset.
+    /// The epoch of the start offset. Above its safe offset, the read fails with `EPOCH_CHANGED`.
     pub epoch: Option<u32>,
-    /// Where to begin.
+    /// Where to start.
     pub start: Start,
-    /// Stay, and read what is appended.
+    /// Whether to keep reading newly appended records after catching up.
     pub follow: bool,
-    /// At least one batch, then whole batches up to these. 0: no limit.
+    /// The record limit, or 0 for none. The reader returns at least one batch, then whole batches
+    /// up to the limit.
     pub max_records: u64,
-    /// Unit: bytes of encoded batches.
+    /// The same kind of limit in bytes of encoded batches.
     pub max_bytes: u64,
-    /// Wait until the Writer's replica has applied that far.
+    /// Waits until the replica has applied the stream up to this offset.
     pub min_next_offset: Option<Offset>,
-    /// Opens chunk locations; without one the Writer reads chunks for this reader.
+    /// Fetches chunks from the object store. Without one, the Writer reads them for this reader.
     pub fetcher: Option<Fetcher>,
-    /// Let the Writer read chunks after all, once they cannot be opened here.
+    /// Whether to let the Writer read the chunks if the fetcher cannot.
     pub falls_back: bool,
-    /// Shared with other readers; each batch holds its bytes until it is dropped.
+    /// The memory limit, which readers may share. Batches count against it until they are dropped.
     pub budget: ByteBudget,
-    /// End with [`Error::NoAnswer`] after this long without a connection. `None`: never.
+    /// Fails with [`Error::NoAnswer`] after this long without a connection. `None` retries forever.
     pub give_up_after: Option<Duration>,
 }
 
-/// Bytes that a reader of its own holds at most.
-const OWN_BUDGET_BYTES: u32 = 16 << 20;
+/// The size of the default, unshared budget.
+const DEFAULT_BUDGET_BYTES: u32 = 16 << 20;
 
 impl Options {
-    /// All that is there of `stream` from `start` on, read by the Writer.
+    /// Returns options for reading `stream` through the Writer, from `start` to its current end.
     #[must_use]
     pub fn new(stream: StreamName, start: Start) -> Self {
         Self {
@@ -82,12 +86,12 @@ impl Options {
             min_next_offset: None,
             fetcher: None,
             falls_back: false,
-            budget: ByteBudget::new(OWN_BUDGET_BYTES),
+            budget: ByteBudget::new(DEFAULT_BUDGET_BYTES),
             give_up_after: None,
         }
     }
 
-    /// From a position on; only in its own history.
+    /// Returns options for resuming at `position`, pinned to its stream id and epoch.
     #[must_use]
     pub fn from_position(stream: StreamName, position: Position) -> Self {
         Self {
@@ -98,66 +102,65 @@ impl Options {
     }
 }
 
-/// One step of a read.
+/// An event in a read.
 #[derive(Debug)]
 pub enum Item {
-    /// The first item, and again after each reconnect: where the read goes on.
+    /// The read has started or resumed. This is the first item, and is repeated after a reconnect.
     Started {
-        /// In the epoch that the stream has now.
+        /// The start position, in the stream's current epoch.
         position: Position,
-        /// Oldest kept record.
+        /// The offset of the oldest retained record.
         first_offset: Offset,
-        /// How far the stream reaches.
+        /// The current end of the stream.
         next_offset: Offset,
     },
-    /// The next batches, without a gap; at least one. The first batch of a read alone may be
-    /// shortened at its front.
+    /// One or more contiguous batches. Only the first batch of a read may omit leading records.
     Batches(Batches),
-    /// All is read up to here.
+    /// All records up to this offset have been read.
     CaughtUp(Offset),
-    /// The connection is lost; the read goes on by itself. For people.
+    /// The connection was lost and the reader is reconnecting. The text is a human-readable cause.
     Interrupted(String),
 }
 
-/// Verified batches that count in the reader's budget.
+/// Verified batches that count against the reader's budget.
 #[derive(Debug)]
 pub struct Batches {
-    /// Contiguous.
+    /// The batches, in order and without gaps.
     pub batches: Vec<Batch>,
-    /// Their bytes; dropped with them.
-    pub held: Held,
-    /// Who has sent them.
+    /// The budget that the batches occupy. Drop it together with them.
+    pub permit: BytePermit,
+    /// Where the batches came from.
     pub origin: Origin,
 }
 
-/// Where batches came from.
+/// The source of a group of batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The Writer.
+    /// The Writer sent them.
     Writer,
-    /// A chunk in the object store.
+    /// They were fetched from a chunk in the object store.
     Chunk,
 }
 
-/// Why a read has ended before its end.
+/// The error that terminated a read.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The Writer says that the read cannot go on: trimmed, ahead of the stream, another stream,
-    /// another history, or no right. Nobody but the caller can decide what to do.
+    /// The Writer refused the read: the position is trimmed or past the end, the stream id or epoch
+    /// has changed, or permission was denied. The caller must decide how to proceed.
     #[error("{}", .0.message)]
     Refused(Box<Refusal>),
-    /// Nobody could be reached for too long. Try again.
-    #[error("no answer from the Writer: {last}")]
+    /// No replica was reachable within [`Options::give_up_after`]. The read can be retried.
+    #[error("no response from the Writer: {last}")]
     NoAnswer {
-        /// What was met last.
+        /// The last error.
         last: String,
     },
 }
 
-/// Reads one stream. Reads ahead only while it is polled.
+/// Reads one stream. It only makes progress while it is polled.
 pub struct Reader {
     items: mpsc::Receiver<Result<Item, Error>>,
-    /// Fills `items`; `None` once it has ended.
+    /// The future that fills `items`, or `None` once it has finished.
     session: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -168,7 +171,7 @@ impl fmt::Debug for Reader {
 }
 
 impl Reader {
-    /// A read that begins when it is polled.
+    /// Creates a reader. The read starts when it is first polled.
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
         let (sender, items) = mpsc::channel(1);
@@ -176,7 +179,7 @@ impl Reader {
     }
 }
 
-/// Safe to drop a `next()` at any time: nothing is lost.
+/// `next()` is cancel safe: dropping it loses no items.
 impl Stream for Reader {
     type Item = Result<Item, Error>;
 
@@ -189,7 +192,373 @@ impl Stream for Reader {
         {
             self.session = None;
         }
-        // The session owns the sender: without it this ends the stream.
+        // The session owns the sender, so the stream ends once the session is gone.
         self.items.poll_recv(cx)
+    }
+}
+
+/// The time a replica has to send the start position. It does not apply to reads with
+/// `min_next_offset`, which may wait indefinitely.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Drives a read, repeating the `Read` call until the read is complete.
+struct Session {
+    client: Client,
+    progress: Progress,
+    /// This reader's account in the budget.
+    share: Share,
+    items: mpsc::Sender<Result<Item, Error>>,
+    backoff: Backoff,
+    /// The start of the current run of failures.
+    failing_since: Option<Instant>,
+    /// The number of chunk failures since the last success.
+    chunk_failures: u32,
+}
+
+/// The number of chunk failures after which a reader with `falls_back` reads through the Writer.
+const CHUNK_FAILURES_MAX: u32 = 3;
+
+/// The responses of one call, with one item of lookahead.
+struct Responses {
+    messages: Streaming<pb::ReadResponse>,
+    /// The next chunk, which is already being prefetched.
+    chunk: Option<(pb::ChunkLocation, ChunkBatches)>,
+    /// The next item, if it is not a chunk that can be prefetched.
+    peeked: Option<Result<Option<PbItem>, tonic::Status>>,
+}
+
+/// The reason why a `Read` call ended.
+enum CallEnd {
+    /// The read is complete, or the reader was dropped.
+    Finished,
+    /// The read must be reissued, because the offset has moved or a chunk location has expired.
+    Moved(String),
+    /// The read must be reissued, and the Writer reads chunks from now on.
+    FellBack,
+    /// The read must be reissued after a backoff.
+    Lost(Refusal),
+    /// The read failed permanently.
+    Refused(Refusal),
+}
+
+/// A result whose error ends the current call.
+type Step<T> = Result<T, CallEnd>;
+
+impl Session {
+    fn new(client: Client, options: Options, items: mpsc::Sender<Result<Item, Error>>) -> Self {
+        let share = options.budget.share();
+        let progress = Progress::new(options);
+        Self {
+            client,
+            progress,
+            share,
+            items,
+            backoff: RETRY,
+            failing_since: None,
+            chunk_failures: 0,
+        }
+    }
+
+    async fn run(mut self) {
+        loop {
+            let before = self.progress.reached();
+            let writer = self.client.writer();
+            let Err(end) = self.call(&writer).await;
+            let refusal = match end {
+                CallEnd::Finished => return,
+                CallEnd::FellBack => continue,
+                CallEnd::Moved(_) if self.progress.reached() != before => continue,
+                // Back off if the Writer redirects the reader without progress.
+                CallEnd::Moved(cause) => Refusal::unknown(Reason::Unavailable, cause),
+                CallEnd::Lost(refusal) => refusal,
+                CallEnd::Refused(refusal) => {
+                    // The reader may have been dropped.
+                    drop(self.items.send(Err(Error::Refused(Box::new(refusal)))).await);
+                    return;
+                }
+            };
+            writer.failed(&refusal);
+            let since = *self.failing_since.get_or_insert_with(Instant::now);
+            let limit = self.progress.options().give_up_after;
+            if limit.is_some_and(|limit| since.elapsed() >= limit) {
+                let last = refusal.message;
+                drop(self.items.send(Err(Error::NoAnswer { last })).await);
+                return;
+            }
+            if self.deliver(Item::Interrupted(refusal.message.clone())).await.is_err() {
+                return;
+            }
+            sleep(retry_delay(&refusal, &mut self.backoff, self.client.entropy())).await;
+        }
+    }
+
+    /// Runs one `Read` call until it ends.
+    async fn call(&mut self, writer: &Writer) -> Step<std::convert::Infallible> {
+        let request = self.progress.request();
+        let timed = request.min_next_offset.is_none();
+        let mut calls = writer.calls();
+        let opening = async {
+            let mut messages = calls.read(request).await?.into_inner();
+            let first = next(&mut messages).await?;
+            Ok::<_, tonic::Status>((first, messages))
+        };
+        let opened = if timed {
+            timeout(START_TIMEOUT, opening).await.map_err(|_elapsed| lost("request timed out"))?
+        } else {
+            opening.await
+        };
+        let (first, messages) =
+            opened.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
+        let mut messages = Responses { messages, chunk: None, peeked: None };
+        self.handle_item(first, &mut messages).await?;
+        loop {
+            if let Some((location, chunk)) = messages.chunk.take() {
+                self.read_chunk(location, chunk, &mut messages).await?;
+                continue;
+            }
+            let item = match messages.peeked.take() {
+                Some(item) => item,
+                None => next(&mut messages.messages).await,
+            };
+            let item = item.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
+            self.handle_item(item, &mut messages).await?;
+        }
+    }
+
+    async fn handle_item(&mut self, item: Option<PbItem>, messages: &mut Responses) -> Step<()> {
+        match item {
+            Some(PbItem::Start(start)) => {
+                let (first_offset, next_offset) = (start.first_offset, start.next_offset);
+                let position = self.progress.started(start).map_err(violation)?;
+                self.deliver(Item::Started {
+                    position,
+                    first_offset: Offset::new(first_offset),
+                    next_offset: Offset::new(next_offset),
+                })
+                .await
+            }
+            Some(PbItem::Batches(pb::ReadBatches { batches })) => {
+                if batches.is_empty() {
+                    return Err(violation(Violation::Empty));
+                }
+                let bytes = batches.iter().map(bytes::Bytes::len).sum();
+                let batches = batches
+                    .into_iter()
+                    .map(Batch::decode)
+                    .collect::<Result<_, _>>()
+                    .map_err(|error| violation(error.into()))?;
+                let permit = self.share.hold(bytes).await;
+                self.deliver_batches(Batches { batches, permit, origin: Origin::Writer }).await
+            }
+            Some(PbItem::Chunk(location)) => {
+                let open = self.progress.options().budget.open_chunk().await;
+                let chunk = self.open(&location, open)?;
+                self.read_chunk(location, chunk, messages).await
+            }
+            Some(PbItem::CaughtUp(pb::CaughtUp { next_offset })) => {
+                let next_offset = Offset::new(next_offset);
+                self.progress.expect(next_offset).map_err(violation)?;
+                self.record_progress();
+                self.deliver(Item::CaughtUp(next_offset)).await?;
+                if self.progress.options().follow { Ok(()) } else { Err(CallEnd::Finished) }
+            }
+            Some(PbItem::Moved(pb::Moved { offset })) => {
+                self.progress.expect(Offset::new(offset)).map_err(violation)?;
+                Err(CallEnd::Moved("the read was redirected without making progress".to_owned()))
+            }
+            Some(PbItem::Refused(refusal)) => Err(end_for_refusal(refusal)),
+            // The Writer closes a limited read without a final item.
+            None if self.progress.has_limits() && self.progress.has_delivered() => {
+                Err(CallEnd::Finished)
+            }
+            None => Err(lost("the Writer closed the read")),
+        }
+    }
+
+    /// Validates and delivers the next batches.
+    async fn deliver_batches(&mut self, batches: Batches) -> Step<()> {
+        let Batches { batches, permit, origin } = batches;
+        let mut admitted = Vec::with_capacity(batches.len());
+        let mut over = false;
+        for batch in batches {
+            match self.progress.admit(batch) {
+                Ok(Admitted::Batch(batch)) => admitted.push(batch),
+                Ok(Admitted::OverLimit) => {
+                    over = true;
+                    break;
+                }
+                // The preceding batches are valid and are still delivered.
+                Err(error) => {
+                    if !admitted.is_empty() {
+                        let batches = Batches { batches: admitted, permit, origin };
+                        self.deliver(Item::Batches(batches)).await?;
+                    }
+                    return Err(violation(error));
+                }
+            }
+        }
+        if !admitted.is_empty() {
+            self.record_progress();
+            self.deliver(Item::Batches(Batches { batches: admitted, permit, origin })).await?;
+        }
+        if over || self.progress.is_done() { Err(CallEnd::Finished) } else { Ok(()) }
+    }
+
+    /// Opens a chunk at the current offset, or at its start if that is later.
+    fn open(&self, location: &pb::ChunkLocation, open: OpenChunk) -> Step<ChunkBatches> {
+        let reached = self.progress.reached().ok_or(violation(Violation::NotStarted))?;
+        let Some(fetcher) = &self.progress.options().fetcher else {
+            return Err(lost("the Writer sent a chunk location that was not requested"));
+        };
+        Ok(ChunkBatches::open(fetcher, location.clone(), reached.offset, open))
+    }
+
+    /// Reads a chunk to its end while prefetching the next one.
+    async fn read_chunk(
+        &mut self,
+        location: pb::ChunkLocation,
+        mut chunk: ChunkBatches,
+        messages: &mut Responses,
+    ) -> Step<()> {
+        let end = Offset::new(location.next_offset);
+        loop {
+            self.prefetch(end, messages)?;
+            match chunk.next(&self.share).await {
+                Ok(Some(batches)) => self.deliver_batches(batches).await?,
+                Ok(None) => return self.progress.expect(end).map_err(violation),
+                Err(error) => return Err(self.chunk_failed(&error)),
+            }
+        }
+    }
+
+    /// Handles a chunk error by requesting the chunk again or falling back to the Writer.
+    fn chunk_failed(&mut self, error: &ChunkError) -> CallEnd {
+        self.chunk_failures += 1;
+        let is_exhausted = error.is_refused() || self.chunk_failures >= CHUNK_FAILURES_MAX;
+        if is_exhausted && self.progress.options().falls_back {
+            self.progress.disable_fetcher();
+            return CallEnd::FellBack;
+        }
+        end_for_chunk_error(error)
+    }
+
+    /// Prefetches the chunk that starts at `end`, if its location has arrived and a permit is free.
+    /// This hides the object store's time to first byte.
+    fn prefetch(&self, end: Offset, ahead: &mut Responses) -> Step<()> {
+        if ahead.chunk.is_some() || ahead.peeked.is_some() {
+            return Ok(());
+        }
+        let Some(open) = self.progress.options().budget.try_prefetch_chunk() else { return Ok(()) };
+        let Some(item) = next(&mut ahead.messages).now_or_never() else { return Ok(()) };
+        match item {
+            Ok(Some(PbItem::Chunk(location))) if location.base_offset == end.get() => {
+                let chunk = self.open(&location, open)?;
+                ahead.chunk = Some((location, chunk));
+            }
+            other => ahead.peeked = Some(other),
+        }
+        Ok(())
+    }
+
+    /// Resets the failure tracking after progress.
+    fn record_progress(&mut self) {
+        self.backoff.reset();
+        self.failing_since = None;
+        self.chunk_failures = 0;
+    }
+
+    async fn deliver(&self, item: Item) -> Step<()> {
+        self.items.send(Ok(item)).await.map_err(|_gone| CallEnd::Finished)
+    }
+}
+
+async fn next(messages: &mut Streaming<pb::ReadResponse>) -> Result<Option<PbItem>, tonic::Status> {
+    match messages.message().await? {
+        Some(pb::ReadResponse { item: Some(item) }) => Ok(Some(item)),
+        Some(pb::ReadResponse { item: None }) => {
+            Err(tonic::Status::unknown("the Writer sent an empty item"))
+        }
+        None => Ok(None),
+    }
+}
+
+fn end_for_refusal(refusal: Refusal) -> CallEnd {
+    if refusal.retry { CallEnd::Lost(refusal) } else { CallEnd::Refused(refusal) }
+}
+
+fn lost(message: &str) -> CallEnd {
+    CallEnd::Lost(Refusal::unknown(Reason::Unavailable, message))
+}
+
+/// Discards an invalid item and reconnects, because another connection may succeed.
+#[expect(clippy::needless_pass_by_value, reason = "used as a map_err callback")]
+fn violation(error: Violation) -> CallEnd {
+    CallEnd::Lost(Refusal::unknown(Reason::Unavailable, error.to_string()))
+}
+
+/// Maps a chunk error to a retry. An expired location is requested again, immediately if the read
+/// has advanced since receiving it. A retry also fixes corruption in transit. Corruption in the
+/// object store persists and is reported on every attempt.
+fn end_for_chunk_error(error: &ChunkError) -> CallEnd {
+    let ChunkError::Read(ReadError::Store(store)) = error else {
+        return CallEnd::Lost(Refusal::unknown(Reason::Damaged, error.to_string()));
+    };
+    if let object_store::Error::Expired { reason, .. } = store {
+        return CallEnd::Moved(format!(
+            "a newly issued chunk location was refused: {reason}; check the Writer's \
+             s3:GetObject permission, recently rotated credentials, and the clocks of the \
+             Writer and the object store"
+        ));
+    }
+    let wait = store.retry_delay().unwrap_or_default().as_millis();
+    CallEnd::Lost(Refusal {
+        retry_after_ms: u32::try_from(wait).unwrap_or(u32::MAX),
+        ..Refusal::unknown(Reason::Damaged, store.to_string())
+    })
+}
+
+/// The error from reading a chunk. The reader then requests a new location from the Writer.
+#[derive(Debug, thiserror::Error)]
+enum ChunkError {
+    #[error("{0}")]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Batch(#[from] batch::Error),
+}
+
+impl ChunkError {
+    /// Returns whether this reader is permanently unable to open the location.
+    fn is_refused(&self) -> bool {
+        matches!(self, Self::Read(ReadError::Store(object_store::Error::Refused { .. })))
+    }
+}
+
+/// The batches of one chunk, from an offset on.
+///
+/// The chunk is fetched and decoded a few frames ahead of the consumer. Those frames do not count
+/// against the budget, which limits the number of open chunks instead.
+struct ChunkBatches {
+    chunk: ChunkReader,
+    from: Offset,
+    // This field is declared last so that the permit is released after the chunk is closed.
+    _open: OpenChunk,
+}
+
+impl ChunkBatches {
+    fn open(fetcher: &Fetcher, location: pb::ChunkLocation, from: Offset, open: OpenChunk) -> Self {
+        let chunk = ChunkReader::located(fetcher, location, chunk::Start::Offset(from));
+        Self { chunk, from, _open: open }
+    }
+
+    /// Returns the next batches, or `None` at the end. The first batch starts at `from`.
+    async fn next(&mut self, share: &Share) -> Result<Option<Batches>, ChunkError> {
+        let Some(mut batches) = self.chunk.next().await? else { return Ok(None) };
+        if let Some(first) = batches.first_mut()
+            && first.base_offset < self.from
+        {
+            *first = first.skip_to(self.from)?;
+        }
+        let permit = share.hold(batches.iter().map(Batch::encoded_len).sum()).await;
+        Ok(Some(Batches { batches, permit, origin: Origin::Chunk }))
     }
 }

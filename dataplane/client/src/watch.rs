@@ -1,18 +1,17 @@
-//! [`watch`]: the newest next offset of each stream named, again after each reconnect.
+//! [`watch`]: follows the next offset of several streams across reconnects.
 
 use std::time::Duration;
 
 use futures::Stream;
 use futures::stream::unfold;
-use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::{Backoff, StreamName};
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::connection::{Client, Error, RETRY, Writer, wait};
-use pyramid_protocol::Backoff;
+use crate::connection::{Client, Error, RETRY, Writer, retry_delay};
 
-/// How long a replica may take to begin.
+/// The time a replica has to accept the call.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Watch {
@@ -23,8 +22,8 @@ struct Watch {
     ended: bool,
 }
 
-/// Tells the newest next offsets: all on connect, then those that moved. Lossy: only the newest
-/// counts. Ends with an error only if the Writer refuses for good.
+/// Streams the latest next offsets: those of all streams after connecting, then those that changed.
+/// Intermediate values may be skipped. The stream only ends on a permanent refusal.
 pub fn watch(
     client: Client,
     streams: &[StreamName],
@@ -36,9 +35,9 @@ pub fn watch(
         if watch.ended {
             return None;
         }
-        let answer = watch.next().await;
-        watch.ended = answer.is_err();
-        Some((answer, watch))
+        let result = watch.next().await;
+        watch.ended = result.is_err();
+        Some((result, watch))
     })
 }
 
@@ -55,7 +54,7 @@ impl Watch {
                             continue;
                         }
                         Ok(Err(status)) => Refusal::from_status(&status),
-                        Err(_elapsed) => Refusal::unknown(Reason::Unavailable, "no answer in time"),
+                        Err(_elapsed) => Refusal::unknown(Reason::Unavailable, "request timed out"),
                     }
                 }
                 Some((writer, mut messages)) => match messages.message().await {
@@ -64,7 +63,9 @@ impl Watch {
                         self.open = Some((writer, messages));
                         return Ok(message.streams);
                     }
-                    Ok(None) => Refusal::unknown(Reason::Unavailable, "the Writer ended the watch"),
+                    Ok(None) => {
+                        Refusal::unknown(Reason::Unavailable, "the Writer closed the watch")
+                    }
                     Err(status) => Refusal::from_status(&status),
                 },
             };
@@ -72,7 +73,7 @@ impl Watch {
                 return Err(Error::Refused(Box::new(lost)));
             }
             writer.failed(&lost);
-            sleep(wait(&lost, &mut self.backoff, self.client.entropy())).await;
+            sleep(retry_delay(&lost, &mut self.backoff, self.client.entropy())).await;
         }
     }
 }

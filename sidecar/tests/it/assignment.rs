@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::fake_application::FakeApplication;
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::FakeWriter;
-use crate::fake_writer::network::DEADLINE;
 use crate::{LOOK_PERIOD, Pusher, config, reported, writer_with_a};
 
 #[tokio::test]
@@ -153,7 +153,7 @@ async fn a_subscription_that_is_taken_stops_pushes_and_goes_on_when_it_is_given_
     };
     timeout(DEADLINE, stopped).await.expect("it says that it is not attached");
     writer.append("a", &["while the right is gone"]);
-    let refused = writer.look(|state| state.refused_attachments);
+    let refused = writer.inspect(|state| state.refused_attachments);
     writer.wait_for("it asks again", |state| state.refused_attachments > refused + 1).await;
     assert_eq!(application.values("a"), before);
     writer.assign("s", &["a"]);
@@ -174,7 +174,7 @@ async fn a_read_that_is_denied_is_said_and_tried_again_until_it_is_allowed() {
     let message = reported(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("ask for the right to read"), "{message}");
     application.wait_for_values("a", &writer.values("a")).await;
-    assert_eq!(writer.look(|state| state.refuse_reads.len()), 0);
+    assert_eq!(writer.inspect(|state| state.refuse_reads.len()), 0);
     application.check();
     pusher.stop().await;
 }

@@ -14,7 +14,7 @@ async fn all_records_come_in_order_from_chunks_and_live() {
     writer.append("a", &["new"]);
     application.wait_for_values("a", &writer.values("a")).await;
     reported(&writer, "a", PushState::Waiting).await;
-    assert!(writer.look(|writer| writer.locations) >= 2, "chunks were read by the pusher");
+    assert!(writer.inspect(|writer| writer.locations) >= 2, "chunks were read by the pusher");
     application.check();
 }
 
@@ -157,7 +157,7 @@ async fn a_subscription_may_begin_with_the_latest_record() {
 async fn where_to_begin_counts_only_for_an_application_without_a_position() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
-    let stream_id = writer.look(|writer| writer.streams["a"].id);
+    let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 31 };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
     let _pusher = Pusher::start(&writer, &application).await;
@@ -180,7 +180,7 @@ async fn an_idle_application_is_asked_where_it_is() {
 async fn a_new_epoch_below_the_safe_offset_is_entered_without_a_halt() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     application.mood("a", Some(Mood::NotReady(1)));
-    let stream_id = writer.look(|writer| writer.streams["a"].id);
+    let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 36 };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
     let _pusher = Pusher::start(&writer, &application).await;

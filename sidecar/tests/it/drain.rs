@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::{FakeApplication, Mood};
-use crate::fake_writer::network::DEADLINE;
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::records;
 use crate::local::{append, local};
 use crate::ops::answers;

@@ -53,12 +53,12 @@ async fn each_assignment_is_answered_though_there_is_nothing_to_report() {
     reported(&writer, "a", PushState::Standby).await;
     let answered = async {
         for lease_ms in 1..=20 {
-            let before = writer.look(|state| state.words);
+            let before = writer.inspect(|state| state.report_messages);
             // Something has to differ, or the Writer says nothing.
             writer.change_assignment("s", |assignment| {
                 assignment.streams.iter_mut().for_each(|stream| stream.lease_ms = lease_ms);
             });
-            writer.wait_for("an answer", |state| state.words > before).await;
+            writer.wait_for("an answer", |state| state.report_messages > before).await;
         }
     };
     // Everything is reported every ten seconds anyway: 20 such reports would take longer.
@@ -101,7 +101,7 @@ async fn a_lease_that_is_taken_lets_the_push_on_its_way_end_and_no_other_begin()
         state: PushState::Standby.into(),
         ..pb::StreamReport::default()
     };
-    assert_eq!(writer.look(|state| state.reports[&place].clone()), report);
+    assert_eq!(writer.inspect(|state| state.reports[&place].clone()), report);
     assert_eq!(application.values("a"), expected);
 
     application.mood("a", None);
@@ -139,9 +139,9 @@ async fn a_lease_that_is_renewed_goes_on_without_a_question() {
     application.wait_for_values("a", &writer.values("a")).await;
     let questions = application.look(|state| state.questions["a"]);
     for renewal in 1..=20 {
-        let answers = writer.look(|state| state.words);
+        let answers = writer.inspect(|state| state.report_messages);
         lease(&writer, Some(LONG_MS + renewal));
-        writer.wait_for("an answer", |state| state.words > answers).await;
+        writer.wait_for("an answer", |state| state.report_messages > answers).await;
         writer.append("a", &[renewal.to_string()]);
         application.wait_for_values("a", &writer.values("a")).await;
     }

@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::fake_writer::network::{DEADLINE, KillableAccept, Network};
 use crate::fake_writer::value;
+use crate::fake_writer::{DEADLINE, KillableAccept, Network};
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,

@@ -8,7 +8,7 @@ use crate::fake_writer::{FakeWriter, refusal};
 use crate::{Pusher, config, reported, writer_with_a};
 
 fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
-    pb::Position { stream_id: writer.look(|writer| writer.streams["a"].id), epoch, offset }
+    pb::Position { stream_id: writer.inspect(|writer| writer.streams["a"].id), epoch, offset }
 }
 
 fn store(application: &FakeApplication, position: pb::Position) {
@@ -22,7 +22,7 @@ async fn stands_still(writer: &FakeWriter, application: &FakeApplication) {
     let asked = application.look(|state| state.questions["a"]);
     application.wait_for("some questions", |state| state.questions["a"] >= asked + 3).await;
     assert_eq!(application.look(|state| state.database.clone()), before);
-    let reported = writer.look(|state| state.reports[&("s".to_owned(), "a".to_owned())].clone());
+    let reported = writer.inspect(|state| state.reports[&("s".to_owned(), "a".to_owned())].clone());
     assert_eq!(reported.accepted, before.positions.get("a").copied());
 }
 

@@ -24,7 +24,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use crate::fake_application::{FakeApplication, Mood};
-use crate::fake_writer::network::DEADLINE;
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::{FakeWriter, records, value};
 use crate::{Pusher, config, reported, writer_with_a};
 
@@ -79,7 +79,7 @@ async fn an_append_with_a_producer_is_written_once_though_its_answer_is_lost() {
     };
     let mut expected = writer.values("a");
     expected.push("once".to_owned());
-    writer.change(|state| state.lose_answer_in = Some(1));
+    writer.change(|state| state.lose_response_after = Some(1));
     let producer = pb::Producer { id, epoch, sequence: 0 };
     assert_eq!(append(&mut local, vec![request("once", Some(producer))]).await, [Ok(40)]);
     assert_eq!(writer.values("a"), expected);
@@ -91,7 +91,7 @@ async fn an_interrupted_append_without_a_producer_is_unknown() {
     let writer = writer_with_a().await;
     let (_application, pusher) = pusher_of(&writer).await;
     let mut local = local(&pusher).await;
-    writer.change(|state| state.lose_answer_in = Some(1));
+    writer.change(|state| state.lose_response_after = Some(1));
     let answers = append(&mut local, vec![request("once", None)]).await;
     assert_eq!(answers[0].as_ref().unwrap_err().effect(), Effect::Unknown);
     let written = writer.values("a").into_iter().filter(|value| value == "once").count();

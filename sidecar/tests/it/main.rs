@@ -31,8 +31,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::FakeApplication;
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::FakeWriter;
-use crate::fake_writer::network::DEADLINE;
 
 /// A free port.
 const FREE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -124,7 +124,7 @@ async fn reported(writer: &FakeWriter, stream: &str, state: PushState) -> String
             writer.reports.get(&place).is_some_and(|report| report.state() == state)
         })
         .await;
-    writer.look(|writer| writer.reports[&place].message.clone())
+    writer.inspect(|writer| writer.reports[&place].message.clone())
 }
 
 /// Sets how long the application of `s` may take for its next answers; 0 is the default of the pusher.

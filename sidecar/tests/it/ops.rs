@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::fake_application::{FakeApplication, Mood};
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::FakeWriter;
-use crate::fake_writer::network::DEADLINE;
 use crate::{LOOK_PERIOD, Pusher, config, reported, writer_with_a};
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {

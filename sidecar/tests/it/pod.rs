@@ -17,7 +17,7 @@ use tonic::Code;
 use self::world::{FakeIssuer, TOKEN, TRUST_DOMAIN, World, authority};
 use crate::LOOK_PERIOD;
 use crate::fake_application::FakeApplication;
-use crate::fake_writer::network::DEADLINE;
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::{FakeWriter, records};
 use crate::local::{append, local};
 use crate::ops::answers;

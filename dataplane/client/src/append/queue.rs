@@ -1,4 +1,5 @@
-//! What waits for an answer, in order. Pure: decides who is told what when a connection ends.
+//! The ordered queue of unacknowledged appends. It decides which appends fail and which are resent
+//! when a connection ends, and performs no I/O.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -7,105 +8,105 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use crate::append::Answer;
+use crate::append::AppendResult;
 
-/// One append that has no answer yet.
+/// An unacknowledged append.
 #[derive(Debug)]
 pub(crate) struct Entry {
     request: pb::AppendRequest,
-    answer: oneshot::Sender<Answer>,
+    result: oneshot::Sender<AppendResult>,
     deadline: Instant,
-    /// An earlier connection ended while it was on its way: it may have been written.
+    /// Whether it was in flight when an earlier connection ended, and so may have been written.
     uncertain: bool,
-    // Its place in the session, free again with the answer.
-    _held: [OwnedSemaphorePermit; 2],
+    // The session capacity, which is released when the append completes.
+    _permits: [OwnedSemaphorePermit; 2],
 }
 
 impl Entry {
     pub(crate) fn new(
         request: pb::AppendRequest,
-        answer: oneshot::Sender<Answer>,
+        result: oneshot::Sender<AppendResult>,
         deadline: Instant,
-        held: [OwnedSemaphorePermit; 2],
+        permits: [OwnedSemaphorePermit; 2],
     ) -> Self {
-        Self { request, answer, deadline, uncertain: false, _held: held }
+        Self { request, result, deadline, uncertain: false, _permits: permits }
     }
 
-    /// Tells the caller. A refusal without effect speaks of the last attempt only; if an earlier
-    /// one may have been written, the effect of the append is unknown.
-    fn answer(self, answer: Answer) {
-        let answer = answer.map_err(|refusal| {
+    /// Completes the append. `NO_EFFECT` only describes the last attempt, so the effect becomes
+    /// `UNKNOWN` if an earlier attempt may have been written.
+    fn complete(self, result: AppendResult) {
+        let result = result.map_err(|refusal| {
             let effect = if self.uncertain { Effect::Unknown } else { refusal.effect() };
             let refusal = Refusal { effect: effect.into(), ..refusal };
             refusal.for_append(self.request.producer.is_some())
         });
-        // The caller may have dropped its `Pending`: it does not want to know.
-        drop(self.answer.send(answer));
+        // The caller may have dropped its `Pending`.
+        drop(self.result.send(result));
     }
 }
 
-/// The appends of a session without an answer: first those that are on their way over the present
-/// connection, then those that are not.
+/// The unacknowledged appends of a session. Those in flight on the current connection come first.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     entries: VecDeque<Entry>,
-    /// How many of `entries` were handed to the present connection.
+    /// The number of `entries` that were handed to the current connection.
     sent: usize,
     sent_with_producer: usize,
-    /// Refused over the present connection, to be sent again over the next one, in order.
-    again: VecDeque<Entry>,
-    /// Streams of `again`: what the Writer refuses of them because of that is sent again too.
+    /// Appends that were refused on the current connection and will be resent on the next, in
+    /// order.
+    resend: VecDeque<Entry>,
+    /// The streams in `resend`. Their appends are also resent after `SESSION_BROKEN`.
     retrying: HashSet<String>,
-    /// Streams with an append that failed: nothing more of them is sent in this session.
+    /// Streams with a failed append. The session sends nothing more to them.
     broken: HashSet<String>,
-    /// No deadline of `entries` is earlier, because the Writer has just written another append.
+    /// A lower bound on the deadlines of `entries`, set by the latest successful append.
     extended: Option<Instant>,
 }
 
 impl Queue {
     pub(crate) fn push(&mut self, entry: Entry) {
         if self.broken.contains(&entry.request.stream) {
-            entry.answer(Err(session_broken()));
+            entry.complete(Err(session_broken()));
         } else {
             self.entries.push_back(entry);
         }
     }
 
-    /// Nothing waits for an answer.
+    /// Returns whether all appends have completed.
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.again.is_empty()
+        self.entries.is_empty() && self.resend.is_empty()
     }
 
-    /// How many are on their way.
+    /// Returns the number of appends in flight.
     pub(crate) fn sent(&self) -> usize {
         self.sent
     }
 
-    /// Something was refused and must be sent over another connection, before all that follows.
+    /// Returns whether a refused append must be resent on a new connection before any others.
     pub(crate) fn needs_new_connection(&self) -> bool {
-        !self.again.is_empty()
+        !self.resend.is_empty()
     }
 
-    /// When the first of them must be answered. One that was refused does not count: it waits until those on
-    /// their way are answered, because the end of the connection would leave their effect unknown.
+    /// Returns the deadline of the first append. Refused appends are ignored: they wait for the
+    /// in-flight appends, whose effect would become unknown if the connection were closed.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.entries.front().map(|entry| later(entry.deadline, self.extended))
     }
 
-    /// Gives all appends that were not refused at least until then.
+    /// Extends the deadline of all appends that were not refused to at least `until`.
     pub(crate) fn extend_deadlines(&mut self, until: Instant) {
         self.extended = Some(until);
     }
 
-    /// The append that goes out next, if it may: no more of a producer's appends are on their way
-    /// than the Writer remembers, or a retry could not be answered exactly.
+    /// Returns the next append, if it may be sent now. In-flight producer appends are limited to
+    /// the number that the Writer remembers, so that each retry gets an exact response.
     pub(crate) fn next_to_send(&self) -> Option<&pb::AppendRequest> {
         let request = &self.entries.get(self.sent)?.request;
         let full = request.producer.is_some() && self.sent_with_producer >= PRODUCER_BATCHES_MAX;
         (!full && !self.needs_new_connection()).then_some(request)
     }
 
-    /// The one of [`Queue::next_to_send`] was handed to the connection.
+    /// Records that the append from [`Queue::next_to_send`] was handed to the connection.
     pub(crate) fn mark_sent(&mut self) {
         if let Some(entry) = self.entries.get(self.sent) {
             self.sent += 1;
@@ -113,33 +114,33 @@ impl Queue {
         }
     }
 
-    /// Takes the Writer's answer to the first one on its way; false if none was.
-    pub(crate) fn answered(&mut self, answer: Answer) -> bool {
+    /// Applies a response to the oldest in-flight append. Returns false if none is in flight.
+    pub(crate) fn handle_response(&mut self, result: AppendResult) -> bool {
         if self.sent == 0 {
             return false;
         }
         let Some(entry) = self.entries.pop_front() else { return false };
         self.sent -= 1;
         self.sent_with_producer -= usize::from(entry.request.producer.is_some());
-        match answer {
-            Ok(appended) => entry.answer(Ok(appended)),
-            Err(refusal) if self.is_passing(&entry, &refusal) => {
+        match result {
+            Ok(appended) => entry.complete(Ok(appended)),
+            Err(refusal) if self.is_retryable(&entry, &refusal) => {
                 self.retrying.insert(entry.request.stream.clone());
                 let maybe_written = refusal.effect() != Effect::NoEffect;
-                self.again
+                self.resend
                     .push_back(Entry { uncertain: entry.uncertain || maybe_written, ..entry });
             }
             Err(refusal) => {
                 self.broken.insert(entry.request.stream.clone());
-                entry.answer(Err(refusal));
+                entry.complete(Err(refusal));
                 self.drop_unsent_of_broken_streams();
             }
         }
         true
     }
 
-    /// Whether an append that was refused so is sent again.
-    fn is_passing(&self, entry: &Entry, refusal: &Refusal) -> bool {
+    /// Returns whether the append should be resent after this refusal.
+    fn is_retryable(&self, entry: &Entry, refusal: &Refusal) -> bool {
         if refusal.effect() != Effect::NoEffect && entry.request.producer.is_none() {
             return false;
         }
@@ -149,7 +150,7 @@ impl Queue {
             | Reason::ResourceExhausted
             | Reason::WalFull
             | Reason::Dropped
-            // A new connection is a new session for the Writer: it takes the stream as it is now.
+            // A new connection is a new session for the Writer, which uses the current revision.
             | Reason::StaleRevision => true,
             Reason::SessionBroken => self.retrying.contains(&entry.request.stream),
             Reason::Unspecified
@@ -181,33 +182,34 @@ impl Queue {
         }
     }
 
-    /// The connection has ended. The Writer may write the first `taken` of those on their way, now or
-    /// later; the others it does not. What stays is sent over the next connection, in the old order.
-    pub(crate) fn disconnected(&mut self, taken: usize, now: Instant, why: &Refusal) {
-        let again = std::mem::take(&mut self.again);
-        let taken = again.len() + taken.min(self.sent);
-        let refused = again.len();
-        let entries = again.into_iter().chain(std::mem::take(&mut self.entries));
+    /// Handles the end of a connection. The Writer may still write the first `taken` in-flight
+    /// appends, but not the others. Appends that do not fail here are resent in their original
+    /// order.
+    pub(crate) fn disconnected(&mut self, taken: usize, now: Instant, cause: &Refusal) {
+        let resend = std::mem::take(&mut self.resend);
+        let taken = resend.len() + taken.min(self.sent);
+        let refused = resend.len();
+        let entries = resend.into_iter().chain(std::mem::take(&mut self.entries));
         let mut kept = VecDeque::new();
-        for (place, mut entry) in entries.enumerate() {
-            let extended = self.extended.filter(|_| place >= refused);
-            let interrupted = (refused..taken).contains(&place);
+        for (index, mut entry) in entries.enumerate() {
+            let extended = self.extended.filter(|_| index >= refused);
+            let interrupted = (refused..taken).contains(&index);
             entry.uncertain |= interrupted;
             let stream = &entry.request.stream;
             if self.broken.contains(stream) {
-                entry.answer(Err(session_broken()));
+                entry.complete(Err(session_broken()));
             } else if interrupted && entry.request.producer.is_none() {
                 self.broken.insert(stream.clone());
-                let why = &why.message;
+                let cause = &cause.message;
                 let message = format!(
-                    "the connection was lost while the append was on its way ({why}); look at the \
-                     stream's end"
+                    "connection lost while the append was in flight ({cause}); check the end of \
+                     the stream to see whether it was written"
                 );
-                entry.answer(Err(Refusal::unknown(Reason::Unavailable, message)));
+                entry.complete(Err(Refusal::unknown(Reason::Unavailable, message)));
             } else if later(entry.deadline, extended) <= now {
                 self.broken.insert(stream.clone());
-                let message = format!("not written in time: {}", why.message);
-                entry.answer(Err(Refusal::new(why.reason(), message)));
+                let message = format!("append timed out: {}", cause.message);
+                entry.complete(Err(Refusal::new(cause.reason(), message)));
             } else {
                 kept.push_back(entry);
             }
@@ -226,9 +228,188 @@ fn later(deadline: Instant, extended: Option<Instant>) -> Instant {
 fn session_broken() -> Refusal {
     Refusal::new(
         Reason::SessionBroken,
-        "an earlier append of this session to this stream was not written; begin a new session",
+        "an earlier append to this stream failed in this session; start a new session",
     )
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use tokio::sync::{Semaphore, oneshot};
+
+    use super::*;
+
+    type Caller = oneshot::Receiver<AppendResult>;
+
+    /// Creates a queue of appends. Those with an upper-case stream name have a producer.
+    fn queue_of(streams: &[&str]) -> (Queue, Vec<Caller>) {
+        let mut queue = Queue::default();
+        let callers = streams.iter().map(|stream| push(&mut queue, stream)).collect();
+        (queue, callers)
+    }
+
+    fn push(queue: &mut Queue, stream: &str) -> Caller {
+        let (result, callers) = oneshot::channel();
+        let producer = stream.starts_with(char::is_uppercase).then_some(pb::Producer {
+            id: 1,
+            epoch: 1,
+            sequence: 0,
+        });
+        let request = pb::AppendRequest {
+            stream: stream.to_lowercase(),
+            producer,
+            ..pb::AppendRequest::default()
+        };
+        let slots = Arc::new(Semaphore::new(2));
+        let permit = || Arc::clone(&slots).try_acquire_owned().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(9);
+        queue.push(Entry::new(request, result, deadline, [permit(), permit()]));
+        callers
+    }
+
+    fn send_all(queue: &mut Queue) -> usize {
+        let mut sent = 0;
+        while queue.next_to_send().is_some() {
+            queue.mark_sent();
+            sent += 1;
+        }
+        sent
+    }
+
+    /// Returns the reason and effect of each failed append, and `None` for the others.
+    fn failures(callers: &mut [Caller]) -> Vec<Option<(Reason, Effect)>> {
+        callers
+            .iter_mut()
+            .map(|callers| {
+                let refusal = callers.try_recv().ok()?.err()?;
+                Some((refusal.reason(), refusal.effect()))
+            })
+            .collect()
+    }
+
+    fn refuse(queue: &mut Queue, reason: Reason) {
+        assert!(queue.handle_response(Err(Refusal::new(reason, "test"))));
+    }
+
+    const BROKEN: Option<(Reason, Effect)> = Some((Reason::SessionBroken, Effect::NoEffect));
+    const UNKNOWN: Option<(Reason, Effect)> = Some((Reason::Unavailable, Effect::Unknown));
+
+    fn wal_full() -> Refusal {
+        Refusal::new(Reason::WalFull, "test")
+    }
+
+    #[tokio::test]
+    async fn producer_appends_in_flight_are_limited() {
+        let (mut queue, _callers) = queue_of(&["A"; PRODUCER_BATCHES_MAX + 1]);
+        assert_eq!(send_all(&mut queue), PRODUCER_BATCHES_MAX);
+        assert!(queue.handle_response(Ok(pb::Appended::default())));
+        assert_eq!(send_all(&mut queue), 1);
+        let (mut queue, _callers) = queue_of(&["a"; PRODUCER_BATCHES_MAX + 1]);
+        assert_eq!(send_all(&mut queue), PRODUCER_BATCHES_MAX + 1);
+    }
+
+    #[tokio::test]
+    async fn disconnect_fails_only_sent_appends_without_producer() {
+        let (mut queue, mut callers) = queue_of(&["a", "B", "c", "d"]);
+        send_all(&mut queue);
+        queue.disconnected(3, Instant::now(), &wal_full());
+        assert_eq!(failures(&mut callers), [UNKNOWN, None, UNKNOWN, None]);
+        assert_eq!(queue.next_to_send().unwrap().stream, "b");
+        assert_eq!(send_all(&mut queue), 2);
+    }
+
+    #[tokio::test]
+    async fn lost_append_breaks_its_stream() {
+        let (mut queue, mut callers) = queue_of(&["a", "a", "A", "b"]);
+        queue.mark_sent();
+        queue.disconnected(1, Instant::now(), &wal_full());
+        assert_eq!(failures(&mut callers), [UNKNOWN, BROKEN, BROKEN, None]);
+        let mut later = [push(&mut queue, "a"), push(&mut queue, "b")];
+        assert_eq!(failures(&mut later), [BROKEN, None]);
+    }
+
+    #[tokio::test]
+    async fn uncertain_append_never_reports_no_effect() {
+        let (mut queue, mut callers) = queue_of(&["A", "A"]);
+        send_all(&mut queue);
+        queue.disconnected(2, Instant::now(), &wal_full());
+        send_all(&mut queue);
+        refuse(&mut queue, Reason::Fenced);
+        refuse(&mut queue, Reason::SessionBroken);
+        assert_eq!(
+            failures(&mut callers),
+            [
+                Some((Reason::Fenced, Effect::Unknown)),
+                Some((Reason::SessionBroken, Effect::Unknown))
+            ]
+        );
+    }
+
+    #[tokio::test]
+    async fn transiently_refused_appends_are_resent_first() {
+        let (mut queue, mut callers) = queue_of(&["a", "b", "a", "a"]);
+        for _ in 0..3 {
+            queue.mark_sent();
+        }
+        refuse(&mut queue, Reason::Unavailable);
+        assert!(queue.needs_new_connection() && queue.next_to_send().is_none());
+        assert!(queue.handle_response(Ok(pb::Appended::default())));
+        refuse(&mut queue, Reason::SessionBroken);
+        assert_eq!(queue.sent(), 0);
+        queue.disconnected(0, Instant::now(), &wal_full());
+        assert_eq!(send_all(&mut queue), 3);
+        assert_eq!(failures(&mut callers), [None, None, None, None]);
+    }
+
+    #[tokio::test]
+    async fn permanent_refusal_is_not_retried() {
+        let (mut queue, mut callers) = queue_of(&["a", "a", "a", "b"]);
+        queue.mark_sent();
+        queue.mark_sent();
+        refuse(&mut queue, Reason::WrongOffset);
+        refuse(&mut queue, Reason::SessionBroken);
+        let wrong = Some((Reason::WrongOffset, Effect::NoEffect));
+        assert_eq!(failures(&mut callers), [wrong, BROKEN, BROKEN, None]);
+        assert!(!queue.needs_new_connection());
+        assert_eq!(queue.next_to_send().unwrap().stream, "b");
+    }
+
+    #[tokio::test]
+    async fn timeout_reports_the_last_reason_and_effect() {
+        let (mut queue, mut callers) = queue_of(&["A", "b", "A"]);
+        let later = queue.deadline().unwrap();
+        queue.mark_sent();
+        queue.disconnected(1, later - Duration::from_millis(1), &wal_full());
+        assert_eq!(failures(&mut callers), [None, None, None]);
+        queue.disconnected(0, later + Duration::from_millis(100), &wal_full());
+        // The timeout reports the reason that kept the append from being written.
+        let full = |effect| Some((Reason::WalFull, effect));
+        assert_eq!(failures(&mut callers), [full(Effect::Unknown), full(Effect::NoEffect), BROKEN]);
+        assert!(queue.is_empty());
+    }
+
+    #[tokio::test]
+    async fn unsolicited_response_is_detected() {
+        let (mut queue, _callers) = queue_of(&["a"]);
+        assert!(!queue.handle_response(Ok(pb::Appended::default())));
+        queue.mark_sent();
+        assert!(queue.handle_response(Ok(pb::Appended::default())));
+    }
+
+    #[tokio::test]
+    async fn success_extends_deadlines_of_unrefused_appends() {
+        let (mut queue, mut callers) = queue_of(&["a", "b"]);
+        send_all(&mut queue);
+        let first = queue.deadline().unwrap();
+        let extended = first + Duration::from_secs(5);
+        queue.extend_deadlines(extended);
+        assert_eq!(queue.deadline(), Some(extended));
+        refuse(&mut queue, Reason::WalFull);
+        assert_eq!(queue.deadline(), Some(extended), "another append is in flight");
+        queue.disconnected(0, first + Duration::from_secs(1), &wal_full());
+        assert_eq!(failures(&mut callers), [Some((Reason::WalFull, Effect::NoEffect)), None]);
+        assert_eq!(queue.deadline(), Some(extended));
+    }
+}

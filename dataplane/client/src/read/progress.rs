@@ -1,45 +1,45 @@
-//! What a read has reached, and what may come next. Pure.
+//! Tracks the position of a read and validates each item against it. This module performs no I/O.
 
 use pyramid_protocol::pb::v1::{self as pb, ReadRequest, read_request};
 use pyramid_protocol::{Batch, Offset, Position};
 
 use crate::read::{Options, Start};
 
-/// The Writer, or a chunk, broke the rules of a read. Nothing of the item is used.
+/// A violation of the read protocol by the Writer or a chunk. The offending item is discarded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Broken {
-    #[error("the read goes on at offset {got}, not at {expected}")]
+pub(crate) enum Violation {
+    #[error("read continued at offset {got} instead of {expected}")]
     NotContiguous { expected: Offset, got: Offset },
-    #[error("the read began in stream {expected} and goes on in {got}")]
+    #[error("read started in stream {expected} but continued in stream {got}")]
     OtherStream { expected: u64, got: u64 },
-    #[error("the read brought an item before it said where it begins")]
+    #[error("received an item before the start position of the read")]
     NotStarted,
-    #[error("the read brought what is not a batch: {0}")]
+    #[error("received an invalid batch: {0}")]
     Batch(#[from] pyramid_protocol::batch::Error),
-    #[error("the read says where it is with {0}")]
+    #[error("received an invalid start position: {0}")]
     Position(#[from] pyramid_protocol::offset::InvalidStreamId),
-    #[error("the read brought an empty item")]
+    #[error("received an empty item")]
     Empty,
 }
 
-/// How far a read has come.
+/// The progress of a read.
 #[derive(Debug)]
 pub(crate) struct Progress {
     options: Options,
-    /// Where the next batch begins; unset until the Writer has said where the read begins.
+    /// The position of the next batch. Unset until the Writer has sent the start position.
     reached: Option<Position>,
-    /// What is left of `max_records` and `max_bytes`; `None`: no limit.
+    /// The remainder of `max_records` and `max_bytes`, or `None` if unlimited.
     records_left: Option<u64>,
     bytes_left: Option<u64>,
     delivered: bool,
 }
 
-/// What to do with a batch.
+/// The verdict on a valid batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admitted {
-    /// Deliver it.
+    /// The batch should be delivered.
     Batch(Batch),
-    /// It is over the limits of the read, which has ended.
+    /// The batch would exceed the limits, so the read is complete.
     OverLimit,
 }
 
@@ -59,12 +59,12 @@ impl Progress {
         &self.options
     }
 
-    /// Where the next batch begins.
+    /// Returns the position of the next batch.
     pub(crate) fn reached(&self) -> Option<Position> {
         self.reached
     }
 
-    /// The read ends by itself after some batches.
+    /// Returns whether the read has a record or byte limit.
     pub(crate) fn has_limits(&self) -> bool {
         self.records_left.is_some() || self.bytes_left.is_some()
     }
@@ -73,12 +73,12 @@ impl Progress {
         self.delivered
     }
 
-    /// The limits are used up.
+    /// Returns whether a limit has been reached.
     pub(crate) fn is_done(&self) -> bool {
         self.records_left == Some(0) || self.bytes_left == Some(0)
     }
 
-    /// Asks for what comes next.
+    /// Builds the request that resumes the read.
     pub(crate) fn request(&self) -> ReadRequest {
         let options = &self.options;
         let start = match (self.reached, options.start) {
@@ -101,15 +101,15 @@ impl Progress {
         }
     }
 
-    /// Takes the Writer's word for where the read goes on.
-    pub(crate) fn started(&mut self, start: pb::ReadStart) -> Result<Position, Broken> {
-        let position = Position::try_from(start.position.ok_or(Broken::NotStarted)?)?;
+    /// Validates and records the start position that the Writer sent.
+    pub(crate) fn started(&mut self, start: pb::ReadStart) -> Result<Position, Violation> {
+        let position = Position::try_from(start.position.ok_or(Violation::NotStarted)?)?;
         let stream_id = self.reached.map(|reached| reached.stream_id).or(self.options.stream_id);
         if let Some(expected) = stream_id
             && expected != position.stream_id
         {
             let (expected, got) = (expected.get(), position.stream_id.get());
-            return Err(Broken::OtherStream { expected, got });
+            return Err(Violation::OtherStream { expected, got });
         }
         let offset = match (self.reached, self.options.start) {
             (Some(reached), _) => Some(reached.offset),
@@ -119,29 +119,29 @@ impl Progress {
         if let Some(expected) = offset
             && expected != position.offset
         {
-            return Err(Broken::NotContiguous { expected, got: position.offset });
+            return Err(Violation::NotContiguous { expected, got: position.offset });
         }
         self.reached = Some(position);
         Ok(position)
     }
 
-    /// Has the Writer read chunks from now on.
-    pub(crate) fn leave_chunks_to_the_writer(&mut self) {
+    /// Lets the Writer read chunks from now on.
+    pub(crate) fn disable_fetcher(&mut self) {
         self.options.fetcher = None;
     }
 
-    /// Checks that `offset` is where the read is.
-    pub(crate) fn expect(&self, offset: Offset) -> Result<(), Broken> {
-        let reached = self.reached.ok_or(Broken::NotStarted)?;
+    /// Checks that the read is at `offset`.
+    pub(crate) fn expect(&self, offset: Offset) -> Result<(), Violation> {
+        let reached = self.reached.ok_or(Violation::NotStarted)?;
         if reached.offset == offset {
             Ok(())
         } else {
-            Err(Broken::NotContiguous { expected: reached.offset, got: offset })
+            Err(Violation::NotContiguous { expected: reached.offset, got: offset })
         }
     }
 
-    /// Takes the next batch, whose checksum is verified here.
-    pub(crate) fn admit(&mut self, batch: Batch) -> Result<Admitted, Broken> {
+    /// Verifies the offset and checksum of the next batch, and advances past it.
+    pub(crate) fn admit(&mut self, batch: Batch) -> Result<Admitted, Violation> {
         self.expect(batch.base_offset)?;
         batch.verify()?;
         let records = u64::from(batch.record_count);
@@ -164,4 +164,111 @@ impl Progress {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use pyramid_protocol::{Records, StreamId};
+
+    use super::*;
+
+    fn options() -> Options {
+        let position = Position { stream_id: id(7), epoch: 2, offset: Offset::new(10) };
+        Options::from_position("a".parse().unwrap(), position)
+    }
+
+    fn id(id: u64) -> StreamId {
+        StreamId::new(id).unwrap()
+    }
+
+    fn start(stream_id: u64, epoch: u32, offset: u64) -> pb::ReadStart {
+        let position = Some(pb::Position { stream_id, epoch, offset });
+        pb::ReadStart { position, first_offset: 0, next_offset: 99 }
+    }
+
+    fn batch(base: u64, count: usize) -> Batch {
+        let records = Records::encode(&vec![pb::Record::default(); count]).unwrap();
+        Batch::new(Offset::new(base), 1, &records)
+    }
+
+    fn started(options: Options) -> Progress {
+        let mut progress = Progress::new(options);
+        progress.started(start(7, 2, 10)).unwrap();
+        progress
+    }
+
+    #[test]
+    fn batches_must_be_contiguous() {
+        let mut progress = started(options());
+        assert_eq!(progress.admit(batch(10, 3)), Ok(Admitted::Batch(batch(10, 3))));
+        for wrong in [10, 12, 14] {
+            let expected = Offset::new(13);
+            let got = Offset::new(wrong);
+            assert_eq!(
+                progress.admit(batch(wrong, 1)),
+                Err(Violation::NotContiguous { expected, got })
+            );
+        }
+        assert_eq!(progress.admit(batch(13, 1)), Ok(Admitted::Batch(batch(13, 1))));
+    }
+
+    #[test]
+    fn reconnect_resumes_at_the_last_offset_and_epoch() {
+        let mut progress = Progress::new(options());
+        let request = progress.request();
+        assert_eq!((request.stream_id, request.epoch), (Some(7), Some(2)));
+        assert_eq!(request.start, Some(read_request::Start::Offset(10)));
+        progress.started(start(7, 3, 10)).unwrap();
+        progress.admit(batch(10, 5)).unwrap();
+        let request = progress.request();
+        assert_eq!((request.stream_id, request.epoch), (Some(7), Some(3)));
+        assert_eq!(request.start, Some(read_request::Start::Offset(15)));
+        let elsewhere =
+            Err(Violation::NotContiguous { expected: Offset::new(15), got: Offset::new(16) });
+        assert_eq!(progress.started(start(7, 3, 16)), elsewhere);
+    }
+
+    #[test]
+    fn different_stream_id_is_a_violation() {
+        let mut progress = Progress::new(options());
+        let other = Err(Violation::OtherStream { expected: 7, got: 8 });
+        assert_eq!(progress.started(start(8, 2, 10)), other);
+        let unpinned = Options { stream_id: None, ..options() };
+        let mut progress = Progress::new(unpinned);
+        assert!(progress.started(start(8, 2, 10)).is_ok());
+        let other = Err(Violation::OtherStream { expected: 8, got: 7 });
+        assert_eq!(progress.started(start(7, 2, 10)), other);
+    }
+
+    #[test]
+    fn start_position_must_come_first() {
+        let mut progress = Progress::new(options());
+        assert_eq!(progress.admit(batch(10, 1)), Err(Violation::NotStarted));
+        assert_eq!(progress.started(pb::ReadStart::default()), Err(Violation::NotStarted));
+    }
+
+    #[test]
+    fn corrupt_batch_is_not_admitted() {
+        let mut progress = started(options());
+        let damaged = Batch { records_crc32c: batch(10, 1).records_crc32c ^ 1, ..batch(10, 1) };
+        assert!(matches!(progress.admit(damaged), Err(Violation::Batch(_))));
+        assert_eq!(progress.admit(batch(10, 1)), Ok(Admitted::Batch(batch(10, 1))));
+    }
+
+    #[test]
+    fn limits_admit_one_batch_then_whole_batches() {
+        let mut progress = started(Options { max_records: 4, ..options() });
+        assert!(matches!(progress.admit(batch(10, 3)), Ok(Admitted::Batch(_))));
+        assert_eq!(progress.request().max_records, 1);
+        assert_eq!(progress.admit(batch(13, 2)), Ok(Admitted::OverLimit));
+        assert!(progress.is_done());
+
+        let mut progress = started(Options { max_records: 4, ..options() });
+        assert!(matches!(progress.admit(batch(10, 9)), Ok(Admitted::Batch(_))));
+        assert!(progress.is_done());
+
+        let max_bytes = u64::try_from(batch(10, 1).encoded_len()).unwrap();
+        let mut progress = started(Options { max_bytes: 2 * max_bytes, ..options() });
+        assert!(matches!(progress.admit(batch(10, 1)), Ok(Admitted::Batch(_))));
+        assert!(!progress.is_done());
+        assert!(matches!(progress.admit(batch(11, 1)), Ok(Admitted::Batch(_))));
+        assert!(progress.is_done());
+    }
+}

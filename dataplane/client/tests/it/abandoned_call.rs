@@ -1,4 +1,4 @@
-//! A call that the client has given up and that the Writer reads to its end later.
+//! Tests a call that the client has abandoned and that the Writer drains later.
 
 use std::io;
 use std::sync::Arc;
@@ -16,11 +16,10 @@ use tokio::time::sleep;
 use crate::append::request;
 use crate::fake_writer::FakeWriter;
 
-/// Appends of 1 MB: more than HTTP/2 lets a client send to a call that is not read.
+/// The number of 1 MB appends that exceeds the HTTP/2 window of an unread call.
 const FILLING: usize = 8;
 
-/// Opens connections in memory: with them the paused clock of a test moves only while nothing is on
-/// its way.
+/// Opens in-memory connections, so that a paused clock only advances while no data is in flight.
 struct PipeConnect(mpsc::Sender<DuplexStream>);
 
 #[tonic::async_trait]
@@ -42,7 +41,7 @@ impl Accept for PipeAccept {
     }
 }
 
-/// A Writer with these streams, and a client of it, in memory.
+/// Starts an in-memory Writer with these streams and returns it with a client.
 pub(crate) fn in_memory(streams: &[&str]) -> (FakeWriter, Client) {
     let (sender, pipes) = mpsc::channel(1);
     let accept = PipeAccept(Mutex::new(pipes));
@@ -56,7 +55,7 @@ pub(crate) fn in_memory(streams: &[&str]) -> (FakeWriter, Client) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_append_that_never_left_is_not_written_by_an_abandoned_call() {
+async fn abandoned_call_does_not_write_unsent_appends() {
     let (writer, client) = in_memory(&["large", "late", "patient"]);
     writer.change(|state| state.stalled_sessions = 1);
     let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
@@ -67,12 +66,12 @@ async fn an_append_that_never_left_is_not_written_by_an_abandoned_call() {
         filling.push(session.append(request("large", &large)).await);
     }
     let late = session.append(request("late", "never")).await;
-    // These have time for another call when the first ones run out of it.
+    // These appends still have time for another call when the first ones expire.
     sleep(Duration::from_secs(1)).await;
     for value in ["1", "2", "3"] {
         patient.push(session.append(request("patient", value)).await);
     }
-    // Behind them is so much that the Writer must read them before the end of the call.
+    // More data follows, so the Writer would have to read them before the call ends.
     for _ in 0..FILLING {
         filling.push(session.append(request("large", &large)).await);
     }

@@ -1,4 +1,4 @@
-//! Connections that end because they are old: what is under way is not lost by it.
+//! Tests that the connection age limit loses no in-flight work.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use pyramid_protocol::net::Age;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
 use tokio::time::{sleep, timeout};
 
-use crate::fake_writer::network::DEADLINE;
-use crate::fake_writer::{FakeWriter, records, value};
+use crate::fake_writer::DEADLINE;
+use crate::fake_writer::{FakeWriter, value};
 use crate::{append_options, client, stream};
 
-/// Appends on their way at any time.
+/// The number of appends that are kept in flight.
 const IN_FLIGHT: usize = 20;
 
 async fn writer(max: Duration, grace: Duration) -> FakeWriter {
     let address = "127.0.0.1:0".parse().unwrap();
-    FakeWriter::start_of_age(address, &["a"], Age { max, grace }).await
+    FakeWriter::start_with_age(address, &["a"], Age { max, grace }).await
 }
 
-/// Keeps appends on their way until `is_enough`, or until one is refused. Tells how many were
-/// written.
+/// Keeps appending until `is_enough` holds for the session count or an append is refused. Returns
+/// the written values.
 async fn append_until(
     writer: &FakeWriter,
     call_age: Duration,
@@ -35,13 +35,9 @@ async fn append_until(
     let session = AppendSession::new(client(writer), options);
     let mut pending: VecDeque<Pending> = VecDeque::new();
     let mut values = Vec::new();
-    while !is_enough(writer.look(|state| state.sessions)) {
+    while !is_enough(writer.inspect(|state| state.sessions)) {
         let value = values.len().to_string();
-        let request = pb::AppendRequest {
-            stream: "a".to_owned(),
-            records: records(&[&value]).bytes().clone(),
-            ..pb::AppendRequest::default()
-        };
+        let request = crate::append::request("a", &value);
         values.push(value);
         pending.push_back(session.append(request).await);
         if pending.len() >= IN_FLIGHT {
@@ -55,16 +51,16 @@ async fn append_until(
 }
 
 #[tokio::test]
-async fn appends_without_a_producer_are_not_interrupted_by_the_age_of_their_connection() {
+async fn connection_age_does_not_interrupt_appends() {
     let writer = writer(Duration::from_millis(50), Duration::from_secs(3600)).await;
     let appended = append_until(&writer, Duration::from_millis(50), |sessions| sessions >= 6);
     let values = timeout(DEADLINE, appended).await.unwrap().unwrap();
     assert_eq!(writer.values("a"), values);
 }
 
-/// Why calls are replaced: one that is not is cut off in the middle of appends.
+/// Shows why calls are replaced: otherwise they are aborted with appends in flight.
 #[tokio::test]
-async fn a_call_that_is_older_than_the_grace_is_cut_off() {
+async fn call_older_than_the_grace_period_is_aborted() {
     let writer = writer(Duration::from_millis(50), Duration::from_millis(50)).await;
     let appended = append_until(&writer, Duration::from_secs(3600), |_| false);
     let refusal = timeout(DEADLINE, appended).await.unwrap().unwrap_err();
@@ -72,15 +68,15 @@ async fn a_call_that_is_older_than_the_grace_is_cut_off() {
 }
 
 #[tokio::test]
-async fn a_read_goes_on_after_its_connection_was_cut_off() {
+async fn read_resumes_after_its_connection_expires() {
     let writer = writer(Duration::from_millis(250), Duration::from_millis(250)).await;
     let options =
         Options { follow: true, ..Options::new(stream("a"), Start::Offset(Offset::START)) };
     let mut reader = Reader::new(client(&writer), options);
     let mut taken = Vec::new();
     let reading = async {
-        while writer.look(|state| state.reads) < 3 || taken.len() < 5 {
-            // One connection shall not bring thousands of records.
+        while writer.inspect(|state| state.reads) < 3 || taken.len() < 5 {
+            // Throttle, so that one connection does not carry thousands of records.
             sleep(Duration::from_millis(5)).await;
             writer.append("a", &[taken.len().to_string()]);
             if let Item::Batches(batches) = reader.next().await.unwrap().unwrap() {

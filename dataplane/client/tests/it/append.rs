@@ -1,9 +1,9 @@
-//! Append sessions: order, refusals, lost connections.
+//! Tests the ordering, refusals and reconnects of append sessions.
 
 use std::time::Duration;
 
 use futures::future::join_all;
-use pyramid_client::append::{Answer, AppendSession, Options};
+use pyramid_client::append::{AppendResult, AppendSession, Options};
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
 
 use crate::abandoned_call::in_memory;
@@ -22,8 +22,8 @@ fn session(writer: &FakeWriter) -> AppendSession {
     AppendSession::new(client(writer), append_options())
 }
 
-/// Sends them all, then takes the answers.
-async fn append_all(session: &AppendSession, appends: &[(&str, &str)]) -> Vec<Answer> {
+/// Sends all appends and then collects their results.
+async fn append_all(session: &AppendSession, appends: &[(&str, &str)]) -> Vec<AppendResult> {
     let mut pending = Vec::new();
     for (stream, value) in appends {
         pending.push(session.append(request(stream, value)).await);
@@ -31,49 +31,49 @@ async fn append_all(session: &AppendSession, appends: &[(&str, &str)]) -> Vec<An
     join_all(pending).await
 }
 
-fn offsets(answers: &[Answer]) -> Vec<u64> {
-    answers.iter().map(|answer| answer.as_ref().unwrap().first_offset.unwrap()).collect()
+fn offsets(results: &[AppendResult]) -> Vec<u64> {
+    results.iter().map(|result| result.as_ref().unwrap().first_offset.unwrap()).collect()
 }
 
-fn refused(answer: &Answer) -> (Reason, Effect) {
-    let refusal = answer.as_ref().unwrap_err();
+fn refused(result: &AppendResult) -> (Reason, Effect) {
+    let refusal = result.as_ref().unwrap_err();
     (refusal.reason(), refusal.effect())
 }
 
 #[tokio::test]
-async fn many_appends_on_their_way_are_written_in_their_order() {
+async fn pipelined_appends_are_written_in_order() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     let values: Vec<_> = (0..500).map(|n| n.to_string()).collect();
     let appends: Vec<_> = values.iter().map(|value| ("a", value.as_str())).collect();
     let session = session(&writer);
-    let (sent, answers) = (appends.len(), append_all(&session, &appends[..200]).await);
-    assert_eq!(offsets(&answers), (0..200).collect::<Vec<_>>());
+    let (sent, results) = (appends.len(), append_all(&session, &appends[..200]).await);
+    assert_eq!(offsets(&results), (0..200).collect::<Vec<_>>());
     append_all(&session, &appends[200..]).await;
     assert_eq!((writer.values("a").len(), writer.values("a")), (sent, values));
-    assert_eq!(writer.look(|state| state.sessions), 1);
+    assert_eq!(writer.inspect(|state| state.sessions), 1);
 }
 
 #[tokio::test]
-async fn an_interrupted_append_without_a_producer_is_unknown_and_not_sent_again() {
+async fn interrupted_append_without_producer_is_not_resent() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     writer.create("b");
-    writer.change(|state| state.lose_answer_in = Some(1));
+    writer.change(|state| state.lose_response_after = Some(1));
     let session = session(&writer);
-    let answers = append_all(&session, &[("a", "lost answer")]).await;
-    assert_eq!(refused(&answers[0]), (Reason::Unavailable, Effect::Unknown));
-    assert!(!answers[0].as_ref().unwrap_err().retry);
-    // The session has no holes, so nothing more of this stream goes through it.
-    let answers = append_all(&session, &[("a", "after"), ("b", "other stream")]).await;
-    assert_eq!(refused(&answers[0]), (Reason::SessionBroken, Effect::NoEffect));
-    assert_eq!(offsets(&answers[1..]), [0]);
+    let results = append_all(&session, &[("a", "lost answer")]).await;
+    assert_eq!(refused(&results[0]), (Reason::Unavailable, Effect::Unknown));
+    assert!(!results[0].as_ref().unwrap_err().retry);
+    // Sessions have no gaps, so later appends to this stream are refused.
+    let results = append_all(&session, &[("a", "after"), ("b", "other stream")]).await;
+    assert_eq!(refused(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(offsets(&results[1..]), [0]);
     assert_eq!(writer.values("a"), ["lost answer"]);
     assert_eq!(writer.values("b"), ["other stream"]);
 }
 
 #[tokio::test]
-async fn appends_that_never_left_are_sent_when_the_writer_is_back() {
+async fn unsent_appends_survive_a_writer_restart() {
     let writer = FakeWriter::start().await;
     let session = session(&writer);
     let address = writer.stop().await;
@@ -84,27 +84,27 @@ async fn appends_that_never_left_are_sent_when_the_writer_is_back() {
 }
 
 #[tokio::test]
-async fn an_append_that_never_left_has_no_effect_when_its_time_is_up() {
+async fn unsent_append_times_out_without_effect() {
     let writer = FakeWriter::start().await;
     let options = Options { timeout: Duration::from_millis(200), ..Options::default() };
     let session = AppendSession::new(client(&writer), options);
     writer.stop().await;
-    let answers = append_all(&session, &[("a", "1"), ("a", "2")]).await;
-    assert_eq!(refused(&answers[0]), (Reason::Unavailable, Effect::NoEffect));
-    assert_eq!(refused(&answers[1]).1, Effect::NoEffect);
+    let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
+    assert_eq!(refused(&results[0]), (Reason::Unavailable, Effect::NoEffect));
+    assert_eq!(refused(&results[1]).1, Effect::NoEffect);
 }
 
 #[tokio::test]
-async fn what_was_refused_for_a_passing_reason_is_sent_again_in_order() {
+async fn transient_refusals_are_retried_in_order() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     for reason in [Reason::ResourceExhausted, Reason::Dropped, Reason::StaleRevision] {
         writer.change(|state| state.refuse_appends.push_back(refusal(reason)));
     }
     let session = session(&writer);
-    let answers =
+    let results =
         append_all(&session, &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("a", "5")]).await;
-    assert_eq!(offsets(&answers), [0, 1, 2, 3, 4]);
+    assert_eq!(offsets(&results), [0, 1, 2, 3, 4]);
     assert_eq!(writer.values("a"), ["1", "2", "3", "4", "5"]);
 }
 
@@ -114,26 +114,26 @@ async fn appends_of_a_refused_session_are_sent_again() {
     writer.create("a");
     writer.change(|state| state.refuse_sessions.push_back(refusal(Reason::ResourceExhausted)));
     let session = session(&writer);
-    let answers = append_all(&session, &[("a", "1"), ("a", "2")]).await;
-    assert_eq!(offsets(&answers), [0, 1]);
-    assert_eq!((writer.values("a").len(), writer.look(|state| state.sessions)), (2, 2));
+    let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
+    assert_eq!(offsets(&results), [0, 1]);
+    assert_eq!((writer.values("a").len(), writer.inspect(|state| state.sessions)), (2, 2));
 }
 
 #[tokio::test]
-async fn after_a_refusal_nothing_more_of_the_stream_is_written() {
+async fn refusal_blocks_later_appends_to_the_stream() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     writer.create("b");
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::Closed)));
     let session = session(&writer);
-    let answers = append_all(&session, &[("a", "1"), ("a", "2"), ("b", "3")]).await;
-    assert_eq!(refused(&answers[0]), (Reason::Closed, Effect::NoEffect));
-    assert_eq!(refused(&answers[1]), (Reason::SessionBroken, Effect::NoEffect));
-    assert_eq!(offsets(&answers[2..]), [0]);
-    // Also over a new connection.
+    let results = append_all(&session, &[("a", "1"), ("a", "2"), ("b", "3")]).await;
+    assert_eq!(refused(&results[0]), (Reason::Closed, Effect::NoEffect));
+    assert_eq!(refused(&results[1]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(offsets(&results[2..]), [0]);
+    // The stream stays broken after a reconnect.
     writer.network.break_connections();
-    let answers = append_all(&session, &[("a", "4")]).await;
-    assert_eq!(refused(&answers[0]), (Reason::SessionBroken, Effect::NoEffect));
+    let results = append_all(&session, &[("a", "4")]).await;
+    assert_eq!(refused(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
     assert_eq!(writer.values("a"), Vec::<String>::new());
 }
 
@@ -144,25 +144,25 @@ async fn a_session_finds_the_leader() {
     leader.create("a");
     follower.change(|state| state.leader = Some(leader.address.to_string()));
     let session = session(&follower);
-    let answers = append_all(&session, &[("a", "1"), ("a", "2")]).await;
-    assert_eq!(offsets(&answers), [0, 1]);
+    let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
+    assert_eq!(offsets(&results), [0, 1]);
     assert_eq!(leader.values("a"), ["1", "2"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_have_time_while_a_slow_line_carries_those_before_them() {
+async fn slow_link_does_not_time_out_queued_appends() {
     let (writer, client) = in_memory(&["a"]);
-    writer.change(|state| state.append_takes = Duration::from_secs(20));
+    writer.change(|state| state.append_delay = Duration::from_secs(20));
     let session = AppendSession::new(client, Options::default());
-    let answers = append_all(&session, &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4")]).await;
-    assert_eq!(offsets(&answers), [0, 1, 2, 3]);
-    assert_eq!(writer.look(|state| state.sessions), 1);
+    let results = append_all(&session, &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4")]).await;
+    assert_eq!(offsets(&results), [0, 1, 2, 3]);
+    assert_eq!(writer.inspect(|state| state.sessions), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_refusal_leaves_the_appends_after_it_on_their_way() {
+async fn late_refusal_does_not_abort_later_appends() {
     let (writer, client) = in_memory(&["a", "b"]);
-    writer.change(|state| state.append_takes = Duration::from_secs(14));
+    writer.change(|state| state.append_delay = Duration::from_secs(14));
     let session = AppendSession::new(client, Options::default());
     let mut first = Vec::new();
     for (stream, value) in [("a", "1"), ("a", "2"), ("a", "3"), ("b", "4")] {
@@ -170,9 +170,9 @@ async fn a_late_refusal_leaves_the_appends_after_it_on_their_way() {
     }
     let last = first.split_off(2);
     assert_eq!(offsets(&join_all(first).await), [0, 1]);
-    // The next answer comes after 42 s, and an append has 30 s.
+    // The next response arrives after 42 s, but the append timeout is 30 s.
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::ResourceExhausted)));
-    let answers = join_all(last).await;
-    assert_eq!(refused(&answers[0]), (Reason::ResourceExhausted, Effect::NoEffect));
-    assert_eq!(offsets(&answers[1..]), [0]);
+    let results = join_all(last).await;
+    assert_eq!(refused(&results[0]), (Reason::ResourceExhausted, Effect::NoEffect));
+    assert_eq!(offsets(&results[1..]), [0]);
 }

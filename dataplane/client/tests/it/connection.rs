@@ -1,4 +1,4 @@
-//! Which replica is asked, and for how long.
+//! Tests replica selection and call timeouts.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn the_leader_is_followed() {
     follower.change(|state| state.leader = Some(leader.address.to_string()));
     let client = client(&follower);
     assert_eq!(client.get_stream(get("a")).await.unwrap().stream_id, id);
-    // It stays with the leader.
+    // The client keeps using the leader.
     assert_eq!(client.writer().address(), leader.address.to_string());
 }
 
@@ -49,16 +49,16 @@ async fn a_call_outlives_a_broken_connection() {
 }
 
 #[tokio::test]
-async fn a_refusal_that_stays_is_not_asked_again() {
+async fn permanent_refusal_is_returned() {
     let writer = FakeWriter::start().await;
     let Err(Error::Refused(refusal)) = client(&writer).get_stream(get("a")).await else {
-        panic!("a stream was found that does not exist");
+        panic!("expected a refusal for a missing stream");
     };
     assert_eq!(refusal.reason(), Reason::NotFound);
 }
 
 #[tokio::test]
-async fn a_call_ends_when_nobody_answers() {
+async fn call_times_out_without_a_reachable_replica() {
     let writer = FakeWriter::start().await;
     let addresses = writer.addresses();
     writer.stop().await;
@@ -68,7 +68,7 @@ async fn a_call_ends_when_nobody_answers() {
 }
 
 #[tokio::test]
-async fn addresses_can_be_changed_under_way() {
+async fn addresses_can_be_changed_at_runtime() {
     let (old, new) = (FakeWriter::start().await, FakeWriter::start().await);
     old.create("a");
     new.create("a");
@@ -79,7 +79,7 @@ async fn addresses_can_be_changed_under_way() {
     assert_eq!(next_offset(&client).await, 0);
     let clone = client.clone();
     client.set_addresses([old.addresses(), new.addresses()].concat()).unwrap();
-    assert_eq!(next_offset(&clone).await, 0, "one that answers is asked further on");
+    assert_eq!(next_offset(&clone).await, 0, "the current replica is kept");
     client.set_addresses(new.addresses()).unwrap();
     assert_eq!(next_offset(&clone).await, 1);
     for addresses in [vec![], vec!["a b".to_owned()]] {
@@ -89,7 +89,7 @@ async fn addresses_can_be_changed_under_way() {
 }
 
 #[tokio::test]
-async fn addresses_must_be_addresses() {
+async fn invalid_addresses_are_refused() {
     for addresses in [vec![], vec!["a b".to_owned()]] {
         let address = addresses.first().cloned().unwrap_or_default();
         let error = Client::new(Options::tcp(addresses)).unwrap_err();
@@ -98,7 +98,7 @@ async fn addresses_must_be_addresses() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_the_newest_offset_also_after_a_broken_connection() {
+async fn watch_reports_the_latest_offset_across_reconnects() {
     let writer = FakeWriter::start().await;
     let stream_id = writer.create("a");
     let mut watch = Box::pin(watch(client(&writer), &[stream("a"), stream("b")]));

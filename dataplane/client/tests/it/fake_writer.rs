@@ -1,22 +1,21 @@
-//! A Writer in memory, served over real sockets: real semantics, faults on demand.
+//! An in-memory Writer with real semantics and injectable faults, served over real sockets.
 //!
-//! It keeps all batches; chunks are really sealed into a store in memory, and readers that want
-//! locations get them. Shared with the tests of the pusher.
+//! It keeps all batches, seals real chunks into an in-memory store, and serves their locations. The
+//! pusher's tests use it too.
 
-#![allow(dead_code, reason = "two test programs use different parts of it")]
+#![allow(dead_code, reason = "two test crates use different parts")]
 
-// Named in full, because the pusher's tests include this file by its path.
-#[path = "fake_writer/network.rs"]
-pub(crate) mod network;
+// The path is explicit because the pusher's tests include this file by path.
 #[path = "fake_writer/service.rs"]
 pub(crate) mod service;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, Accept, Age, TcpAccept};
+use pyramid_protocol::net::{self, Accept, Accepted, Age, Peer, TcpAccept};
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId};
@@ -26,11 +25,40 @@ use pyramid_storage::{ClusterId, Fetcher, MemoryStore, ObjectNames, ObjectStore,
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::network::{KillableAccept, Network};
 use self::service::Service;
+use tokio_util::sync::CancellationToken;
 
-/// Log time of every append: nothing here depends on it.
+/// The log time of every append. No test depends on its value.
 pub(crate) const TIME_MS: u64 = 1_700_000_000_000;
+
+/// The timeout for any wait in a test. It is generous enough for a busy machine.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
+
+/// A handle for breaking all connections of one server.
+#[derive(Clone, Default)]
+pub(crate) struct Network(Arc<Mutex<CancellationToken>>);
+
+impl Network {
+    /// Breaks the open connections. New ones are still accepted.
+    pub(crate) fn break_connections(&self) {
+        std::mem::take(&mut *self.0.lock().unwrap()).cancel();
+    }
+}
+
+/// A listener whose connections are broken by [`Network::break_connections`].
+pub(crate) struct KillableAccept<A> {
+    pub(crate) inner: A,
+    pub(crate) network: Network,
+}
+
+#[tonic::async_trait]
+impl<A: Accept> Accept for KillableAccept<A> {
+    async fn accept(&self) -> io::Result<Accepted> {
+        let io = self.inner.accept().await?;
+        let killed = self.network.0.lock().unwrap().clone();
+        Ok(Accepted::new(Box::new(io), Peer::default()).close_when(killed.cancelled_owned()))
+    }
+}
 
 pub(crate) struct FakeWriter {
     pub(crate) address: SocketAddr,
@@ -65,37 +93,38 @@ impl Shared {
 pub(crate) struct State {
     pub(crate) streams: BTreeMap<String, FakeStream>,
     pub(crate) assignments: BTreeMap<String, pb::Assignment>,
-    /// The newest report on each stream of each subscription.
+    /// The latest report for each subscription and stream.
     pub(crate) reports: BTreeMap<(String, String), pb::StreamReport>,
-    /// How many messages with reports came, empty ones too.
-    pub(crate) words: u64,
-    /// All calls are answered with `NOT_LEADER` and this address.
+    /// The number of report messages received, including empty ones.
+    pub(crate) report_messages: u64,
+    /// If set, all calls are refused with `NOT_LEADER` and this address.
     pub(crate) leader: Option<String>,
-    /// The next appends are refused so.
+    /// The refusals for the next appends.
     pub(crate) refuse_appends: VecDeque<Refusal>,
-    /// The next calls of `Append` are refused so, after the client has sent something.
+    /// The refusals for the next `Append` calls, sent after the client's first request.
     pub(crate) refuse_sessions: VecDeque<Refusal>,
-    /// After so many appends are written, connections break before they are answered.
-    pub(crate) lose_answer_in: Option<usize>,
-    /// The next reads are refused so.
+    /// Breaks all connections after this many appends are written, before the last response is
+    /// sent.
+    pub(crate) lose_response_after: Option<usize>,
+    /// The refusals for the next reads.
     pub(crate) refuse_reads: VecDeque<Refusal>,
-    /// Calls of `Read` so far.
+    /// The number of `Read` calls.
     pub(crate) reads: usize,
-    /// Locations handed out so far.
+    /// The number of chunk locations served.
     pub(crate) locations: usize,
-    /// Calls of `Append` so far.
+    /// The number of `Append` calls.
     pub(crate) sessions: usize,
-    /// The first so many calls of `Append` read no requests.
+    /// The number of initial `Append` calls that do not read their requests.
     pub(crate) stalled_sessions: usize,
-    /// Time from one append of a session to the next, as on a slow line.
-    pub(crate) append_takes: Duration,
-    /// Calls of `Append` that have ended.
+    /// The delay between the appends of a session, to simulate a slow link.
+    pub(crate) append_delay: Duration,
+    /// The number of `Append` calls that have ended.
     pub(crate) ended_sessions: usize,
-    /// Attachments that were refused because there is no such subscription.
+    /// The number of `Attach` calls that were refused for an unknown subscription.
     pub(crate) refused_attachments: usize,
-    /// What the pusher of each subscription said last when it attached.
+    /// The latest hello message for each subscription.
     pub(crate) hellos: BTreeMap<String, pb::AttachHello>,
-    /// Pushers that are attached now.
+    /// The number of currently attached pushers.
     pub(crate) attached: usize,
     last_id: u64,
 }
@@ -106,7 +135,7 @@ pub(crate) struct FakeStream {
     pub(crate) first: u64,
     pub(crate) batches: Vec<Batch>,
     pub(crate) chunks: Vec<pb::ChunkLocation>,
-    /// (epoch, offset): positions of older epochs are good up to it.
+    /// Pairs of epoch and safe offset. Positions of older epochs are valid up to that offset.
     pub(crate) safe: Vec<(u32, u64)>,
     pub(crate) producers: HashMap<u64, FakeProducer>,
     digest: [u8; chunk::DIGEST_LEN],
@@ -118,7 +147,7 @@ pub(crate) struct FakeProducer {
     pub(crate) name: String,
     pub(crate) epoch: u32,
     pub(crate) next_sequence: u64,
-    /// First sequence, count, first offset.
+    /// The first sequence number, record count and first offset of each recent append.
     pub(crate) batches: VecDeque<(u64, u32, u64)>,
 }
 
@@ -163,19 +192,19 @@ impl FakeWriter {
         Self::start_at("127.0.0.1:0".parse().unwrap(), &[]).await
     }
 
-    /// A Writer with these streams from the moment that it can be reached.
+    /// Starts a Writer that has these streams before it accepts connections.
     pub(crate) async fn start_at(address: SocketAddr, streams: &[&str]) -> Self {
-        Self::start_of_age(address, streams, Age::default()).await
+        Self::start_with_age(address, streams, Age::default()).await
     }
 
-    /// One whose connections live as long as `age` says.
-    pub(crate) async fn start_of_age(address: SocketAddr, streams: &[&str], age: Age) -> Self {
+    /// Starts a Writer with a custom connection lifetime.
+    pub(crate) async fn start_with_age(address: SocketAddr, streams: &[&str], age: Age) -> Self {
         let accept = TcpAccept::bind(address).await.unwrap();
         let address = accept.local_address().unwrap();
         Self::start_on(accept, address, streams, age)
     }
 
-    /// One that takes the connections of `accept`, which come to `address`.
+    /// Starts a Writer on `accept`, which is reachable at `address`.
     pub(crate) fn start_on(
         accept: impl Accept,
         address: SocketAddr,
@@ -214,7 +243,7 @@ impl FakeWriter {
         writer
     }
 
-    /// Goes away, with all connections, and leaves its address to another one.
+    /// Stops the Writer, breaks its connections and returns its address for reuse.
     pub(crate) async fn stop(mut self) -> SocketAddr {
         self.network.break_connections();
         self.server.shutdown().await;
@@ -233,11 +262,11 @@ impl FakeWriter {
         self.shared.change(change)
     }
 
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.shared.lock())
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+        inspect(&self.shared.lock())
     }
 
-    /// A new stream of this name, which takes the place of an older one. Returns its id.
+    /// Creates a stream, replacing any with the same name, and returns its id.
     pub(crate) fn create(&self, name: &str) -> u64 {
         let key = StreamKey::random(&self.entropy);
         let id = self.change(|state| {
@@ -265,17 +294,17 @@ impl FakeWriter {
         self.refresh_assignments();
     }
 
-    /// One append of these records. Returns the offset of the first.
+    /// Appends the values as one batch and returns its first offset.
     pub(crate) fn append<T: AsRef<str>>(&self, name: &str, values: &[T]) -> u64 {
         let records = records(values);
         self.change(|state| state.streams.get_mut(name).unwrap().append(&records))
     }
 
     pub(crate) fn values(&self, name: &str) -> Vec<String> {
-        self.look(|state| state.streams[name].values())
+        self.inspect(|state| state.streams[name].values())
     }
 
-    /// Seals all that is live into one chunk and forgets nothing.
+    /// Ships all live batches as one chunk, but keeps them in memory too.
     pub(crate) async fn ship(&self, name: &str) {
         let (sealed, location) = {
             let state = self.shared.lock();
@@ -319,19 +348,19 @@ impl FakeWriter {
         self.change(|state| state.streams.get_mut(name).unwrap().first = first);
     }
 
-    /// A recovery with loss: only whole batches below `safe` are kept, in a new epoch.
+    /// Simulates a recovery with data loss: only the batches below `safe` survive, in a new epoch.
     pub(crate) fn lose(&self, name: &str, safe: u64) {
         self.change(|state| {
             let stream = state.streams.get_mut(name).unwrap();
             stream.batches.retain(|batch| batch.next_offset().get() <= safe);
-            assert_eq!(stream.next(), safe, "the loss begins between two batches");
+            assert_eq!(stream.next(), safe, "`safe` must be a batch boundary");
             stream.epoch += 1;
             stream.safe.push((stream.epoch, safe));
         });
         self.network.break_connections();
     }
 
-    /// Assigns these streams to a subscription, from the earliest record on.
+    /// Assigns these streams to a subscription, starting at the earliest record.
     pub(crate) fn assign(&self, subscription: &str, streams: &[&str]) {
         self.change_assignment(subscription, |assignment| {
             assignment.streams = streams
@@ -369,22 +398,22 @@ impl FakeWriter {
         });
     }
 
-    /// Waits until the Writer's state is as the caller wants it.
-    pub(crate) async fn wait_for(&self, what: &str, is: impl Fn(&State) -> bool) {
+    /// Waits until the Writer's state satisfies the predicate.
+    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&State) -> bool) {
         let mut changed = self.shared.changed.subscribe();
-        let waited = tokio::time::timeout(network::DEADLINE, async {
+        let waited = tokio::time::timeout(DEADLINE, async {
             loop {
                 changed.mark_unchanged();
-                if is(&self.shared.lock()) {
+                if predicate(&self.shared.lock()) {
                     return;
                 }
                 changed.changed().await.unwrap();
             }
         });
-        assert!(waited.await.is_ok(), "the Writer did not see in time: {what}");
+        assert!(waited.await.is_ok(), "timed out waiting for the Writer: {what}");
     }
 }
 
 pub(crate) fn refusal(reason: Reason) -> Refusal {
-    Refusal::new(reason, format!("made up: {}", reason.as_str_name()))
+    Refusal::new(reason, format!("injected: {}", reason.as_str_name()))
 }

@@ -1,4 +1,4 @@
-//! The client against a fake Writer over loopback sockets.
+//! Tests the client against a fake Writer over loopback sockets.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
@@ -14,19 +14,19 @@ use pyramid_client::connection::Options;
 use pyramid_client::{Client, append as client_append};
 use pyramid_protocol::StreamName;
 
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::FakeWriter;
-use crate::fake_writer::network::DEADLINE;
 
 fn client(writer: &FakeWriter) -> Client {
     client_of(writer.addresses())
 }
 
-/// A client that repeats its calls for as long as a test waits.
+/// Returns a client that retries until the test deadline.
 fn client_of(addresses: Vec<String>) -> Client {
     Client::new(Options { call_timeout: DEADLINE, ..Options::tcp(addresses) }).unwrap()
 }
 
-/// Appends are repeated for as long as a test waits.
+/// Returns options that retry appends until the test deadline.
 fn append_options() -> client_append::Options {
     client_append::Options { timeout: DEADLINE, ..client_append::Options::default() }
 }

@@ -1,4 +1,4 @@
-//! Producers: each append once.
+//! Tests exactly-once appends with producers.
 
 use futures::future::join_all;
 use pyramid_client::Producer;
@@ -22,7 +22,7 @@ async fn each_append_is_written_once_while_connections_break() {
     let mut expected = Vec::new();
     for n in 0..300_usize {
         if n % 20 == 0 {
-            writer.change(|state| state.lose_answer_in = Some(1 + n % 7));
+            writer.change(|state| state.lose_response_after = Some(1 + n % 7));
         }
         let values: Vec<_> = (0..=n % 3).map(|part| format!("{n}.{part}")).collect();
         pending.push(producer.append(&records(&values)).await);
@@ -35,7 +35,7 @@ async fn each_append_is_written_once_while_connections_break() {
         next = appended.next_offset.unwrap();
     }
     assert_eq!(writer.values("a"), expected);
-    assert!(writer.look(|state| state.sessions) > 10, "connections did break");
+    assert!(writer.inspect(|state| state.sessions) > 10, "connections must have broken");
     assert_eq!(producer.next_sequence(), next);
 }
 
@@ -54,7 +54,7 @@ async fn a_producer_that_was_taken_over_is_fenced() {
 }
 
 #[tokio::test]
-async fn a_forgotten_producer_does_not_begin_anew() {
+async fn unknown_producer_cannot_be_resumed() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     let Err(Error::Refused(refusal)) = open(&writer, Resume::From(0)).await else {

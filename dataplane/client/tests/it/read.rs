@@ -1,4 +1,4 @@
-//! Reads: from chunks to live records without a gap, and never silently from elsewhere.
+//! Tests that reads switch from chunks to live records without gaps and never skip silently.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use pyramid_storage::Fetcher;
 use pyramid_storage::object_store::{Call, Fault};
 use tokio::time::timeout;
 
-use crate::fake_writer::network::DEADLINE;
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::{FakeWriter, TIME_MS, refusal, value};
 use crate::{client, stream};
 
-/// From chunks and live, from the first record.
+/// Returns options for reading chunks and live batches from the first record.
 fn options(writer: &FakeWriter) -> Options {
     Options {
         fetcher: Some(writer.fetcher()),
@@ -31,7 +31,7 @@ async fn next(reader: &mut Reader) -> Option<Result<Item, Error>> {
     timeout(DEADLINE, reader.next()).await.unwrap()
 }
 
-/// Reads until `count` records are there; also tells their offsets.
+/// Reads at least `count` records and returns them with their offsets.
 async fn take(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
     let mut taken = Vec::new();
     while taken.len() < count {
@@ -47,11 +47,11 @@ async fn take(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
     taken
 }
 
-/// Reads to the end; what went wrong, if anything.
+/// Reads to the end and returns the error, if any.
 async fn to_end(reader: &mut Reader) -> Option<Error> {
     while let Some(item) = next(reader).await {
         if let Err(error) = item {
-            assert!(next(reader).await.is_none(), "nothing comes after an error");
+            assert!(next(reader).await.is_none(), "an error must be the last item");
             return Some(error);
         }
     }
@@ -63,7 +63,7 @@ fn numbered(writer: &FakeWriter, from: u64) -> Vec<(u64, String)> {
     (0..).zip(writer.values("a")).skip(from).collect()
 }
 
-/// `chunks` chunks of four batches with three records, then two live batches.
+/// Starts a Writer with `chunks` chunks of four three-record batches, plus two live batches.
 async fn filled(chunks: u64) -> FakeWriter {
     let writer = FakeWriter::start().await;
     writer.create("a");
@@ -80,23 +80,23 @@ async fn filled(chunks: u64) -> FakeWriter {
 }
 
 #[tokio::test]
-async fn a_read_passes_from_chunks_to_live_records() {
-    // More chunks than one call tells of.
+async fn read_switches_from_chunks_to_live_records() {
+    // This is more chunks than one call returns.
     let writer = filled(20).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
     let all = numbered(&writer, 0);
     assert_eq!(take(&mut reader, all.len()).await, all);
-    writer.append("a", &["appended meanwhile"]);
-    assert_eq!(take(&mut reader, 1).await, [(243, "appended meanwhile".to_owned())]);
-    assert_eq!(writer.look(|state| (state.locations, state.reads)), (20, 2));
+    writer.append("a", &["appended later"]);
+    assert_eq!(take(&mut reader, 1).await, [(243, "appended later".to_owned())]);
+    assert_eq!(writer.inspect(|state| (state.locations, state.reads)), (20, 2));
 }
 
 #[tokio::test]
-async fn a_live_read_goes_on_with_chunks_when_it_has_fallen_behind() {
+async fn lagging_live_read_switches_to_chunks() {
     let writer = filled(1).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
     take(&mut reader, 15).await;
-    // Not polled meanwhile: what it has not read yet goes to the object store.
+    // While the reader is not polled, its unread records are shipped.
     for n in 0..100 {
         writer.append("a", &[n.to_string()]);
     }
@@ -106,7 +106,7 @@ async fn a_live_read_goes_on_with_chunks_when_it_has_fallen_behind() {
 }
 
 #[tokio::test]
-async fn a_read_begins_inside_a_batch() {
+async fn read_can_start_inside_a_batch() {
     let writer = filled(2).await;
     for start in [0, 1, 2, 3, 4, 11, 12, 13, 23, 24, 25, 26] {
         let mut reader = reader(
@@ -126,24 +126,24 @@ async fn the_writer_reads_chunks_for_a_reader_without_a_fetcher() {
     let all = numbered(&writer, 0);
     assert_eq!(take(&mut reader, all.len()).await, all);
     assert_eq!(to_end(&mut reader).await, None);
-    assert_eq!(writer.look(|state| state.locations), 0);
+    assert_eq!(writer.inspect(|state| state.locations), 0);
 }
 
 #[tokio::test]
-async fn a_reader_that_falls_back_lets_the_writer_read_what_it_may_not_open() {
+async fn reader_falls_back_to_the_writer_for_chunks() {
     let writer = filled(2).await;
     let opens_nothing = Options { fetcher: Some(Fetcher::new()), ..options(&writer) };
     let mut strict =
         reader(&writer, Options { give_up_after: Some(Duration::ZERO), ..opens_nothing.clone() });
     assert!(matches!(to_end(&mut strict).await, Some(Error::NoAnswer { .. })));
-    let before = writer.look(|state| state.locations);
+    let before = writer.inspect(|state| state.locations);
     let mut reader = reader(&writer, Options { falls_back: true, ..opens_nothing });
     let all = numbered(&writer, 0);
     assert_eq!(take(&mut reader, all.len()).await, all);
     assert_eq!(to_end(&mut reader).await, None);
-    // It was told the places of one call, and did not want to know more.
-    let told = writer.look(|state| state.locations) - before;
-    assert!((1..=2).contains(&told), "{told}");
+    // The reader received the locations of one call and requested no more.
+    let reported = writer.inspect(|state| state.locations) - before;
+    assert!((1..=2).contains(&reported), "{reported}");
 }
 
 #[tokio::test]
@@ -152,7 +152,7 @@ async fn a_reader_that_can_open_chunks_does_not_fall_back() {
     let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });
     let all = numbered(&writer, 0);
     assert_eq!(take(&mut reader, all.len()).await, all);
-    assert_eq!(writer.look(|state| state.locations), 3);
+    assert_eq!(writer.inspect(|state| state.locations), 3);
 }
 
 #[tokio::test]
@@ -168,11 +168,11 @@ async fn a_broken_connection_leaves_no_gap_and_repeats_nothing() {
     let left = writer.values("a").len() - taken.len();
     taken.extend(take(&mut reader, left).await);
     assert_eq!(taken, numbered(&writer, 0));
-    assert!(writer.look(|state| state.reads) > 3, "connections did break");
+    assert!(writer.inspect(|state| state.reads) > 3, "connections must have broken");
 }
 
 #[tokio::test]
-async fn a_read_can_begin_at_a_time_or_before_the_end() {
+async fn read_can_start_at_a_time_or_near_the_end() {
     let writer = filled(1).await;
     for (start, offset) in [
         (Start::LastRecords(2), 13),
@@ -182,7 +182,7 @@ async fn a_read_can_begin_at_a_time_or_before_the_end() {
     ] {
         let mut reader = reader(&writer, Options { start, ..options(&writer) });
         let Some(Ok(Item::Started { position, .. })) = next(&mut reader).await else {
-            panic!("{start:?} did not begin");
+            panic!("{start:?} did not start");
         };
         assert_eq!(position.offset.get(), offset, "{start:?}");
         let rest = numbered(&writer, offset);
@@ -193,7 +193,7 @@ async fn a_read_can_begin_at_a_time_or_before_the_end() {
 #[tokio::test]
 async fn a_read_with_limits_ends_between_two_batches() {
     let writer = filled(2).await;
-    // At least one batch, then whole batches.
+    // A limited read returns at least one batch, then only whole batches.
     for (max_records, taken) in [(1, 3), (3, 3), (5, 3), (6, 6), (23, 21), (24, 24), (27, 27)] {
         let mut reader = reader(&writer, Options { max_records, ..options(&writer) });
         assert_eq!(take(&mut reader, taken).await, numbered(&writer, 0)[..taken]);
@@ -202,10 +202,10 @@ async fn a_read_with_limits_ends_between_two_batches() {
 }
 
 #[tokio::test]
-async fn a_read_that_cannot_go_on_says_why_and_ends() {
+async fn refused_read_ends_with_the_reason() {
     let writer = filled(1).await;
     writer.trim("a", 5);
-    let id = StreamId::new(writer.look(|state| state.streams["a"].id)).unwrap();
+    let id = StreamId::new(writer.inspect(|state| state.streams["a"].id)).unwrap();
     let other = StreamId::new(99).unwrap();
     let at = |stream_id, epoch, offset| Options {
         fetcher: Some(writer.fetcher()),
@@ -242,13 +242,13 @@ async fn a_reader_above_the_safe_offset_of_its_epoch_stops() {
     writer.append("a", &["another 2"]);
     writer.append("a", &["another 3"]);
     let Some(Error::Refused(refusal)) = to_end(&mut reader).await else {
-        panic!("a reader went on in another history");
+        panic!("the reader continued in a different epoch");
     };
     assert_eq!(refusal.reason(), Reason::EpochChanged);
 }
 
 #[tokio::test]
-async fn a_reader_below_the_safe_offset_goes_on_in_the_new_epoch() {
+async fn reader_below_the_safe_offset_enters_the_new_epoch() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     for n in 0..4 {
@@ -261,14 +261,14 @@ async fn a_reader_below_the_safe_offset_goes_on_in_the_new_epoch() {
     writer.lose("a", 2);
     writer.append("a", &["another 2"]);
     let Some(Ok(Item::Started { position, .. })) = next(&mut reader).await else {
-        panic!("the read did not begin");
+        panic!("the read did not start");
     };
     assert_eq!((position.epoch, position.offset.get()), (2, 2));
     assert_eq!(take(&mut reader, 1).await, [(2, "another 2".to_owned())]);
 }
 
 #[tokio::test]
-async fn a_damaged_chunk_is_noticed_and_nothing_of_it_is_returned() {
+async fn corrupt_chunk_is_detected_and_not_returned() {
     let writer = filled(1).await;
     let (key, good) = writer.store.objects().into_iter().next().unwrap();
     let mut bad = good.to_vec();
@@ -277,20 +277,20 @@ async fn a_damaged_chunk_is_noticed_and_nothing_of_it_is_returned() {
     let mut reader = reader(&writer, options(&writer));
     assert!(matches!(next(&mut reader).await, Some(Ok(Item::Started { .. }))));
     let Some(Ok(Item::Interrupted(message))) = next(&mut reader).await else {
-        panic!("the damage was not noticed");
+        panic!("the corruption was not detected");
     };
     assert!(message.contains("damage") || message.contains("chunk"), "{message}");
-    // Mended, the read goes on.
+    // The read continues once the chunk is repaired.
     writer.store.tamper(&key, good);
     let all = numbered(&writer, 0);
     assert_eq!(take(&mut reader, all.len()).await, all);
 }
 
 #[tokio::test]
-async fn an_expired_location_is_asked_for_again() {
+async fn expired_location_is_refreshed() {
     let writer = filled(3).await;
     let all = numbered(&writer, 0);
-    // In front of the second chunk: what was told at the start of the read is too old by then.
+    // Expire the location of the second chunk, which was issued at the start of the read.
     let mut reader = reader(&writer, options(&writer));
     let mut taken = take(&mut reader, 1).await;
     writer.store.fail_next(Call::Get, Fault::Expire);
@@ -303,40 +303,40 @@ async fn an_expired_location_is_asked_for_again() {
                 }
             }
             Item::Started { .. } | Item::CaughtUp(_) => {}
-            Item::Interrupted(message) => panic!("a new location was not asked for: {message}"),
+            Item::Interrupted(message) => panic!("the location was not refreshed: {message}"),
         }
     }
     assert_eq!(taken, all);
-    assert_eq!(writer.look(|state| state.reads), 2, "asked again once, at once");
+    assert_eq!(writer.inspect(|state| state.reads), 2, "expected exactly one immediate retry");
 }
 
 #[tokio::test]
-async fn a_location_that_is_refused_at_once_is_asked_for_slowly_and_the_read_goes_on() {
+async fn refused_new_location_is_retried_with_backoff() {
     let writer = filled(1).await;
     for _ in 0..2 {
         writer.store.fail_next(Call::Get, Fault::Expire);
     }
     let mut reader = reader(&writer, options(&writer));
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     loop {
         match next(&mut reader).await.unwrap().unwrap() {
             Item::Batches(_) => break,
-            Item::Interrupted(message) => told.push(message),
+            Item::Interrupted(message) => reported.push(message),
             Item::Started { .. } | Item::CaughtUp(_) => {}
         }
     }
-    let expected = "a location was refused as soon as it was told: expired by a fault; look at the \
-                    Writer's right s3:GetObject, at keys that were replaced, and at the clocks of \
-                    Writer and object store";
-    assert_eq!(told, [expected]);
+    let expected = "a newly issued chunk location was refused: expired by a fault; check the Writer's \
+     s3:GetObject permission, recently rotated credentials, and the clocks of the Writer and \
+     the object store";
+    assert_eq!(reported, [expected]);
 }
 
 #[tokio::test]
-async fn passing_refusals_are_waited_out() {
+async fn transient_refusals_are_retried() {
     let writer = filled(1).await;
     writer.change(|state| {
         state.refuse_reads.push_back(refusal(Reason::Unavailable));
-        state.refuse_reads.push_back(Refusal::new(Reason::ResourceExhausted, "made up"));
+        state.refuse_reads.push_back(Refusal::new(Reason::ResourceExhausted, "test"));
     });
     let mut reader = reader(&writer, options(&writer));
     let all = numbered(&writer, 0);
@@ -351,9 +351,9 @@ async fn readers_hold_no_more_than_their_budget() {
     let mut held = Vec::new();
     let all = budget.free();
     while budget.free() > 0 {
-        // Without room for more it is silent; before that it may take its time.
-        let patience = if held.is_empty() { DEADLINE } else { Duration::from_millis(200) };
-        match timeout(patience, reader.next()).await {
+        // The reader blocks once the budget is exhausted. Before that, it may just be slow.
+        let wait = if held.is_empty() { DEADLINE } else { Duration::from_millis(200) };
+        match timeout(wait, reader.next()).await {
             Ok(Some(Ok(Item::Batches(batches)))) => held.push(batches),
             Ok(Some(item)) => drop(item.unwrap()),
             Ok(None) | Err(_) => break,

@@ -33,8 +33,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use crate::fake_writer::DEADLINE;
 use crate::fake_writer::FakeWriter;
-use crate::fake_writer::network::DEADLINE;
 use crate::{FREE, LOOK_PERIOD, Pusher, TIMING};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";

@@ -1,4 +1,4 @@
-//! The calls of the fake Writer.
+//! The gRPC service of the fake Writer.
 
 use std::collections::HashSet;
 use std::pin::Pin;
@@ -19,12 +19,12 @@ use super::{FakeProducer, FakeStream, Shared, State, TIME_MS, refusal};
 
 pub(crate) struct Service(pub(crate) Shared);
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Live batches in one message, so that tests see several messages.
+/// The number of live batches per message. It is small so that tests see several messages.
 const BATCHES_PER_MESSAGE: usize = 3;
 
-fn not_leader(state: &State) -> Result<(), Refusal> {
+fn ensure_leader(state: &State) -> Result<(), Refusal> {
     match &state.leader {
         None => Ok(()),
         Some(address) => {
@@ -47,10 +47,10 @@ fn info(name: &str, stream: &FakeStream) -> pb::StreamInfo {
 
 #[tonic::async_trait]
 impl Writer for Service {
-    type AppendStream = Answers<pb::AppendResponse>;
-    type ReadStream = Answers<pb::ReadResponse>;
-    type WatchStream = Answers<pb::WatchResponse>;
-    type AttachStream = Answers<pb::AttachResponse>;
+    type AppendStream = ResponseStream<pb::AppendResponse>;
+    type ReadStream = ResponseStream<pb::ReadResponse>;
+    type WatchStream = ResponseStream<pb::WatchResponse>;
+    type AttachStream = ResponseStream<pb::AttachResponse>;
 
     async fn append(
         &self,
@@ -66,16 +66,16 @@ impl Writer for Service {
             return Err(refusal.into());
         }
         let session = Session { number, shared: self.0.clone(), broken: HashSet::new() };
-        let answers = stream::unfold(
+        let responses = stream::unfold(
             (request.into_inner(), session),
             |(mut requests, mut session)| async move {
-                session.may_read().await;
+                session.wait_before_read().await;
                 let request = requests.message().await.ok()??;
                 let answer = session.append(request)?;
                 Some((Ok(pb::AppendResponse { answer: Some(answer) }), (requests, session)))
             },
         );
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn read(
@@ -90,7 +90,7 @@ impl Writer for Service {
             cursor: None,
             locations: 0,
             live: false,
-            told: None,
+            last_sent: None,
             records: 0,
             ended: false,
         };
@@ -105,7 +105,7 @@ impl Writer for Service {
         &self,
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        not_leader(&self.0.lock())?;
+        ensure_leader(&self.0.lock())?;
         let names = request.into_inner().streams;
         let shared = self.0.clone();
         let messages = tokio_stream::wrappers::WatchStream::new(self.0.changed.subscribe());
@@ -131,12 +131,12 @@ impl Writer for Service {
         &self,
         request: Request<Streaming<pb::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        not_leader(&self.0.lock())?;
+        ensure_leader(&self.0.lock())?;
         let mut requests = request.into_inner();
         let Some(pb::AttachRequest { message: Some(pb::attach_request::Message::Hello(hello)) }) =
             requests.message().await?
         else {
-            return Err(Status::invalid_argument("hello comes first"));
+            return Err(Status::invalid_argument("the first message must be a hello"));
         };
         let mut changed = self.0.changed.subscribe();
         changed.mark_changed();
@@ -149,7 +149,7 @@ impl Writer for Service {
             subscription: hello.subscription,
             requests,
             changed,
-            told: None,
+            last_sent: None,
         };
         let messages = stream::unfold(attached, |mut attached| async move {
             let message = attached.next().await?;
@@ -163,7 +163,7 @@ impl Writer for Service {
         request: Request<pb::GetStreamRequest>,
     ) -> Result<Response<pb::StreamInfo>, Status> {
         let state = self.0.lock();
-        not_leader(&state)?;
+        ensure_leader(&state)?;
         let name = request.into_inner().stream;
         let stream = state.streams.get(&name).ok_or(refusal(Reason::NotFound))?;
         Ok(Response::new(info(&name, stream)))
@@ -174,7 +174,7 @@ impl Writer for Service {
         _request: Request<pb::ListStreamsRequest>,
     ) -> Result<Response<pb::ListStreamsResponse>, Status> {
         let state = self.0.lock();
-        not_leader(&state)?;
+        ensure_leader(&state)?;
         let streams = state.streams.iter().map(|(name, stream)| info(name, stream)).collect();
         Ok(Response::new(pb::ListStreamsResponse { streams, more: false }))
     }
@@ -185,10 +185,10 @@ impl Writer for Service {
     ) -> Result<Response<pb::InitProducerResponse>, Status> {
         let pb::InitProducerRequest { stream, name, resume_sequence } = request.into_inner();
         self.0.change(|state| {
-            not_leader(state)?;
+            ensure_leader(state)?;
             let stream = state.streams.get_mut(&stream).ok_or(refusal(Reason::NotFound))?;
-            let held = stream.producers.iter().find(|(_, held)| held.name == name);
-            let known = held.map(|(id, _)| *id);
+            let producer = stream.producers.iter().find(|(_, producer)| producer.name == name);
+            let known = producer.map(|(id, _)| *id);
             if known.is_none() && resume_sequence.is_some() {
                 return Err(refusal(Reason::UnknownProducer).into());
             }
@@ -228,7 +228,7 @@ impl Writer for Service {
 }
 
 struct Session {
-    /// The first call of `Append` has the number 1.
+    /// The one-based number of this `Append` call.
     number: usize,
     shared: Shared,
     broken: HashSet<String>,
@@ -241,19 +241,19 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Waits while this call is stalled, and for as long as the next append takes.
-    async fn may_read(&self) {
+    /// Waits while this call is stalled, then for the configured append delay.
+    async fn wait_before_read(&self) {
         let mut changed = self.shared.changed.subscribe();
         while self.number <= self.shared.lock().stalled_sessions {
             changed.changed().await.unwrap();
         }
-        let takes = self.shared.lock().append_takes;
+        let takes = self.shared.lock().append_delay;
         if !takes.is_zero() {
             tokio::time::sleep(takes).await;
         }
     }
 
-    /// `None`: the connection breaks before the answer leaves.
+    /// Handles one append. Returns `None` if the connection breaks before the response is sent.
     fn append(&mut self, request: pb::AppendRequest) -> Option<Answer> {
         let stream = request.stream.clone();
         let answer = if self.broken.contains(&stream) {
@@ -264,8 +264,8 @@ impl Session {
         if answer.is_err() {
             self.broken.insert(stream);
         }
-        let lost = self.shared.change(|state| match &mut state.lose_answer_in {
-            Some(0 | 1) => state.lose_answer_in.take(),
+        let lost = self.shared.change(|state| match &mut state.lose_response_after {
+            Some(0 | 1) => state.lose_response_after.take(),
             Some(more) => {
                 *more -= 1;
                 None
@@ -284,7 +284,7 @@ impl Session {
 }
 
 fn write(state: &mut State, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
-    not_leader(state)?;
+    ensure_leader(state)?;
     if let Some(refusal) = state.refuse_appends.pop_front() {
         return Err(refusal);
     }
@@ -298,19 +298,19 @@ fn write(state: &mut State, request: pb::AppendRequest) -> Result<pb::Appended, 
         duplicate,
     };
     if let Some(pb::Producer { id, epoch, sequence }) = request.producer {
-        let held = stream.producers.get(&id).ok_or(refusal(Reason::UnknownProducer))?;
-        let same = held
+        let producer = stream.producers.get(&id).ok_or(refusal(Reason::UnknownProducer))?;
+        let same = producer
             .batches
             .iter()
             .find(|(first, count, _)| (*first, *count) == (sequence, records.count()));
         if let Some((_, _, first)) = same {
             return Ok(appended(*first, true));
         }
-        if epoch < held.epoch {
+        if epoch < producer.epoch {
             return Err(refusal(Reason::Fenced));
         }
-        if sequence != held.next_sequence {
-            let expected = Detail::ExpectedSequence(held.next_sequence);
+        if sequence != producer.next_sequence {
+            let expected = Detail::ExpectedSequence(producer.next_sequence);
             return Err(refusal(Reason::OutOfOrder).with_detail(expected));
         }
     }
@@ -319,11 +319,11 @@ fn write(state: &mut State, request: pb::AppendRequest) -> Result<pb::Appended, 
     }
     let first = stream.append(&records);
     if let Some(pb::Producer { id, sequence, .. }) = request.producer {
-        let held: &mut FakeProducer = stream.producers.entry(id).or_default();
-        held.next_sequence = sequence + u64::from(records.count());
-        held.batches.push_back((sequence, records.count(), first));
-        if held.batches.len() > PRODUCER_BATCHES_MAX {
-            held.batches.pop_front();
+        let producer: &mut FakeProducer = stream.producers.entry(id).or_default();
+        producer.next_sequence = sequence + u64::from(records.count());
+        producer.batches.push_back((sequence, records.count(), first));
+        if producer.batches.len() > PRODUCER_BATCHES_MAX {
+            producer.batches.pop_front();
         }
     }
     Ok(appended(first, false))
@@ -336,8 +336,8 @@ struct Read {
     cursor: Option<(u64, u64)>,
     locations: usize,
     live: bool,
-    /// The end that was told with `CaughtUp`.
-    told: Option<u64>,
+    /// The offset of the last `CaughtUp`.
+    last_sent: Option<u64>,
     records: u64,
     ended: bool,
 }
@@ -356,7 +356,7 @@ impl Read {
         }
         loop {
             self.changed.mark_unchanged();
-            match self.look().unwrap_or_else(|refusal| Next::End(Item::Refused(refusal))) {
+            match self.inspect().unwrap_or_else(|refusal| Next::End(Item::Refused(refusal))) {
                 Next::Item(item) => return Some(item),
                 Next::End(item) => {
                     self.ended = true;
@@ -368,16 +368,16 @@ impl Read {
         }
     }
 
-    fn look(&mut self) -> Result<Next, Refusal> {
+    fn inspect(&mut self) -> Result<Next, Refusal> {
         let mut state = self.shared.lock();
-        not_leader(&state)?;
+        ensure_leader(&state)?;
         if let Some(refusal) = state.refuse_reads.pop_front() {
             return Err(refusal);
         }
         let mut locations = state.locations;
         let stream = state.streams.get(&self.request.stream).ok_or(refusal(Reason::NotFound))?;
         let Some((id, cursor)) = self.cursor else {
-            let cursor = begin(&self.request, stream)?;
+            let cursor = start_offset(&self.request, stream)?;
             self.cursor = Some((stream.id, cursor));
             let position =
                 pb::Position { stream_id: stream.id, epoch: stream.epoch, offset: cursor };
@@ -426,8 +426,8 @@ impl Read {
             let batches = batches.iter().map(pyramid_protocol::Batch::encode).collect();
             return Ok(Next::Item(Item::Batches(pb::ReadBatches { batches })));
         }
-        if self.told != Some(cursor) {
-            self.told = Some(cursor);
+        if self.last_sent != Some(cursor) {
+            self.last_sent = Some(cursor);
             let item = Item::CaughtUp(pb::CaughtUp { next_offset: cursor });
             return Ok(if self.request.follow { Next::Item(item) } else { Next::End(item) });
         }
@@ -435,7 +435,7 @@ impl Read {
     }
 }
 
-fn begin(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, Refusal> {
+fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, Refusal> {
     if request.stream_id.is_some_and(|id| id != stream.id) {
         return Err(refusal(Reason::StreamRecreated).with_detail(Detail::NewStreamId(stream.id)));
     }
@@ -468,7 +468,7 @@ struct Attached {
     subscription: String,
     requests: Streaming<pb::AttachRequest>,
     changed: watch::Receiver<u64>,
-    told: Option<pb::Assignment>,
+    last_sent: Option<pb::Assignment>,
 }
 
 impl Drop for Attached {
@@ -486,7 +486,7 @@ impl Attached {
                         message: Some(pb::attach_request::Message::Report(report)),
                     })) = request else { return None };
                     self.shared.change(|state| {
-                        state.words += 1;
+                        state.report_messages += 1;
                         for report in report.streams {
                             let place = (self.subscription.clone(), report.stream.clone());
                             state.reports.insert(place, report);
@@ -504,8 +504,8 @@ impl Attached {
                         let refusal = refusal(Reason::NotFound);
                         return Some(pb::attach_response::Message::Refused(refusal));
                     };
-                    if self.told.as_ref() != Some(&assignment) {
-                        self.told = Some(assignment.clone());
+                    if self.last_sent.as_ref() != Some(&assignment) {
+                        self.last_sent = Some(assignment.clone());
                         return Some(pb::attach_response::Message::Assignment(assignment));
                     }
                 }
