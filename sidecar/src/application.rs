@@ -1,4 +1,4 @@
-//! The application: its `Consumer` service on localhost, with deadlines.
+//! The client for the application's `Consumer` service on localhost.
 
 use std::io;
 use std::sync::Arc;
@@ -15,96 +15,97 @@ use tonic::Code;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::negotiation::shortened;
+use crate::negotiation::truncate_reason;
 
-/// Localhost answers at once or not at all.
+/// Connecting to localhost either succeeds immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why there is no answer to a push. All are tried again.
+/// The reason why a push got no valid gRPC response. All of these errors are retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Nobody listens, or the connection broke. Start the application.
+    /// The application is not listening, or the connection broke.
     #[error(
-        "the application at {address} cannot be reached: {message}; start it, or give the port at \
-         which it takes pushes"
+        "the application at {address} cannot be reached: {message}; start it, or configure \
+         the port on which it receives pushes"
     )]
-    Absent {
-        /// Where it should be.
+    Unreachable {
+        /// The application's address.
         address: String,
-        /// What the network said.
+        /// The network error.
         message: String,
     },
-    /// It may still do what it was asked; its own check finds out.
+    /// The push timed out. The application may still apply it; its position check prevents
+    /// duplicates.
     #[error(
-        "the application at {address} did not answer within {deadline:?}; look at what holds it up, or \
-         give it more time"
+        "the application at {address} did not respond within {deadline:?}; check what is \
+         blocking it, or increase the push timeout"
     )]
-    Slow {
-        /// Where it is.
+    Timeout {
+        /// The application's address.
         address: String,
-        /// How long it had.
+        /// The timeout that was exceeded.
         deadline: Duration,
     },
-    /// It answered with a gRPC status in place of an answer.
-    #[error("the application at {address} answered {code:?}: {message}; its own log says more")]
+    /// The application returned a gRPC error status.
+    #[error("the application at {address} returned {code:?}: {message}; see the application's log")]
     Failed {
-        /// Where it is.
+        /// The application's address.
         address: String,
-        /// Its code.
+        /// The status code.
         code: Code,
-        /// Its text.
+        /// The status message, truncated.
         message: String,
     },
 }
 
-/// One application. Clones share its connection.
+/// A client for one application. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Application {
     calls: ConsumerClient<Channel>,
     address: Arc<str>,
-    losses: watch::Receiver<u64>,
+    disconnects: watch::Receiver<u64>,
 }
 
 impl Application {
-    /// The application at `address` (`host:port`); connected at the first push.
+    /// Creates a client for `address` that connects on the first push.
     ///
     /// # Errors
     ///
-    /// The address is not `host:port`.
+    /// Fails if the address is not a valid `host:port`.
     pub fn new(connect: Arc<dyn Connect>, address: &str) -> Result<Self, tonic::transport::Error> {
-        let (counter, losses) = watch::channel(0);
+        let (counter, disconnects) = watch::channel(0);
         let counter = Arc::new(counter);
-        // No pings: servers of some languages end a connection that pings them while it is idle,
-        // and the loss of a process on this machine shows at once.
+        // Keep-alive pings are disabled: some gRPC servers close idle connections that ping them,
+        // and the exit of a local process is detected immediately anyway.
         let endpoint =
             Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(CONNECT_TIMEOUT);
         let address: Arc<str> = address.into();
         let to = Arc::clone(&address);
         let connector = tower::service_fn(move |_: Uri| {
-            let (connect, to, losses) =
+            let (connect, to, disconnects) =
                 (Arc::clone(&connect), Arc::clone(&to), Arc::clone(&counter));
             async move {
                 let io = connect.connect(&to).await?;
-                Ok::<_, io::Error>(TokioIo::new(Connection::new(io, Loss(losses))))
+                Ok::<_, io::Error>(TokioIo::new(Connection::new(io, DisconnectGuard(disconnects))))
             }
         });
         let calls = ConsumerClient::new(endpoint.connect_with_connector_lazy(connector))
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(Self { calls, address, losses })
+        Ok(Self { calls, address, disconnects })
     }
 
-    /// How many connections were lost so far. After each the application may be another process
-    /// with another database, so it is asked where it is.
+    /// Returns a counter of lost connections. After each loss, the application may be a new process
+    /// with a different database, so its position must be checked again.
     #[must_use]
-    pub fn losses(&self) -> watch::Receiver<u64> {
-        self.losses.clone()
+    pub fn disconnects(&self) -> watch::Receiver<u64> {
+        self.disconnects.clone()
     }
 
-    /// Pushes once.
+    /// Sends one push.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says. The application may have accepted all the same.
+    /// Fails if there is no response. The application may have accepted the push nevertheless.
     pub async fn push(
         &self,
         request: pb::PushRequest,
@@ -113,26 +114,27 @@ impl Application {
         let mut calls = self.calls.clone();
         match timeout(deadline, calls.push(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if is_absent(&status) => {
-                Err(Error::Absent { address: self.address.to_string(), message: chain(&status) })
-            }
+            Ok(Err(status)) if is_transport_error(&status) => Err(Error::Unreachable {
+                address: self.address.to_string(),
+                message: root_cause(&status),
+            }),
             Ok(Err(status)) => Err(Error::Failed {
                 address: self.address.to_string(),
                 code: status.code(),
-                message: shortened(status.message().to_owned()),
+                message: truncate_reason(status.message().to_owned()),
             }),
-            Err(_elapsed) => Err(Error::Slow { address: self.address.to_string(), deadline }),
+            Err(_elapsed) => Err(Error::Timeout { address: self.address.to_string(), deadline }),
         }
     }
 }
 
-/// A status that our own side made up because the connection failed.
-fn is_absent(status: &tonic::Status) -> bool {
+/// Returns whether the status was generated locally for a transport failure.
+fn is_transport_error(status: &tonic::Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-/// The innermost cause says the most.
-fn chain(status: &tonic::Status) -> String {
+/// Returns the innermost cause, which is the most specific one.
+fn root_cause(status: &tonic::Status) -> String {
     let mut cause: &dyn std::error::Error = status;
     while let Some(source) = cause.source() {
         cause = source;
@@ -140,11 +142,11 @@ fn chain(status: &tonic::Status) -> String {
     cause.to_string()
 }
 
-/// Counts its own end, which is that of the connection it is kept with.
-struct Loss(Arc<watch::Sender<u64>>);
+/// Increments the disconnect counter when the connection it is attached to is dropped.
+struct DisconnectGuard(Arc<watch::Sender<u64>>);
 
-impl Drop for Loss {
+impl Drop for DisconnectGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|losses| *losses += 1);
+        self.0.send_modify(|disconnects| *disconnects += 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The attachment of one subscription: hears what to push, and reports how it goes.
+//! Keeps a subscription attached to the Writer, receiving assignments and sending status reports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use crate::metrics::Metrics;
 use crate::status::Board;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-/// How long the Writer may take to say what is assigned.
+/// The time the Writer has to send the first assignment.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the trust bundle in use is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Everything is reported again after this long.
-const REPORT_ALL_EVERY: Duration = Duration::from_secs(10);
-/// Changes are reported at most this often; what happens in between is told with the next report.
-const REPORT_PAUSE: Duration = Duration::from_millis(200);
-/// How long the Writer may take to end an attachment that we have ended.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Reports that the connection has not taken yet. If it is full, the next report tells all.
+/// The interval at which the trust bundle is checked for changes.
+const BUNDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between full reports.
+const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum interval between reports. Changes in between go into the next report.
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// The time the Writer has to close the call after the pusher has half-closed it.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of buffered reports. If a report does not fit, the next one is a full report.
 const REQUESTS_LEN_MAX: usize = 4;
 
 /// Keeps one subscription attached.
@@ -37,65 +37,66 @@ pub(crate) struct Attachment {
     pub(crate) board: Board,
     pub(crate) subscription: Arc<str>,
     pub(crate) pod: String,
-    /// Whose trust bundle is reported.
+    /// The TLS configuration whose trust bundle is reported.
     pub(crate) tls: Option<Tls>,
-    /// What the Writer said last; `None` until it has. Kept while the Writer is away.
-    pub(crate) assignment: watch::Sender<Option<Assigned>>,
+    /// The latest assignment, if one has arrived. It remains in effect while the Writer is
+    /// unreachable.
+    pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
     pub(crate) metrics: Metrics,
 }
 
-/// What the Writer said, and for which time.
+/// An assignment with its sequence number and arrival time.
 #[derive(Clone, Debug)]
-pub(crate) struct Assigned {
+pub(crate) struct ReceivedAssignment {
     pub(crate) number: u64,
     pub(crate) assignment: pb::Assignment,
-    /// Leases count from here.
-    pub(crate) heard_at: Instant,
+    /// The time from which its leases are measured.
+    pub(crate) received_at: Instant,
 }
 
-/// Why a call has ended.
-enum Ended {
-    /// It was to end.
+/// The reason why an `Attach` call ended.
+enum AttachEnd {
+    /// The pusher is detaching.
     Stopped,
-    /// What it said first is not so any more.
+    /// The trust bundle in the hello message is out of date.
     Outdated,
-    /// The Writer or the network says so.
+    /// The Writer refused the call, or the connection failed.
     Refused(Refusal),
 }
 
 impl Attachment {
-    /// Attaches, again and again, until it is stopped.
+    /// Attaches and reattaches until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut backoff = RETRY;
-        let mut said = String::new();
+        let mut last_error = String::new();
         loop {
             let writer = self.client.writer();
             let refusal = match self.attach(writer.calls(), &mut backoff, &stop).await {
-                Ended::Stopped => return,
-                Ended::Outdated => continue,
-                Ended::Refused(refusal) => refusal,
+                AttachEnd::Stopped => return,
+                AttachEnd::Outdated => continue,
+                AttachEnd::Refused(refusal) => refusal,
             };
             writer.failed(&refusal);
-            self.metrics.attach_losses.inc();
+            self.metrics.attach_failures.inc();
             if matches!(refusal.reason(), Reason::NotFound | Reason::Denied) {
-                // The subscription is gone, or this pod has no right to it any more.
+                // The subscription was deleted, or this pod has lost its permission.
                 self.assign(pb::Assignment::default());
             }
-            // Said once, not at each try: it may last until a person gives the right back.
-            let is_news = backoff.failures() == 0 || said != refusal.message;
+            // Warn only once per error, because it may persist until the permission is restored.
+            let is_new_error = backoff.failures() == 0 || last_error != refusal.message;
             let advised = Duration::from_millis(refusal.retry_after_ms.into());
             let wait = backoff.next_jittered(self.client.entropy()).max(advised);
             let subscription = &*self.subscription;
-            if is_news {
+            if is_new_error {
                 tracing::warn!(
                     subscription,
-                    "not attached, tried again and again: {}",
+                    "failed to attach to the Writer, retrying: {}",
                     refusal.message
                 );
             } else {
-                tracing::debug!(subscription, "attach again in {wait:?}: {}", refusal.message);
+                tracing::debug!(subscription, "retrying attach in {wait:?}: {}", refusal.message);
             }
-            said = refusal.message;
+            last_error = refusal.message;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -104,13 +105,13 @@ impl Attachment {
         }
     }
 
-    /// One call of `Attach`; comes back with why it has ended.
+    /// Runs one `Attach` call until it ends.
     async fn attach(
         &self,
         mut calls: pb::writer_client::WriterClient<tonic::transport::Channel>,
         backoff: &mut Backoff,
         stop: &CancellationToken,
-    ) -> Ended {
+    ) -> AttachEnd {
         let (requests, outgoing) = mpsc::channel(REQUESTS_LEN_MAX);
         let bundle = self.bundle();
         let hello = pb::AttachHello {
@@ -128,23 +129,23 @@ impl Attachment {
         };
         let opened = tokio::select! {
             biased;
-            () = stop.cancelled() => return Ended::Stopped,
+            () = stop.cancelled() => return AttachEnd::Stopped,
             opened = timeout(OPEN_TIMEOUT, opening) => opened,
         };
         let (first, mut messages) = match opened {
             Ok(Ok(opened)) => opened,
-            Ok(Err(status)) => return Ended::Refused(Refusal::from_status(&status)),
-            Err(_elapsed) => return Ended::Refused(lost("no answer in time")),
+            Ok(Err(status)) => return AttachEnd::Refused(Refusal::from_status(&status)),
+            Err(_elapsed) => return AttachEnd::Refused(lost("request timed out")),
         };
-        if let Err(refusal) = self.take(first) {
-            return Ended::Refused(refusal);
+        if let Err(refusal) = self.handle_message(first) {
+            return AttachEnd::Refused(refusal);
         }
         backoff.reset();
         let _attached = self.board.attach(&self.subscription);
-        let mut everything = interval(REPORT_ALL_EVERY);
-        everything.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut looks = interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut full_reports = interval(FULL_REPORT_INTERVAL);
+        full_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut bundle_checks = interval(BUNDLE_CHECK_INTERVAL);
+        bundle_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reported = 0;
         let mut report_at = Instant::now();
         loop {
@@ -154,37 +155,37 @@ impl Attachment {
                     self.report(&requests, 0);
                     drop(requests);
                     leave(&mut messages).await;
-                    return Ended::Stopped;
+                    return AttachEnd::Stopped;
                 }
                 message = messages.message() => {
                     let message = message.map_err(|status| Refusal::from_status(&status));
-                    if let Err(refusal) = message.and_then(|message| self.take(message)) {
-                        return Ended::Refused(refusal);
+                    if let Err(refusal) = message.and_then(|message| self.handle_message(message)) {
+                        return AttachEnd::Refused(refusal);
                     }
-                    // Leases last from our last word on, and a stream may be idle for long; who stands
-                    // by is given none either if nothing was heard of it.
+                    // Report even if the streams are idle: leases are renewed from the pusher's
+                    // last message, and a silent standby is never granted one.
                     if self.is_exclusive() {
                         reported = self.report(&requests, reported).unwrap_or(0);
-                        report_at = Instant::now() + REPORT_PAUSE;
+                        report_at = Instant::now() + REPORT_INTERVAL_MIN;
                     }
                 }
-                _ = everything.tick() => reported = self.report(&requests, 0).unwrap_or(0),
-                _ = looks.tick(), if self.tls.is_some() => if self.bundle() != bundle {
+                _ = full_reports.tick() => reported = self.report(&requests, 0).unwrap_or(0),
+                _ = bundle_checks.tick(), if self.tls.is_some() => if self.bundle() != bundle {
                     drop(requests);
                     leave(&mut messages).await;
-                    return Ended::Outdated;
+                    return AttachEnd::Outdated;
                 },
-                // Nothing is lost by waiting first: the version tells what changed meanwhile.
+                // Delaying loses nothing, because the version identifies all changes since.
                 () = changed(&mut changes, report_at) => {
                     reported = self.report(&requests, reported).unwrap_or(0);
-                    report_at = Instant::now() + REPORT_PAUSE;
+                    report_at = Instant::now() + REPORT_INTERVAL_MIN;
                 }
             }
         }
     }
 
-    /// The digest of whom we believe, for the Writer: an authority is exchanged only when everybody
-    /// believes the new one.
+    /// Returns the digest of the trust bundle. A CA rotation only proceeds once all pushers have
+    /// reported that they trust the new CA.
     fn bundle(&self) -> String {
         self.tls.as_ref().map_or_else(String::new, |tls| tls.status().bundle_sha256)
     }
@@ -192,10 +193,11 @@ impl Attachment {
     fn assign(&self, assignment: pb::Assignment) {
         let before = self.assignment.borrow().as_ref().map_or(0, |before| before.number);
         let number = before + 1;
-        // First, so that what was done before does not count as this.
-        self.board.told(&self.subscription, number);
-        let heard_at = Instant::now();
-        self.assignment.send_replace(Some(Assigned { number, assignment, heard_at }));
+        // Record the number first, so that an older applied assignment is not mistaken for this
+        // one.
+        self.board.assignment_received(&self.subscription, number);
+        let received_at = Instant::now();
+        self.assignment.send_replace(Some(ReceivedAssignment { number, assignment, received_at }));
     }
 
     fn is_exclusive(&self) -> bool {
@@ -203,36 +205,36 @@ impl Attachment {
         assigned.as_ref().is_some_and(|one| one.assignment.mode() == pb::DeliveryMode::Exclusive)
     }
 
-    /// Takes what the Writer says.
-    fn take(&self, message: Option<pb::AttachResponse>) -> Result<(), Refusal> {
-        match message.ok_or_else(|| lost("the Writer ended the attachment"))?.message {
+    /// Handles a message from the Writer.
+    fn handle_message(&self, message: Option<pb::AttachResponse>) -> Result<(), Refusal> {
+        match message.ok_or_else(|| lost("the Writer closed the attachment"))?.message {
             Some(Response::Assignment(assignment)) => {
                 self.assign(assignment);
                 Ok(())
             }
             Some(Response::Refused(refusal)) => Err(refusal),
-            None => Err(lost("the Writer gave an empty answer")),
+            None => Err(lost("the Writer sent an empty response")),
         }
     }
 
-    /// Reports what changed after `version`; `None` if the connection takes nothing now.
+    /// Reports the changes after `version` and returns the new version, or `None` if the send
+    /// buffer is full.
     fn report(&self, requests: &mpsc::Sender<pb::AttachRequest>, version: u64) -> Option<u64> {
         let (streams, version) = self.board.reports(&self.subscription, version);
         send(requests, Request::Report(pb::AttachReport { streams })).then_some(version)
     }
 }
 
-/// Waits until the Writer has seen that there are no more reports, so that it gives our leases to
-/// others at once.
+/// Waits for the Writer to acknowledge the half-close, so that it reassigns the leases immediately.
 async fn leave(messages: &mut tonic::Streaming<pb::AttachResponse>) {
     let ended = async { while let Ok(Some(_)) = messages.message().await {} };
-    // A Writer that is away finds out by itself.
-    drop(timeout(LEAVE_TIMEOUT, ended).await);
+    // An unreachable Writer lets the leases expire instead.
+    drop(timeout(DETACH_TIMEOUT, ended).await);
 }
 
 async fn changed(changes: &mut watch::Receiver<u64>, not_before: Instant) {
     sleep_until(not_before).await;
-    // The board lives as long as this task.
+    // The board outlives this task.
     if changes.changed().await.is_err() {
         let () = std::future::pending().await;
     }

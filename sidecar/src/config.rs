@@ -1,4 +1,4 @@
-//! Settings: flags and `PYRAMID_` variables, read once.
+//! Settings from flags and `PYRAMID_` environment variables, read once at startup.
 
 use std::net::SocketAddr;
 use std::num::ParseIntError;
@@ -9,49 +9,50 @@ use pyramid_protocol::limits::NAME_BYTES_MAX;
 
 use crate::health::Readiness;
 
-/// Pushes to one application that may be on their way at once, unless said otherwise.
+/// The default number of concurrent pushes to one application.
 pub const PUSHES_MAX: usize = 32;
-/// Most subscriptions of one pod.
-const SUBSCRIPTIONS_MAX: usize = 64;
+/// The maximum number of subscriptions per pod.
+pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 
-/// Port of the application, unless the settings name another one.
+/// The application's default port.
 const APP_PORT: u16 = 50051;
-/// Port of the Local service, unless the settings name another one.
+/// The default port of the `Local` service.
 pub(crate) const APPEND_PORT: u16 = 7410;
 
-/// Reads a port. Kubernetes sets variables `…_PORT` as well: a Service `pyramid-app` leads to
-/// `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in each Pod of its namespace. Such an address is no setting, so
-/// `DEFAULT` counts.
+/// Parses a port, returning `DEFAULT` for a URL. Kubernetes also sets `…_PORT` variables: a Service
+/// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
+/// Such a value is not meant as a setting.
 pub(crate) fn port_or<const DEFAULT: u16>(text: &str) -> Result<u16, ParseIntError> {
     if text.contains("://") { Ok(DEFAULT) } else { text.parse() }
 }
 
-/// Flags of `pyramid-pusher`.
+/// The flags of `pyramid-pusher`.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Replicas of the Writer, as host:port; several are separated by commas.
+    /// Comma-separated Writer replicas, as host:port.
     #[arg(long, env = "PYRAMID_WRITER", value_delimiter = ',', required = true)]
     writer: Vec<String>,
 
-    /// Subscriptions of this pod, separated by commas; NAME=PORT where one has a port of its own.
+    /// Comma-separated subscriptions of this pod. Use NAME=PORT to override the application port.
     #[arg(long, env = "PYRAMID_SUBSCRIPTIONS", value_delimiter = ',', required = true)]
     subscriptions: Vec<String>,
 
-    /// Port on which the application serves pyramid.v1.Consumer, on 127.0.0.1.
+    /// Port on 127.0.0.1 where the application serves pyramid.v1.Consumer.
     #[arg(long, env = "PYRAMID_APP_PORT", default_value_t = APP_PORT,
           value_parser = port_or::<APP_PORT>)]
     app_port: u16,
 
-    /// Names this pusher among those of the subscription.
+    /// Name that identifies this pusher within its subscriptions.
     #[arg(long, env = "PYRAMID_POD", default_value = "pusher")]
     pod: String,
 
-    /// Where the application reaches this pusher. A loopback address; port 0 takes a free one.
+    /// Loopback address of the local API for the application. Port 0 selects a free port.
     #[arg(long, env = "PYRAMID_LOCAL", default_value = "127.0.0.1:7410")]
     local: SocketAddr,
 
-    /// Where health and metrics are served, over plain HTTP to anybody. Port 0 takes a free one.
+    /// Address for health checks and metrics, over plain HTTP without authentication. Port 0
+    /// selects a free port.
     #[arg(
         long,
         env = "PYRAMID_OPS_LISTEN",
@@ -60,176 +61,163 @@ pub struct Args {
     )]
     ops_listen: SocketAddr,
 
-    /// When the pod is ready.
+    /// Condition under which the pod reports ready.
     #[arg(long, env = "PYRAMID_READINESS", default_value = "Local")]
     readiness: Readiness,
 
-    /// Chunks that the Writer keeps in a directory are read only below this one.
+    /// Directory under which chunks may be read if the Writer stores them on a file system.
     #[arg(long, env = "PYRAMID_CHUNK_DIRECTORY")]
     chunk_directory: Option<PathBuf>,
 
-    /// Directory with `tls.key`, `tls.crt` and `ca.crt`, read again when they change. Without it
-    /// the Writer is reached without TLS, on loopback addresses only.
+    /// Directory with `tls.key`, `tls.crt` and `ca.crt`, reloaded when they change. Without it, the
+    /// pusher connects without TLS, to loopback addresses only.
     #[arg(long, env = "PYRAMID_TLS", value_name = "DIR")]
     tls: Option<PathBuf>,
 
-    /// Authorities that the object store's certificate may come from, as PEM. Default: the
-    /// machine's.
+    /// PEM file with the CAs to trust for the object store. Defaults to the system's CAs.
     #[arg(long, env = "PYRAMID_OBJECT_STORE_CA", value_name = "FILE")]
     object_store_ca: Option<PathBuf>,
 
-    /// Fetch chunks over plain HTTP too, from an object store without TLS. What it gives is
-    /// encrypted and verified all the same.
+    /// Allow fetching chunks over plain HTTP, from an object store without TLS. Chunks are still
+    /// encrypted and verified.
     #[arg(long, env = "PYRAMID_OBJECT_STORE_HTTP")]
     object_store_http: bool,
 
-    /// How long the application may take for one push, unless the subscription says otherwise. A
-    /// single record gets more time after each timeout, up to 5 minutes. Unit: milliseconds.
+    /// Timeout for one push in milliseconds, unless the subscription sets one. A push of a single
+    /// record gets more time after each timeout, up to 5 minutes.
     #[arg(long, env = "PYRAMID_PUSH_TIMEOUT_MS", default_value_t = 30_000,
           value_parser = clap::value_parser!(u32).range(1..))]
     push_timeout_ms: u32,
 
-    /// Pushes of different streams to one application that may be on their way at once.
+    /// Maximum number of concurrent pushes to one application, across streams.
     #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = PUSHES_MAX)]
     pushes_max: usize,
 }
 
-/// Valid settings.
+/// The validated settings of a pusher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// `host:port` of the Writer's replicas, at least one.
+    /// The `host:port` of at least one Writer replica.
     pub writers: Vec<String>,
-    /// What is pushed, and where to.
+    /// The subscriptions to push, with their applications.
     pub subscriptions: Vec<Subscription>,
-    /// Names this pusher among those of the subscription.
+    /// The name that identifies this pusher within its subscriptions.
     pub pod: String,
-    /// Where `Local` listens; `None`: it is not served.
+    /// The address of the `Local` service, or `None` to disable it.
     pub local: Option<SocketAddr>,
-    /// Where health and metrics are served; `None`: they are not.
+    /// The address for health checks and metrics, or `None` to disable them.
     pub ops: Option<SocketAddr>,
-    /// When the pod is ready.
+    /// The condition under which the pod reports ready.
     pub readiness: Readiness,
-    /// `file:` locations are opened only below this directory.
+    /// The only directory under which `file:` chunk locations may be opened.
     pub chunk_directory: Option<PathBuf>,
-    /// Key, certificate and trust bundle; `None`: no TLS.
+    /// The directory with the key, certificate and trust bundle, or `None` to disable TLS.
     pub tls: Option<PathBuf>,
-    /// Whom to trust besides the machine's authorities when chunks are fetched.
+    /// A file with the CAs to trust when fetching chunks.
     pub object_store_ca: Option<PathBuf>,
-    /// Whether chunks are fetched over plain HTTP too.
+    /// Whether chunks may be fetched over plain HTTP.
     pub object_store_http: bool,
-    /// Pushes to one application that may be on their way at once. At least 1.
+    /// The maximum number of concurrent pushes to one application, at least 1.
     pub pushes_max: usize,
-    /// Waits.
+    /// The timeouts and intervals.
     pub timing: Timing,
 }
 
-/// One subscription and the application that takes it.
+/// A subscription and the application that receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subscription {
-    /// Its name.
+    /// The name of the subscription.
     pub name: String,
-    /// `host:port` of the application.
+    /// The application's `host:port`.
     pub application: String,
 }
 
-/// Waits, short in tests.
+/// Timeouts and intervals, which tests can shorten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// One push, unless the subscription says otherwise.
+    /// The timeout for one push, unless the subscription sets one.
     pub push_timeout: Duration,
-    /// Without a push for so long, the application is asked where it is.
-    pub idle_ask: Duration,
-    /// How often an application is asked whether it has left the place of a halt.
-    pub halt_ask: Duration,
+    /// The idle time after which the application's position is checked.
+    pub idle_check: Duration,
+    /// The interval between position checks while a stream is halted.
+    pub halt_check: Duration,
     /// How long a unary call to the Writer is retried.
     pub call_timeout: Duration,
-    /// How long a drain waits for the answer to a push.
+    /// How long a drain waits for an in-flight push.
     pub drain: Duration,
 }
 
 impl Timing {
-    /// Those of design and documents.
+    /// The documented defaults.
     pub const DEFAULT: Self = Self {
         push_timeout: Duration::from_secs(30),
-        idle_ask: Duration::from_secs(30),
-        halt_ask: Duration::from_secs(5),
+        idle_check: Duration::from_secs(30),
+        halt_check: Duration::from_secs(5),
         call_timeout: Duration::from_secs(10),
         drain: Duration::from_secs(25),
     };
 }
 
-/// A setting is wrong. Change it.
+/// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// See the text.
-    #[error("{text:?} is no subscription; give NAME or NAME=PORT, names have 1 to 256 bytes")]
+    /// A subscription has an invalid name or port.
+    #[error(
+        "invalid subscription {text:?}; expected NAME or NAME=PORT, with a name of 1 to 256 bytes"
+    )]
     Subscription {
-        /// What was given.
+        /// The invalid value.
         text: String,
     },
-    /// Two tasks would push the same streams to the same application.
-    #[error("subscription {name:?} is given twice")]
-    Twice {
-        /// Which one.
+    /// A subscription is listed twice, so two tasks would push the same streams.
+    #[error("duplicate subscription {name:?}")]
+    Duplicate {
+        /// The name of the subscription.
         name: String,
     },
-    /// See the text.
-    #[error("{given} subscriptions are too many for one pod; it may have {SUBSCRIPTIONS_MAX}")]
+    /// There are too many subscriptions.
+    #[error("too many subscriptions: {given}, but the limit per pod is {SUBSCRIPTIONS_MAX}")]
     TooMany {
-        /// How many were given.
+        /// The number of subscriptions.
         given: usize,
     },
-    /// See the text.
-    #[error("at least one push must be allowed at once; give --pushes-max 1 or more")]
-    NoPush,
+    /// The push concurrency is zero.
+    #[error("--pushes-max must be at least 1")]
+    ZeroPushes,
 }
 
 impl TryFrom<Args> for Config {
     type Error = Error;
 
     fn try_from(args: Args) -> Result<Self, Error> {
-        let Args {
-            writer,
-            subscriptions: texts,
-            app_port,
-            pod,
-            local,
-            ops_listen,
-            readiness,
-            chunk_directory,
-            tls,
-            object_store_ca,
-            object_store_http,
-            push_timeout_ms,
-            pushes_max,
-        } = args;
+        let (texts, app_port, pushes_max) = (args.subscriptions, args.app_port, args.pushes_max);
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
         if pushes_max == 0 {
-            return Err(Error::NoPush);
+            return Err(Error::ZeroPushes);
         }
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
             let subscription = subscription(&text, app_port)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
             if subscriptions.iter().any(|other| other.name == subscription.name) {
-                return Err(Error::Twice { name: subscription.name });
+                return Err(Error::Duplicate { name: subscription.name });
             }
             subscriptions.push(subscription);
         }
-        let push_timeout = Duration::from_millis(push_timeout_ms.into());
+        let push_timeout = Duration::from_millis(args.push_timeout_ms.into());
         Ok(Self {
-            writers: writer,
+            writers: args.writer,
             subscriptions,
-            pod,
-            local: Some(local),
-            ops: Some(ops_listen),
-            readiness,
-            chunk_directory,
-            tls,
-            object_store_ca,
-            object_store_http,
+            pod: args.pod,
+            local: Some(args.local),
+            ops: Some(args.ops_listen),
+            readiness: args.readiness,
+            chunk_directory: args.chunk_directory,
+            tls: args.tls,
+            object_store_ca: args.object_store_ca,
+            object_store_http: args.object_store_http,
             pushes_max,
             timing: Timing { push_timeout, ..Timing::DEFAULT },
         })
@@ -308,7 +296,7 @@ mod tests {
             assert_eq!(config(text), Err(Error::Subscription { text: text.to_owned() }));
         }
         assert!(config(&"n".repeat(NAME_BYTES_MAX)).is_ok());
-        assert_eq!(config("x=1,x=2"), Err(Error::Twice { name: "x".to_owned() }));
+        assert_eq!(config("x=1,x=2"), Err(Error::Duplicate { name: "x".to_owned() }));
     }
 
     #[test]

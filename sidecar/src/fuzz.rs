@@ -1,7 +1,7 @@
-//! Decoders that see foreign bytes, as functions that break if the bytes can break them.
+//! Fuzz targets for the code that handles untrusted input.
 //!
-//! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
-//! `tests/corpus`, so that what was found stays found.
+//! `make fuzz` searches for inputs that make a target panic. A regression test replays the inputs
+//! saved in `tests/corpus`.
 
 use bytes::Buf;
 use pyramid_protocol::Offset;
@@ -10,14 +10,14 @@ use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffs
 
 use crate::negotiation::{Pushed, Step, next_step};
 
-/// Takes any bytes. Panics if they break something.
+/// A fuzz target. It accepts any bytes and panics if they expose a bug.
 pub type Target = fn(&[u8]);
 
-/// All of this crate, by the names of their folders.
+/// The targets of this crate, named after their corpus directories.
 pub const TARGETS: [(&str, Target); 1] = [("answer", answer)];
 
-/// Any answer of an application to any push: the pusher goes on where the application said that it
-/// is, or has something to say about the answer.
+/// Checks that for any response to any push, the pusher either continues at the position that the
+/// application reported or returns an error.
 fn answer(mut bytes: &[u8]) {
     let rest = &mut bytes;
     let (has_base, base) = (!number(rest).is_multiple_of(4), position(rest));
@@ -41,24 +41,31 @@ fn answer(mut bytes: &[u8]) {
     };
     match next_step(&pushed, answer) {
         Ok(Step::Accepted(position)) => {
-            assert_eq!(Some(Position::from(position)), stored, "the application said otherwise");
-            assert!(position.offset <= next.offset, "accepted what was not pushed");
+            assert_eq!(
+                Some(Position::from(position)),
+                stored,
+                "the position differs from the response"
+            );
+            assert!(position.offset <= next.offset, "accepted beyond the end of the push");
             assert!(!has_base || position.offset >= base.offset, "accepted backwards");
         }
         Ok(Step::Resume(position)) => assert_eq!(Some(Position::from(position)), stored),
         Ok(Step::Halt(halt)) => {
             assert!(Offset::new(offset) < next.offset, "halted at what was not pushed");
-            assert!(halt.to_string().len() < 2_000, "nobody reads that much");
+            assert!(halt.to_string().len() < 2_000, "the halt message is too long");
         }
         Ok(Step::PushBefore(rejected)) => {
-            assert!(base.offset < rejected && rejected < next.offset, "no record is before it");
+            assert!(
+                base.offset < rejected && rejected < next.offset,
+                "no record precedes the rejected one"
+            );
         }
-        Ok(Step::AcceptedNothing | Step::BeginAgain | Step::Wait(_)) => {}
-        Err(nonsense) => assert!(!nonsense.to_string().is_empty()),
+        Ok(Step::AcceptedNothing | Step::StartOver | Step::Wait(_)) => {}
+        Err(violation) => assert!(!violation.to_string().is_empty()),
     }
 }
 
-/// Mostly a small one, so that two of them are often the same.
+/// Consumes a number. Most are small, so that two of them are often equal.
 fn number(rest: &mut &[u8]) -> u64 {
     match rest.try_get_u8().unwrap_or(0) {
         255 => u64::MAX,

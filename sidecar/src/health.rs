@@ -1,4 +1,4 @@
-//! What a pusher answers to probes. Pure, but for [`Vitals`], which gathers what is decided from.
+//! The pusher's health checks. [`Vitals`] collects the inputs, and pure functions evaluate them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,95 +11,96 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::routes::Routes;
-use crate::source::News;
+use crate::source::StreamEnd;
 use crate::status::{Board, LinkStatus};
 
-/// An attachment that is lost is forgiven for this long: an election, or a Writer that restarts.
+/// The time for which a lost attachment is tolerated, to cover an election or a Writer restart.
 const ATTACH_LOSS_MAX: Duration = Duration::from_secs(10);
 
-/// An application has caught up when it reaches an end that the stream had at most this long before.
-/// The lag need not be 0 at any one moment, or a stream that is appended to all the time could
-/// never catch up.
+/// An application has caught up when it reaches an offset that was the end of the stream within
+/// this time. Requiring zero lag would mean that a busy stream never catches up.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
 
-/// When the pod of a pusher is ready.
+/// The condition under which a pusher's pod reports ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "PascalCase")]
 pub enum Readiness {
     /// The application can reach the pusher.
     Local,
-    /// And each subscription is attached to the Writer.
+    /// In addition, every subscription is attached to the Writer.
     Connected,
-    /// And each stream had caught up once since the start.
+    /// In addition, every stream has caught up at least once since startup.
     CaughtUp,
 }
 
-/// Whether an application that has accepted all below `accepted` has caught up with what is known of
-/// the stream's end.
-pub(crate) fn has_caught_up(accepted: Offset, news: Option<News>, now: Instant) -> bool {
-    news.is_some_and(|news| {
-        accepted >= news.end && now.saturating_duration_since(news.at) <= CAUGHT_UP_WITHIN
+/// Returns whether an application at offset `accepted` has caught up with the last known end of the
+/// stream.
+pub(crate) fn has_caught_up(accepted: Offset, stream_end: Option<StreamEnd>, now: Instant) -> bool {
+    stream_end.is_some_and(|stream_end| {
+        accepted >= stream_end.end
+            && now.saturating_duration_since(stream_end.at) <= CAUGHT_UP_WITHIN
     })
 }
 
-/// All that readiness is decided from, at one moment.
+/// A snapshot of the inputs to the readiness check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Seen {
-    serves: bool,
-    stops: bool,
+struct HealthInputs {
+    serving: bool,
+    stopping: bool,
     links: Vec<LinkStatus>,
-    /// Why there is no Writer to attach to yet.
+    /// The reason why no Writer is known yet.
     waiting_for: Option<String>,
-    /// Streams that have never caught up, of how many.
+    /// The number of streams that have never caught up.
     behind: usize,
     streams: usize,
-    /// All of them had caught up once.
+    /// Whether all streams have been caught up at some point.
     was_caught_up: bool,
 }
 
-fn ready(readiness: Readiness, seen: &Seen) -> Answer {
-    if seen.stops {
-        return Err("it stops".to_owned());
+fn ready(readiness: Readiness, inputs: &HealthInputs) -> Answer {
+    if inputs.stopping {
+        return Err("shutting down".to_owned());
     }
-    if !seen.serves {
-        return Err("the application cannot reach it yet".to_owned());
+    if !inputs.serving {
+        return Err("the local API is not listening yet".to_owned());
     }
     match readiness {
         Readiness::Local => Ok(()),
-        Readiness::Connected => connected(seen),
-        Readiness::CaughtUp => connected(seen).and_then(|()| caught_up(seen)),
+        Readiness::Connected => connected(inputs),
+        Readiness::CaughtUp => connected(inputs).and_then(|()| caught_up(inputs)),
     }
 }
 
-fn connected(seen: &Seen) -> Answer {
-    let links = &seen.links;
+fn connected(inputs: &HealthInputs) -> Answer {
+    let links = &inputs.links;
     let is_lost =
         |link: &&LinkStatus| link.lost_for.is_none_or(|lost_for| lost_for > ATTACH_LOSS_MAX);
     match links.iter().filter(is_lost).count() {
         0 => Ok(()),
         lost => {
-            let why = seen.waiting_for.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-            Err(format!("{lost} of {} subscriptions are not attached{why}", links.len()))
+            let reason =
+                inputs.waiting_for.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+            Err(format!("{lost} of {} subscriptions are not attached{reason}", links.len()))
         }
     }
 }
 
-fn caught_up(seen: &Seen) -> Answer {
-    if seen.was_caught_up || has_all(seen) {
+fn caught_up(inputs: &HealthInputs) -> Answer {
+    if inputs.was_caught_up || all_caught_up(inputs) {
         return Ok(());
     }
-    match seen.links.iter().filter(|link| !link.knows_streams).count() {
-        0 => Err(format!("{} of {} streams have not caught up", seen.behind, seen.streams)),
-        unknown => Err(format!("{unknown} subscriptions do not know their streams yet")),
+    match inputs.links.iter().filter(|link| !link.knows_streams).count() {
+        0 => Err(format!("{} of {} streams have not caught up", inputs.behind, inputs.streams)),
+        unknown => Err(format!("{unknown} subscriptions have not received their assignment yet")),
     }
 }
 
-/// Everything is known, and every stream has caught up once.
-fn has_all(seen: &Seen) -> bool {
-    seen.behind == 0 && seen.links.iter().all(|link| link.knows_streams)
+/// Returns whether all assignments are known and every stream has caught up once.
+fn all_caught_up(inputs: &HealthInputs) -> bool {
+    inputs.behind == 0 && inputs.links.iter().all(|link| link.knows_streams)
 }
 
-/// Gathers what answers are decided from.
+/// Collects the inputs to the health checks.
 pub(crate) struct Vitals {
     readiness: Readiness,
     board: Board,
@@ -107,7 +108,7 @@ pub(crate) struct Vitals {
     stop: CancellationToken,
     runtime: Pulse,
     monitor: Monitor,
-    serves: AtomicBool,
+    serving: AtomicBool,
     was_caught_up: AtomicBool,
 }
 
@@ -125,53 +126,55 @@ impl Vitals {
             stop,
             runtime: Pulse::default(),
             monitor: Monitor::new(0),
-            serves: AtomicBool::new(false),
+            serving: AtomicBool::new(false),
             was_caught_up: AtomicBool::new(false),
         }
     }
 
-    /// Shows for ever that the runtime runs, and takes note of what must not be missed between probes.
-    pub(crate) async fn keep_looking(self: Arc<Self>) {
+    /// Sends runtime heartbeats forever, and samples the state so that catching up between two
+    /// probes is not missed.
+    pub(crate) async fn run_heartbeat(self: Arc<Self>) {
         let mut ticks = interval(BEAT_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             self.runtime.beat();
-            self.seen();
+            self.snapshot();
         }
     }
 
-    /// The application can reach this pusher from now on.
-    pub(crate) fn serves(&self) {
-        self.serves.store(true, Ordering::Release);
+    /// Records that the local API is listening.
+    pub(crate) fn set_serving(&self) {
+        self.serving.store(true, Ordering::Release);
     }
 
-    fn seen(&self) -> Seen {
+    fn snapshot(&self) -> HealthInputs {
         let (streams, behind) = self.board.behind();
-        let mut seen = Seen {
-            serves: self.serves.load(Ordering::Acquire),
-            stops: self.stop.is_cancelled(),
+        let mut inputs = HealthInputs {
+            serving: self.serving.load(Ordering::Acquire),
+            stopping: self.stop.is_cancelled(),
             links: self.board.links(),
             waiting_for: self.routes.borrow().waiting_for().map(str::to_owned),
             behind,
             streams,
             was_caught_up: self.was_caught_up.load(Ordering::Acquire),
         };
-        if has_all(&seen) && !seen.was_caught_up {
-            // From now on a halt or a lag takes no pod out of service: it would be all of them.
+        if all_caught_up(&inputs) && !inputs.was_caught_up {
+            // From now on, a halt or lag no longer fails readiness, because it would affect all
+            // pods.
             self.was_caught_up.store(true, Ordering::Release);
-            seen.was_caught_up = true;
+            inputs.was_caught_up = true;
         }
-        seen
+        inputs
     }
 }
 
 impl Health for Vitals {
     fn started(&self) -> Answer {
-        if self.serves.load(Ordering::Acquire) {
+        if self.serving.load(Ordering::Acquire) {
             Ok(())
         } else {
-            Err("the application cannot reach it yet".to_owned())
+            Err("the local API is not listening yet".to_owned())
         }
     }
 
@@ -180,9 +183,94 @@ impl Health for Vitals {
     }
 
     fn ready(&self) -> Answer {
-        ready(self.readiness, &self.seen())
+        ready(self.readiness, &self.snapshot())
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const ALL: [Readiness; 3] = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
+
+    const ATTACHED: LinkStatus = LinkStatus { lost_for: Some(Duration::ZERO), knows_streams: true };
+
+    fn lost(lost_for: Option<Duration>) -> LinkStatus {
+        LinkStatus { lost_for, knows_streams: false }
+    }
+
+    /// Returns the state of a pusher with two subscriptions whose streams have all caught up.
+    fn healthy() -> HealthInputs {
+        HealthInputs {
+            serving: true,
+            stopping: false,
+            links: vec![ATTACHED, ATTACHED],
+            waiting_for: None,
+            behind: 0,
+            streams: 3,
+            was_caught_up: false,
+        }
+    }
+
+    fn ready_by_mode(inputs: &HealthInputs) -> [bool; 3] {
+        ALL.map(|readiness| ready(readiness, inputs).is_ok())
+    }
+
+    #[test]
+    fn each_readiness_mode_is_stricter_than_the_last() {
+        let table = [
+            (healthy(), [true, true, true]),
+            (HealthInputs { serving: false, ..healthy() }, [false, false, false]),
+            (HealthInputs { stopping: true, ..healthy() }, [false, false, false]),
+            (HealthInputs { links: vec![ATTACHED, lost(None)], ..healthy() }, [true, false, false]),
+            (HealthInputs { behind: 1, ..healthy() }, [true, true, false]),
+        ];
+        for (inputs, expected) in table {
+            assert_eq!(ready_by_mode(&inputs), expected, "{inputs:?}");
+        }
+    }
+
+    #[test]
+    fn lost_attachment_is_tolerated_for_ten_seconds() {
+        let answer = |lost_for| {
+            connected(&HealthInputs { links: vec![ATTACHED, lost(lost_for)], ..healthy() })
+        };
+        assert_eq!(answer(Some(ATTACH_LOSS_MAX)), Ok(()));
+        let expected = Err("1 of 2 subscriptions are not attached".to_owned());
+        assert_eq!(answer(Some(ATTACH_LOSS_MAX + SECOND)), expected);
+        assert_eq!(answer(None), expected);
+    }
+
+    #[test]
+    fn unassigned_subscription_has_not_caught_up() {
+        let inputs =
+            HealthInputs { links: vec![ATTACHED, lost(Some(SECOND))], streams: 0, ..healthy() };
+        let expected = Err("1 subscriptions have not received their assignment yet".to_owned());
+        assert_eq!(ready(Readiness::CaughtUp, &inputs), expected);
+    }
+
+    #[test]
+    fn caught_up_is_sticky_while_connected() {
+        let behind = HealthInputs { behind: 2, ..healthy() };
+        let expected = Err("2 of 3 streams have not caught up".to_owned());
+        assert_eq!(ready(Readiness::CaughtUp, &behind), expected);
+        let was = HealthInputs { was_caught_up: true, ..behind };
+        assert_eq!(ready(Readiness::CaughtUp, &was), Ok(()));
+        let lost = HealthInputs { links: vec![ATTACHED, lost(None)], ..was };
+        assert_eq!(ready_by_mode(&lost), [true, false, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_end_stays_valid_for_ten_seconds() {
+        let stream_end = StreamEnd { end: Offset::new(5), at: Instant::now() };
+        let caught_up = |accepted, after| {
+            has_caught_up(Offset::new(accepted), Some(stream_end), stream_end.at + after)
+        };
+        assert!(caught_up(5, CAUGHT_UP_WITHIN));
+        assert!(!caught_up(5, CAUGHT_UP_WITHIN + SECOND));
+        assert!(!caught_up(4, Duration::ZERO));
+        assert!(caught_up(6, Duration::ZERO));
+        assert!(!has_caught_up(Offset::new(5), None, stream_end.at), "the end is not known yet");
+    }
+}

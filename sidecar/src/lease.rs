@@ -1,8 +1,8 @@
-//! [`Lease`]: whether this pusher is the one that pushes a stream.
+//! [`Lease`]: whether this pusher may push a stream.
 //!
-//! In an exclusive subscription the Writer leases each stream to one pusher at a time and renews the
-//! lease while that pusher is attached. A lease only saves work: the application's own comparison
-//! gives safety, also where two pushers believe for a moment that they have it.
+//! In an exclusive subscription, the Writer leases each stream to one pusher at a time and renews
+//! the lease while that pusher is attached. Leases only avoid duplicate work. Safety comes from the
+//! application's position check, even if two pushers briefly both assume that they hold the lease.
 
 use std::time::Duration;
 
@@ -10,35 +10,39 @@ use pyramid_protocol::pb::v1::{self as pb, DeliveryMode};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// This part of a lease is not used: by our clock it begins later than by the Writer's, and the push
-/// on its way at its end takes time as well.
-const MARGIN_PART: u32 = 4;
+/// The pusher gives up the last `1 / MARGIN_DIVISOR` of a lease, because the lease starts later on
+/// its clock than on the Writer's and the last push takes time too.
+const MARGIN_DIVISOR: u32 = 4;
 
 /// Whether a stream may be pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lease {
-    /// Every pusher of the subscription pushes all of its streams.
+    /// The subscription is a broadcast, so every pusher pushes all streams.
     NotNeeded,
-    /// Another pusher has it, or nobody yet.
+    /// The stream is leased to another pusher or is unassigned.
     Absent,
-    /// Ours until then, unless it is renewed.
+    /// This pusher holds the lease until this time, unless it is renewed.
     Until(Instant),
 }
 
 impl Lease {
-    /// What an assignment that was heard at `heard_at` says.
-    pub(crate) fn of(mode: DeliveryMode, assigned: &pb::AssignedStream, heard_at: Instant) -> Self {
+    /// Derives the lease from an assignment that arrived at `received_at`.
+    pub(crate) fn from_assignment(
+        mode: DeliveryMode,
+        assigned: &pb::AssignedStream,
+        received_at: Instant,
+    ) -> Self {
         match mode {
             DeliveryMode::Exclusive if !assigned.leased => Self::Absent,
             DeliveryMode::Exclusive => {
                 let given = Duration::from_millis(assigned.lease_ms.into());
-                Self::Until(heard_at + (given - given / MARGIN_PART))
+                Self::Until(received_at + (given - given / MARGIN_DIVISOR))
             }
             DeliveryMode::Broadcast | DeliveryMode::Unspecified => Self::NotNeeded,
         }
     }
 
-    pub(crate) fn holds(self) -> bool {
+    pub(crate) fn is_held(self) -> bool {
         match self {
             Self::NotNeeded => true,
             Self::Absent => false,
@@ -47,11 +51,7 @@ impl Lease {
     }
 }
 
-/// Waits until the stream may no longer be pushed, or nobody tells any more.
-///
-/// # Cancel safety
-///
-/// Safe to drop.
+/// Waits until the lease is lost or its sender is dropped. This function is cancel safe.
 pub(crate) async fn lost(lease: &mut watch::Receiver<Lease>) {
     loop {
         let now = *lease.borrow_and_update();
@@ -68,13 +68,9 @@ pub(crate) async fn lost(lease: &mut watch::Receiver<Lease>) {
     }
 }
 
-/// Waits until the stream may be pushed, or nobody tells any more.
-///
-/// # Cancel safety
-///
-/// Safe to drop.
+/// Waits until the lease is held or its sender is dropped. This function is cancel safe.
 pub(crate) async fn gained(lease: &mut watch::Receiver<Lease>) {
-    while !lease.borrow_and_update().holds() {
+    while !lease.borrow_and_update().is_held() {
         if lease.changed().await.is_err() {
             return;
         }
@@ -102,17 +98,18 @@ mod tests {
             (DeliveryMode::Exclusive, false, Lease::Absent),
             (DeliveryMode::Exclusive, true, Lease::Until(now + 3 * SECOND)),
         ] {
-            assert_eq!(Lease::of(mode, &assigned(leased), now), lease);
+            assert_eq!(Lease::from_assignment(mode, &assigned(leased), now), lease);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_lease_ends_a_quarter_early() {
-        let lease = Lease::of(DeliveryMode::Exclusive, &assigned(true), Instant::now());
+        let lease =
+            Lease::from_assignment(DeliveryMode::Exclusive, &assigned(true), Instant::now());
         advance(3 * SECOND - Duration::from_millis(1)).await;
-        assert!(lease.holds());
+        assert!(lease.is_held());
         advance(Duration::from_millis(1)).await;
-        assert!(!lease.holds());
+        assert!(!lease.is_held());
     }
 
     #[tokio::test(start_paused = true)]

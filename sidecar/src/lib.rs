@@ -1,31 +1,27 @@
-//! The pusher: reads streams and pushes them to its application.
+//! The pusher: a sidecar that reads streams and pushes them to its application.
 //!
-//! A [`pusher`] attaches to each of its subscriptions and keeps one [`stream_worker`] for each of
-//! their streams. A worker asks the application where it is, reads from there ([`source`]: chunks
-//! straight from the object store while it is behind, the Writer when it is close), and pushes
-//! batches, one push at a time. The [`application`] compares and stores its position in its own
-//! transaction; what its answer means is decided in [`negotiation`]. After a push that was not
-//! accepted the next one is smaller ([`push_size`]). The [`local`] service lets
-//! the application append and read through the same pusher.
+//! The [`pusher`] attaches to each of its subscriptions and runs one `stream_worker` per stream. A
+//! worker queries the application's position, reads from there (`source`: chunks from the object
+//! store while it lags, live batches from the Writer after that), and sends one push at a time. The
+//! [`application`] compares and stores its position in its own transaction, and [`negotiation`]
+//! interprets its response. After a failed push, the next one is smaller (`push_size`). The `local`
+//! service lets the application append and read through the same pusher.
 //!
-//! In a [`pod`] nothing is given but names: the [`bootstrap`](pod) configuration of the namespace
-//! says where the Writers and the issuer are, a service account's token becomes a certificate, and
-//! the [`routes`] follow. [`lease`] says whether an exclusive stream is ours, [`drain`] how pushes end
-//! before the pod does.
+//! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
+//! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
+//! certificate, and the `routes` follow from both. `lease` tracks who may push an exclusive stream,
+//! and [`drain`] stops pushes before the pod terminates.
 //!
-//! Absent on purpose: any memory of its own. A pusher that starts anew asks; that is all it needs.
+//! The pusher deliberately stores no state. After a restart, it queries the application.
 
 pub mod application;
 mod attachment;
-mod backoff;
-mod bootstrap;
 pub mod config;
 pub mod drain;
+mod error;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod health;
-mod identity;
-mod in_flight;
 mod lease;
 mod local;
 pub mod metrics;
@@ -38,7 +34,7 @@ mod source;
 mod status;
 mod stream_worker;
 mod subscription;
-mod workers;
 
 pub use config::Config;
-pub use pusher::{Environment, Error, Ports, Ready, run, run_with};
+pub use error::Error;
+pub use pusher::{Environment, Ports, Ready, run, run_with};

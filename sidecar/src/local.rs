@@ -1,26 +1,24 @@
-//! `Local`: the application's way to its streams, through its own pusher.
+//! The `Local` service, through which the application accesses its streams.
 //!
-//! Served on a loopback address only: the pod is the boundary, and there is no token.
+//! It listens on loopback only and needs no token, because the pod is the security boundary.
 
-mod sessions;
-mod writer;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
-use pyramid_client::append;
 use pyramid_client::read::{self, Item};
-use pyramid_client::{ByteBudget, Reader};
+use pyramid_client::{AppendSession, ByteBudget, Reader, append};
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::net::{self, Accept};
 use pyramid_protocol::pb::LOCAL_DESCRIPTORS;
+use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item as PbItem;
-use pyramid_protocol::pb::v1::writer_server::WriterServer;
+use pyramid_protocol::pb::v1::writer_server::{Writer, WriterServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use tokio::sync::watch;
@@ -29,49 +27,39 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
 
-use self::sessions::Sessions;
 use crate::drain::Drain;
-use crate::pusher::Error;
+use crate::error::Error;
 use crate::routes::{Routes, Upstream};
 use crate::status::{Board, Status as StreamStatus};
 
-/// Longest wait of `WaitApplied`.
+/// The maximum timeout for `WaitApplied`.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// At a stop, calls that are on their way have this long.
+/// The time that in-flight calls get to finish at shutdown.
 const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection to the Writer that does not come back ends a read after this long.
+/// The time without a connection to the Writer after which a read fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
-/// Answers the application.
+/// The implementation of the `Local` service.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
-    routes: watch::Receiver<Arc<Routes>>,
-    /// What reads hold together.
-    memory: ByteBudget,
-    board: Board,
-    drain: Drain,
+    pub(crate) routes: watch::Receiver<Arc<Routes>>,
+    /// The memory budget shared by all local reads.
+    pub(crate) memory: ByteBudget,
+    pub(crate) board: Board,
+    pub(crate) drain: Drain,
 }
 
 impl Service {
-    pub(crate) fn new(
-        routes: watch::Receiver<Arc<Routes>>,
-        memory: ByteBudget,
-        board: Board,
-        drain: Drain,
-    ) -> Self {
-        Self { routes, memory, board, drain }
-    }
-
-    /// The Writer of a stream, and the stream's whole name.
+    /// Returns the qualified name of a stream and its Writer.
     fn route(&self, stream: &str) -> Result<(String, Arc<Upstream>), Refusal> {
         let routes = self.routes.borrow();
-        let name = routes.whole_name(stream);
+        let name = routes.qualified_name(stream);
         let upstream = Arc::clone(routes.upstream(&name)?);
         Ok((name, upstream))
     }
 }
 
-/// Serves until it is stopped.
+/// Serves the application until `stop` is cancelled.
 pub(crate) async fn serve(
     service: Service,
     address: SocketAddr,
@@ -87,12 +75,12 @@ pub(crate) async fn serve(
     let (health, health_service) = health_reporter();
     health.set_serving::<LocalServer<Service>>().await;
     health.set_serving::<WriterServer<Service>>().await;
-    // The port is the application's own, and the descriptors are those of the public .proto files.
+    // Reflection is safe here: only the application can connect, and the .proto files are public.
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(LOCAL_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .expect("the descriptors are made by the build");
+        .expect("the build generates valid descriptors");
     let serving = net::server()
         .add_service(service)
         .add_service(as_writer)
@@ -105,24 +93,24 @@ pub(crate) async fn serve(
     };
     tokio::select! {
         served = serving => served.map_err(|source| Error::Serve { address, source }),
-        // A read that follows would never end by itself.
+        // A following read would never finish by itself.
         () = last_calls => Ok(()),
     }
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Local for Service {
-    type AppendStream = Answers<pb::AppendResponse>;
-    type ReadStream = Answers<pb::ReadResponse>;
+    type AppendStream = ResponseStream<pb::AppendResponse>;
+    type ReadStream = ResponseStream<pb::ReadResponse>;
 
     async fn append(
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (sessions, requests) = (Sessions::new(self.clone()), request.into_inner());
-        // One after the other into the sessions, and out in the same order.
+        // Requests enter the sessions one at a time, and responses leave in the same order.
         let pending = stream::unfold((sessions, requests), |(mut sessions, mut requests)| async {
             let pending = match requests.message().await {
                 Ok(Some(request)) => sessions.append(request).await,
@@ -132,7 +120,7 @@ impl Local for Service {
             Some((pending, (sessions, requests)))
         });
         let answers = pending
-            .map(|pending| async { Ok(pending?.answer().await) })
+            .map(|pending| async { Ok(pending?.into_response().await) })
             .buffered(append::Options::default().in_flight_max);
         Ok(Response::new(Box::pin(answers)))
     }
@@ -144,8 +132,8 @@ impl Local for Service {
         let mut request = request.into_inner();
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
-        let answer = upstream.client.init_producer(request).await;
-        answer.map(Response::new).map_err(|error| error.into_refusal().into())
+        let result = upstream.client.init_producer(request).await;
+        result.map(Response::new).map_err(|error| error.into_refusal().into())
     }
 
     async fn get_stream(
@@ -155,8 +143,8 @@ impl Local for Service {
         let mut request = request.into_inner();
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
-        let answer = upstream.client.get_stream(request).await;
-        answer.map(Response::new).map_err(|error| error.into_refusal().into())
+        let result = upstream.client.get_stream(request).await;
+        result.map(Response::new).map_err(|error| error.into_refusal().into())
     }
 
     async fn read(
@@ -176,13 +164,13 @@ impl Local for Service {
         request: Request<pb::WaitAppliedRequest>,
     ) -> Result<Response<pb::WaitAppliedResponse>, Status> {
         let pb::WaitAppliedRequest { stream, position, timeout_ms } = request.into_inner();
-        let position = position.ok_or_else(|| invalid("position is missing"))?;
+        let position = position.ok_or_else(|| invalid("position is required"))?;
         let position = Position::try_from(position).map_err(|error| invalid(&error.to_string()))?;
         let wait = Duration::from_millis(timeout_ms.into());
         if wait > WAIT_MAX {
-            return Err(invalid("timeout_ms is at most 60000"));
+            return Err(invalid("timeout_ms must be at most 60000"));
         }
-        let stream = self.routes.borrow().whole_name(&stream);
+        let stream = self.routes.borrow().qualified_name(&stream);
         let accepted = self.applied(&stream, position, Instant::now() + wait).await?;
         Ok(Response::new(pb::WaitAppliedResponse { accepted: Some(accepted.into()) }))
     }
@@ -216,7 +204,7 @@ impl Service {
             epoch,
             start,
             follow,
-            // The application has neither a fetcher nor a right to the object store.
+            // The application has neither a fetcher nor permissions on the object store.
             want_locations: _,
             max_records,
             max_bytes,
@@ -229,11 +217,11 @@ impl Service {
             Some(Start::Offset(offset)) => read::Start::Offset(Offset::new(offset)),
             Some(Start::TimeMs(time_ms)) => read::Start::TimeMs(time_ms),
             Some(Start::LastRecords(records)) => read::Start::LastRecords(records),
-            // From the first record that is kept, as the Writer does.
+            // Start at the oldest retained record, as the Writer does.
             None => read::Start::LastRecords(u64::MAX),
         };
         let stream_id = match stream_id.map(StreamId::new) {
-            Some(None) => return Err(invalid("stream_id is 1 to 2^53 - 1")),
+            Some(None) => return Err(invalid("stream_id must be between 1 and 2^53 - 1")),
             Some(id) => id,
             None => None,
         };
@@ -251,8 +239,8 @@ impl Service {
         })
     }
 
-    /// Waits until every subscription of this pusher that has the stream is at `position` or behind
-    /// it.
+    /// Waits until every subscription of this pusher that includes the stream has reached
+    /// `position`.
     async fn applied(
         &self,
         stream: &str,
@@ -262,7 +250,7 @@ impl Service {
         let mut changes = self.board.changes();
         loop {
             changes.mark_unchanged();
-            let statuses = self.board.of_stream(stream);
+            let statuses = self.board.statuses_of(stream);
             if statuses.is_empty() && self.board.is_complete() {
                 let message = format!("this pusher has no subscription to {stream}");
                 return Err(Refusal::new(Reason::NotFound, message).into());
@@ -273,9 +261,11 @@ impl Service {
             if let Some(least) = least {
                 return Ok(least);
             }
-            if !in_time(&mut changes, deadline).await {
+            if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
                 let what = statuses.iter().map(describe).collect::<Vec<_>>().join("; ");
-                return Err(Status::deadline_exceeded(format!("not at {position} yet: {what}")));
+                return Err(Status::deadline_exceeded(format!(
+                    "position {position} not reached yet: {what}"
+                )));
             }
         }
     }
@@ -289,19 +279,15 @@ fn at_least(status: &StreamStatus, position: Position) -> Option<Position> {
     })
 }
 
-async fn in_time(changes: &mut watch::Receiver<u64>, deadline: Instant) -> bool {
-    matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
-}
-
 fn describe(status: &StreamStatus) -> String {
     let at = match status.accepted {
         Some(accepted) => accepted.to_string(),
-        None => "no position known yet".to_owned(),
+        None => "position unknown".to_owned(),
     };
     format!("{at}, {} {}", status.state.as_str_name(), status.message)
 }
 
-/// What the application sees of a read: one start, however often the reader reconnects.
+/// Converts a reader into responses, with a single `start` item no matter how often it reconnects.
 fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse, Status>> + Send {
     stream::unfold((Some(reader), None), |(reader, mut epoch)| async move {
         let mut reader = reader?;
@@ -309,15 +295,16 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
             let item = match reader.next().await? {
                 Ok(Item::Interrupted(_)) => continue,
                 Ok(Item::Started { position, .. }) if epoch == Some(position.epoch) => continue,
-                // The caller would store positions of the old epoch, and be refused with them later.
+                // Otherwise the caller would store positions of the old epoch, which are refused
+                // later.
                 Ok(Item::Started { position, .. }) if epoch.is_some() => {
                     let message = format!(
-                        "the Writer was recovered, and the stream is now in epoch {}: read again \
-                         from the position that you have reached",
+                        "the Writer was recovered and the stream is now in epoch {}; read \
+                         again from the position you have reached",
                         position.epoch
                     );
                     let refusal = Refusal::new(Reason::Unavailable, message);
-                    return Some((answer(PbItem::Refused(refusal)), (None, epoch)));
+                    return Some((read_response(PbItem::Refused(refusal)), (None, epoch)));
                 }
                 Ok(Item::Started { position, first_offset, next_offset }) => {
                     epoch = Some(position.epoch);
@@ -338,15 +325,164 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
                     PbItem::Refused(Refusal::new(Reason::Unavailable, last))
                 }
             };
-            return Some((answer(item), (Some(reader), epoch)));
+            return Some((read_response(item), (Some(reader), epoch)));
         }
     })
 }
 
-fn answer(item: PbItem) -> Result<pb::ReadResponse, Status> {
+fn read_response(item: PbItem) -> Result<pb::ReadResponse, Status> {
     Ok(pb::ReadResponse { item: Some(item) })
 }
 
 fn invalid(message: &str) -> Status {
     Refusal::new(Reason::Invalid, message).into()
+}
+
+/// The maximum number of unknown streams in one call. Exceeding it terminates the call.
+const REFUSED_MAX: usize = 1_000;
+
+/// The append sessions behind one `Append` call, one per Writer.
+struct Sessions {
+    service: Service,
+    /// The sessions, keyed by Writer name.
+    open: BTreeMap<Arc<str>, Arc<AppendSession>>,
+    /// Streams that were refused as unknown. Sessions have no gaps, so later appends to them are
+    /// also refused until the application starts a new call.
+    refused: BTreeSet<String>,
+}
+
+/// An append whose response has not been sent yet.
+enum Pending {
+    /// The append was queued. It keeps its session alive after the request stream has ended.
+    Sent {
+        pending: append::Pending,
+        _session: Arc<AppendSession>,
+    },
+    Refused(Refusal),
+}
+
+impl Sessions {
+    fn new(service: Service) -> Self {
+        Self { service, open: BTreeMap::new(), refused: BTreeSet::new() }
+    }
+
+    /// Queues an append once its session has capacity. Fails if the call has used too many unknown
+    /// streams.
+    async fn append(&mut self, mut request: pb::AppendRequest) -> Result<Pending, Status> {
+        let (name, upstream) = match self.service.route(&request.stream) {
+            Ok(route) => route,
+            Err(refusal) => return self.refuse(request.stream, refusal),
+        };
+        if self.refused.contains(&request.stream) {
+            let message = "an earlier append to this stream was refused; start a new session";
+            return Ok(Pending::Refused(Refusal::new(Reason::SessionBroken, message)));
+        }
+        request.stream = name;
+        let session = self.open.entry(Arc::clone(&upstream.writer)).or_insert_with(|| {
+            let client = upstream.client.clone();
+            Arc::new(AppendSession::new(client, append::Options::default()))
+        });
+        let pending = session.append(request).await;
+        Ok(Pending::Sent { pending, _session: Arc::clone(session) })
+    }
+
+    fn refuse(&mut self, stream: String, refusal: Refusal) -> Result<Pending, Status> {
+        if self.refused.len() >= REFUSED_MAX && !self.refused.contains(&stream) {
+            return Err(refusal.into());
+        }
+        self.refused.insert(stream);
+        Ok(Pending::Refused(refusal))
+    }
+}
+
+impl Pending {
+    async fn into_response(self) -> pb::AppendResponse {
+        let answer = match self {
+            Self::Sent { pending, _session } => match pending.await {
+                Ok(appended) => Answer::Appended(appended),
+                Err(refusal) => Answer::Refused(refusal),
+            },
+            Self::Refused(refusal) => Answer::Refused(refusal),
+        };
+        pb::AppendResponse { answer: Some(answer) }
+    }
+}
+
+/// Serves the same calls as `pyramid.v1.Writer`, so that a Writer client such as the CLI can be
+/// pointed at the pusher in its pod.
+#[tonic::async_trait]
+impl Writer for Service {
+    type AppendStream = ResponseStream<pb::AppendResponse>;
+    type ReadStream = ResponseStream<pb::ReadResponse>;
+    type WatchStream = ResponseStream<pb::WatchResponse>;
+    type AttachStream = ResponseStream<pb::AttachResponse>;
+
+    async fn append(
+        &self,
+        request: Request<Streaming<pb::AppendRequest>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
+        Local::append(self, request).await
+    }
+
+    async fn read(
+        &self,
+        request: Request<pb::ReadRequest>,
+    ) -> Result<Response<Self::ReadStream>, Status> {
+        Local::read(self, request).await
+    }
+
+    async fn get_stream(
+        &self,
+        request: Request<pb::GetStreamRequest>,
+    ) -> Result<Response<pb::StreamInfo>, Status> {
+        Local::get_stream(self, request).await
+    }
+
+    async fn init_producer(
+        &self,
+        request: Request<pb::InitProducerRequest>,
+    ) -> Result<Response<pb::InitProducerResponse>, Status> {
+        Local::init_producer(self, request).await
+    }
+
+    async fn watch(
+        &self,
+        _request: Request<pb::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn attach(
+        &self,
+        _request: Request<Streaming<pb::AttachRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn list_streams(
+        &self,
+        _request: Request<pb::ListStreamsRequest>,
+    ) -> Result<Response<pb::ListStreamsResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn trim(
+        &self,
+        _request: Request<pb::TrimRequest>,
+    ) -> Result<Response<pb::TrimResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn seal(
+        &self,
+        _request: Request<pb::SealRequest>,
+    ) -> Result<Response<pb::SealResponse>, Status> {
+        Err(unsupported_call())
+    }
+}
+
+fn unsupported_call() -> Status {
+    let message = "a pusher only forwards appends and reads (CLI: append, read, tail, info); this call \
+     needs the Writer's own address, with --writer and --tls";
+    Refusal::new(Reason::Unimplemented, message).into()
 }

@@ -1,4 +1,4 @@
-//! `pyramid-pusher`: parse, run, stop.
+//! The `pyramid-pusher` binary.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -13,14 +13,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// musl's own allocator is slow with several threads.
+/// musl's allocator is slow with multiple threads.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Reads streams of Pyramid and pushes them to the application beside it.
+/// Reads Pyramid streams and pushes them to the local application.
 ///
-/// Without a command it runs with the flags below, next to a Writer that it is told.
+/// Without a subcommand, the pusher runs standalone and connects to the Writer given by the flags.
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "pyramid-pusher",
@@ -30,7 +30,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 )]
 struct Command {
     #[command(subcommand)]
-    part: Option<Part>,
+    mode: Option<Mode>,
     #[command(flatten)]
     config: config::Args,
     #[command(flatten)]
@@ -38,29 +38,29 @@ struct Command {
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Part {
-    /// Run in a pod of Kubernetes, as the injector has set it up.
-    Run(Box<InPod>),
-    /// End the pushes of the pusher that runs in this pod, and wait until they have ended.
+enum Mode {
+    /// Run as an injected sidecar in a Kubernetes pod.
+    Run(Box<PodArgs>),
+    /// Stop the pushes of the pusher in this pod, and wait for them to finish.
     Drain(drain::Args),
 }
 
 #[derive(Debug, clap::Args)]
-struct InPod {
+struct PodArgs {
     #[command(flatten)]
     config: pod::config::Args,
     #[command(flatten)]
     logs: logs::Args,
 }
 
-/// Exit code for settings that cannot be used.
+/// The exit code for invalid settings.
 const EX_CONFIG: u8 = 78;
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let ended = run(Command::parse()).await;
     let Err(error) = ended else { return ExitCode::SUCCESS };
-    // There is nobody to tell that standard error is closed.
+    // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "pyramid-pusher: {error:#}"));
     match error.downcast_ref::<pyramid_sidecar::Error>() {
         Some(pyramid_sidecar::Error::Task(_) | pyramid_sidecar::Error::Serve { .. }) => {
@@ -74,40 +74,40 @@ async fn main() -> ExitCode {
 async fn run(command: Command) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let (sender, ready) = oneshot::channel();
-    match command.part {
+    match command.mode {
         None => {
             logs::start(&command.logs)?;
             let config = Config::try_from(command.config)?;
             let pusher = pyramid_sidecar::run(config, sender, shutdown.clone());
-            until_told(pusher, ready, shutdown).await
+            run_until_signal(pusher, ready, shutdown).await
         }
-        Some(Part::Run(in_pod)) => {
+        Some(Mode::Run(in_pod)) => {
             logs::start(&in_pod.logs)?;
             let config = pod::Config::try_from(in_pod.config)?;
             let environment = pod::Environment::default();
             let pusher = pod::run(config, environment, sender, shutdown.clone());
-            until_told(pusher, ready, shutdown).await
+            run_until_signal(pusher, ready, shutdown).await
         }
-        Some(Part::Drain(args)) => Ok(drain::run(&args).await?),
+        Some(Mode::Drain(args)) => Ok(drain::run(&args).await?),
     }
 }
 
-/// Runs a pusher until the process is told to end.
-async fn until_told(
+/// Runs a pusher until the process receives SIGTERM or SIGINT.
+async fn run_until_signal(
     pusher: impl Future<Output = Result<(), pyramid_sidecar::Error>>,
     ready: oneshot::Receiver<Ready>,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     open_files::raise_limit();
-    let mut terminate = signal(SignalKind::terminate()).context("listen to SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("listen to SIGINT")?;
-    let tell = async {
+    let mut terminate = signal(SignalKind::terminate()).context("install the SIGTERM handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("install the SIGINT handler")?;
+    let signals = async {
         if let Ok(Ready { local, ops }) = ready.await {
             let named = |name, address: Option<SocketAddr>| {
                 address.map(|address| format!(" {name}={address}")).unwrap_or_default()
             };
             let (local, ops) = (named("local", local), named("ops", ops));
-            // For who starts it: with port 0 nobody else knows the port.
+            // With port 0, this line is the only way for the parent process to learn the ports.
             drop(writeln!(std::io::stdout(), "ready{local}{ops}"));
         }
         tokio::select! {
@@ -115,12 +115,12 @@ async fn until_told(
             _ = interrupt.recv() => {}
         }
         shutdown.cancel();
-        // The pusher ends the process.
+        // Wait for the pusher to finish shutting down.
         std::future::pending::<()>().await;
     };
     tokio::select! {
         ended = pusher => Ok(ended?),
-        () = tell => Ok(()),
+        () = signals => Ok(()),
     }
 }
 
@@ -128,17 +128,17 @@ async fn until_told(
 mod tests {
     use super::*;
 
-    fn part(arguments: &[&str]) -> Result<&'static str, clap::error::ErrorKind> {
+    fn mode(arguments: &[&str]) -> Result<&'static str, clap::error::ErrorKind> {
         let command = Command::try_parse_from([&["pyramid-pusher"], arguments].concat());
-        command.map_err(|error| error.kind()).map(|command| match command.part {
+        command.map_err(|error| error.kind()).map(|command| match command.mode {
             None => "flags",
-            Some(Part::Run(_)) => "run",
-            Some(Part::Drain(_)) => "drain",
+            Some(Mode::Run(_)) => "run",
+            Some(Mode::Drain(_)) => "drain",
         })
     }
 
     #[test]
-    fn the_flags_of_one_part_are_not_those_of_another() {
+    fn each_mode_has_its_own_flags() {
         use clap::error::ErrorKind::{MissingRequiredArgument, UnknownArgument};
         let in_pod = ["run", "--pod-name", "p-0", "--pod-namespace", "shop"];
         let plain = ["--writer", "a:1", "--subscriptions", "s"];
@@ -151,7 +151,7 @@ mod tests {
             (&[], Err(MissingRequiredArgument)),
             (&["drain", "--writer", "a:1"], Err(UnknownArgument)),
         ] {
-            assert_eq!(part(arguments), expected, "{arguments:?}");
+            assert_eq!(mode(arguments), expected, "{arguments:?}");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! What is counted and measured. Names, units and meanings stand here; the table of
-//! `docs/metrics.md` is made of them.
+//! The pusher's metrics. The table in `docs/metrics.md` is generated from these definitions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,34 +13,34 @@ use pyramid_telemetry::metrics::{
 };
 
 use crate::application;
-use crate::negotiation::{Nonsense, Pushed, Step, next_step};
+use crate::negotiation::{ProtocolViolation, Pushed, Step, next_step};
 use crate::status::Board;
 
-/// In front of all names.
+/// The prefix of all metric names.
 pub const PREFIX: &str = "pyramid_pusher";
 
-/// Above this many series of one kind there are only totals.
+/// The maximum number of per-stream series for one metric. Beyond it, only totals are exported.
 const SERIES_MAX: usize = 1_000;
 
-/// What an application said to a push.
+/// The outcome of a push that the application responded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
-    /// It has stored a position within the push.
+pub enum PushOutcome {
+    /// The application stored a position within the push.
     Accepted,
-    /// It is somewhere else.
+    /// The application is at a different position.
     WrongOffset,
-    /// Later.
+    /// The application requested a retry.
     NotReady,
     /// A record cannot be processed.
     Rejected,
-    /// What the protocol does not allow.
-    Nonsense,
+    /// The response violates the protocol.
+    Invalid,
 }
 
-impl Label for Said {
-    const NAME: &'static str = "answer";
+impl Label for PushOutcome {
+    const NAME: &'static str = "outcome";
     const ALL: &'static [Self] =
-        &[Self::Accepted, Self::WrongOffset, Self::NotReady, Self::Rejected, Self::Nonsense];
+        &[Self::Accepted, Self::WrongOffset, Self::NotReady, Self::Rejected, Self::Invalid];
 
     fn text(self) -> &'static str {
         match self {
@@ -49,44 +48,44 @@ impl Label for Said {
             Self::WrongOffset => "wrong_offset",
             Self::NotReady => "not_ready",
             Self::Rejected => "rejected",
-            Self::Nonsense => "nonsense",
+            Self::Invalid => "invalid",
         }
     }
 }
 
-impl From<Option<&Answer>> for Said {
-    /// As it is worded; whether it makes sense is decided elsewhere.
+impl From<Option<&Answer>> for PushOutcome {
+    /// Classifies a response by its variant, without validating it.
     fn from(answer: Option<&Answer>) -> Self {
         match answer {
             Some(Answer::Accepted(_)) => Self::Accepted,
             Some(Answer::WrongOffset(_)) => Self::WrongOffset,
             Some(Answer::NotReady(_)) => Self::NotReady,
             Some(Answer::Rejected(_)) => Self::Rejected,
-            None => Self::Nonsense,
+            None => Self::Invalid,
         }
     }
 }
 
-/// Why a push got no answer.
+/// The reason why a push got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushFailure {
-    /// Nobody listens, or the connection broke.
-    Absent,
-    /// It took too long.
-    Slow,
-    /// It answered with a gRPC status.
+    /// The application is not listening, or the connection broke.
+    Unreachable,
+    /// The push timed out.
+    Timeout,
+    /// The application returned a gRPC error status.
     Failed,
 }
 
 impl Label for PushFailure {
     const NAME: &'static str = "reason";
-    const ALL: &'static [Self] = &[Self::Absent, Self::Slow, Self::Failed];
+    const ALL: &'static [Self] = &[Self::Unreachable, Self::Timeout, Self::Failed];
 
     fn text(self) -> &'static str {
         match self {
-            Self::Absent => "absent",
-            Self::Slow => "slow",
-            Self::Failed => "failed",
+            Self::Unreachable => "unreachable",
+            Self::Timeout => "timeout",
+            Self::Failed => "error",
         }
     }
 }
@@ -94,14 +93,14 @@ impl Label for PushFailure {
 impl From<&application::Error> for PushFailure {
     fn from(error: &application::Error) -> Self {
         match error {
-            application::Error::Absent { .. } => Self::Absent,
-            application::Error::Slow { .. } => Self::Slow,
+            application::Error::Unreachable { .. } => Self::Unreachable,
+            application::Error::Timeout { .. } => Self::Timeout,
             application::Error::Failed { .. } => Self::Failed,
         }
     }
 }
 
-/// Where batches were read.
+/// The source from which batches were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadFrom {
     /// The Writer.
@@ -111,7 +110,7 @@ pub enum ReadFrom {
 }
 
 impl Label for ReadFrom {
-    const NAME: &'static str = "from";
+    const NAME: &'static str = "source";
     const ALL: &'static [Self] = &[Self::Writer, Self::Chunk];
 
     fn text(self) -> &'static str {
@@ -122,24 +121,24 @@ impl Label for ReadFrom {
     }
 }
 
-/// Recorded where things happen. Clones are the same metrics.
+/// The counters and histograms of a pusher. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
-    /// Of pushes with records.
-    pushes: Counters<Said>,
-    /// Of those without.
-    questions: Counters<Said>,
+    /// Counts pushes with records.
+    pushes: Counters<PushOutcome>,
+    /// Counts pushes without records.
+    position_checks: Counters<PushOutcome>,
     pub(crate) push_failures: Counters<PushFailure>,
     push_latency: Histogram,
     pushed_records: Counter,
     pushed_bytes: Counter,
     read: Counters<ReadFrom>,
     pub(crate) read_failures: Counter,
-    pub(crate) attach_losses: Counter,
+    pub(crate) attach_failures: Counter,
 }
 
 impl Metrics {
-    /// Batches were read.
+    /// Records that batches were read.
     pub(crate) fn read(&self, origin: Origin, bytes: usize) {
         let from = match origin {
             Origin::Writer => ReadFrom::Writer,
@@ -148,36 +147,36 @@ impl Metrics {
         self.read.inc_by(from, u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
-    /// Records went to an application.
+    /// Records that a push was sent.
     pub(crate) fn pushed(&self, records: u64, bytes: usize) {
         self.pushed_records.inc_by(records);
         self.pushed_bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
-    /// Decides what an answer means, and counts it.
-    pub(crate) fn answered(
+    /// Interprets a push response and counts its outcome.
+    pub(crate) fn record_response(
         &self,
         pushed: &Pushed,
         took: Duration,
         answer: Option<Answer>,
-    ) -> Result<Step, Nonsense> {
-        let worded = Said::from(answer.as_ref());
+    ) -> Result<Step, ProtocolViolation> {
+        let classified = PushOutcome::from(answer.as_ref());
         let step = next_step(pushed, answer);
-        let said = if step.is_ok() { worded } else { Said::Nonsense };
+        let outcome = if step.is_ok() { classified } else { PushOutcome::Invalid };
         if pushed.records > 0 {
-            self.pushes.inc(said);
+            self.pushes.inc(outcome);
             self.push_latency.observe(took);
         } else {
-            self.questions.inc(said);
+            self.position_checks.inc(outcome);
         }
         step
     }
 
-    /// Everything that this program counts.
+    /// Builds the registry with all metrics of the pusher.
     pub(crate) fn registry(&self, board: Board, certificate: WatchCertificate) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
         self.register(&mut registry);
-        register(&mut registry, Collected(board));
+        register(&mut registry, BoardCollector(board));
         register_certificate(&mut registry, certificate);
         registry
     }
@@ -185,61 +184,61 @@ impl Metrics {
     fn register(&self, registry: &mut Registry) {
         registry.register(
             "pushes",
-            "Pushes with records that were answered, by answer",
+            "Pushes with records that the application responded to, by outcome",
             self.pushes.clone(),
         );
         registry.register(
-            "questions",
-            "Pushes without records, which ask an application where it is, by answer",
-            self.questions.clone(),
+            "position_checks",
+            "Empty pushes that query the application's position, by outcome",
+            self.position_checks.clone(),
         );
         registry.register(
             "push_failures",
-            "Pushes without an answer, which are repeated, by reason",
+            "Pushes that got no response and are retried, by reason",
             self.push_failures.clone(),
         );
         registry.register_with_unit(
             "push_latency",
-            "Time from a push with records to its answer",
+            "Time from sending a push with records until its response",
             Unit::Seconds,
             self.push_latency.clone(),
         );
         registry.register(
             "pushed_records",
-            "Records sent to applications, also those sent again",
+            "Records sent to applications, including retries",
             self.pushed_records.clone(),
         );
         registry.register_with_unit(
             "pushed",
-            "Batches sent to applications, also those sent again",
+            "Size of the batches sent to applications, including retries",
             Unit::Bytes,
             self.pushed_bytes.clone(),
         );
         registry.register_with_unit(
             "read",
-            "Batches read, by where they came from",
+            "Size of the batches read, by source",
             Unit::Bytes,
             self.read.clone(),
         );
         registry.register(
             "read_failures",
-            "Reads that were interrupted or refused, and are repeated",
+            "Reads that were interrupted or refused and are retried",
             self.read_failures.clone(),
         );
         registry.register(
-            "attach_losses",
-            "Times that an attachment to the Writer ended or was refused",
-            self.attach_losses.clone(),
+            "attach_failures",
+            "Attachments to the Writer that were lost or refused",
+            self.attach_failures.clone(),
         );
     }
 }
 
-/// What is looked at when somebody asks.
-struct Collected(Board);
+/// Collects the gauges from the status board at scrape time.
+struct BoardCollector(Board);
 
-impl Collector for Collected {
+impl Collector for BoardCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        scrape.info("build", "The version", &[("version", env!("CARGO_PKG_VERSION"))])?;
+        scrape.info("build", "Build information", &[("version", env!("CARGO_PKG_VERSION"))])?;
         let links = self.0.links();
         let attached = links.iter().filter(|link| link.lost_for.is_some_and(|lost| lost.is_zero()));
         scrape.gauge("subscriptions", None, "Subscriptions of this pusher", links.len())?;
@@ -253,7 +252,7 @@ impl Collector for Collected {
     }
 }
 
-impl Collected {
+impl BoardCollector {
     fn streams(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let streams = self.0.all();
         let mut states: BTreeMap<&str, u64> =
@@ -266,7 +265,7 @@ impl Collected {
                 let labels = [("subscription", &*stream.subscription), ("stream", &*report.stream)];
                 retrying.push((labels, report.retrying_ms / 1_000));
             }
-            // Nothing is known before the application has answered.
+            // The lag is unknown until the application has responded.
             if let Some(accepted) = &report.accepted {
                 let lag = stream.stream_next_offset.saturating_sub(accepted.offset);
                 lags.push((stream.subscription.as_str(), report.stream.as_str(), lag));
@@ -275,33 +274,36 @@ impl Collected {
         scrape.gauges(
             "streams",
             None,
-            "Streams by state, as it is reported to the Writer",
+            "Streams by the state that is reported to the Writer",
             states.iter().map(|(state, count)| ([(PushState::NAME, *state)], *count)),
         )?;
-        let of_each = if lags.len() > SERIES_MAX { &[][..] } else { &lags };
+        let per_stream = if lags.len() > SERIES_MAX { &[][..] } else { &lags };
         scrape.gauges(
             "stream_lag_records",
             None,
-            "Records that the application has not accepted, by subscription and stream; up to 1000 streams",
-            of_each.iter().map(|(subscription, stream, lag)| {
+            "Records not yet accepted by the application, by subscription and stream (up to \
+             1000 streams)",
+            per_stream.iter().map(|(subscription, stream, lag)| {
                 ([("subscription", *subscription), ("stream", *stream)], *lag)
             }),
         )?;
         scrape.gauges(
             "stream_retrying",
             Some(Unit::Seconds),
-            "For how long a stream has been RETRYING, by subscription and stream; up to 1000 streams",
+            "Time that a stream has been RETRYING, by subscription and stream (up to 1000 \
+             streams)",
             retrying,
         )?;
         let failed_pushes = self.0.failed_pushes();
         scrape.gauges(
             "stream_retrying_offset",
             None,
-            "Offset of the first record of a push that failed and is repeated, by subscription, stream and reason; up to 1000 streams",
-            failed_pushes.iter().take(SERIES_MAX).map(|(place, failed)| {
+            "First offset of a failed push that is being retried, by subscription, stream and \
+             reason (up to 1000 streams)",
+            failed_pushes.iter().take(SERIES_MAX).map(|(key, failed)| {
                 let labels = [
-                    ("subscription", &*place.subscription),
-                    ("stream", place.stream.as_str()),
+                    ("subscription", &*key.subscription),
+                    ("stream", key.stream.as_str()),
                     (PushFailure::NAME, failed.reason),
                 ];
                 (labels, failed.first.get())
@@ -310,10 +312,10 @@ impl Collected {
         scrape.gauge(
             "lag_records",
             None,
-            "Records that applications have not accepted, of all streams together",
+            "Records not yet accepted by applications, summed over all streams",
             lags.iter().fold(0_u64, |sum, (_, _, lag)| sum.saturating_add(*lag)),
         )?;
         let largest = lags.iter().map(|(_, _, lag)| *lag).max().unwrap_or(0);
-        scrape.gauge("lag_max_records", None, "The largest lag of one stream", largest)
+        scrape.gauge("lag_max_records", None, "Largest lag of any stream", largest)
     }
 }

@@ -1,8 +1,8 @@
-//! Agreeing with the application on where to go on. Pure.
+//! Negotiates the push position with the application. This module performs no I/O.
 //!
-//! The application owns its position: it stores it in the same transaction as the effects of the
-//! records. The pusher guesses, and is corrected. What an answer means is decided here; so is when
-//! a stream is halted until a person has looked at it.
+//! The application owns its position and stores it in the same transaction as the effects of the
+//! records. The pusher guesses the position and is corrected if it is wrong. This module interprets
+//! the responses and decides when a stream must halt for manual intervention.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,36 +12,36 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal, StartFrom};
 use pyramid_protocol::{Canary, Offset, Position, StreamId};
 
-/// Most bytes of an application's own words that are kept. The Writer keeps 1,000 of a whole message,
-/// which ends with what to do.
+/// The maximum length of an error text from the application. The Writer keeps 1,000 bytes of a
+/// report's message, and the advice at its end must fit too.
 const REASON_BYTES_MAX: usize = 700;
 
-/// Shortens what an application says: it is reported and logged again and again.
+/// Truncates an error text from the application, which is reported and logged repeatedly.
 #[must_use]
-pub(crate) fn shortened(mut text: String) -> String {
+pub(crate) fn truncate_reason(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
     text
 }
 
-/// What was pushed.
+/// A summary of a push that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pushed {
-    /// What the application reported last; `None` in a first push.
+    /// The position that the application last reported, or `None` in a first push.
     pub base: Option<Position>,
-    /// What it stores if it accepts all.
+    /// The position that the application stores if it accepts the whole push.
     pub next: Position,
-    /// How many records went with it. 0: "where are you?"
+    /// The number of records. A position check has none.
     pub records: u64,
 }
 
 impl Pushed {
-    /// The offset of its first record.
+    /// Returns the offset of the first record.
     #[must_use]
     pub fn first(&self) -> Offset {
         Offset::new(self.next.offset.get().saturating_sub(self.records))
     }
 
-    /// An error of the push, with the offsets of its records in front.
+    /// Prefixes an error with the offsets of the pushed records.
     #[must_use]
     pub fn describe(&self, error: &str) -> String {
         let (first, last) = (self.first(), self.next.offset.get().saturating_sub(1));
@@ -53,125 +53,130 @@ impl Pushed {
     }
 }
 
-/// What an answer means.
+/// The action to take after a push response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The application has stored this; go on from there.
+    /// The application stored this position. Continue from there.
     Accepted(Position),
-    /// It has stored nothing of the records, and says so. Push them again after a wait.
+    /// The application accepted none of the records. Retry them after a backoff.
     AcceptedNothing,
-    /// It is at another place than the pusher believed; go on from there.
+    /// The application is at a different position than expected. Continue from there.
     Resume(Position),
-    /// It has lost its position: begin with a first push.
-    BeginAgain,
-    /// Ask again after this time, or after the pusher's own wait.
+    /// The application has lost its position. Start over with a first push.
+    StartOver,
+    /// Retry after this delay, or after the pusher's own backoff.
     Wait(Option<Duration>),
-    /// It cannot process this record, which was not the first one: push those before it first, so that
-    /// a halt loses none of them.
+    /// The application rejected this record, which was not the first one. Push the records before
+    /// it first, so that the halt does not hold them back.
     PushBefore(Offset),
     /// Halt the stream.
     Halt(Halt),
 }
 
-/// An answer that the protocol does not allow. The application has a mistake.
+/// A response that violates the push protocol, which indicates a bug in the application.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Nonsense {
-    /// No member of the answer is set.
+pub enum ProtocolViolation {
+    /// The response has no variant set.
     #[error(
-        "the application gave an empty answer; set one of accepted, wrong_offset, not_ready, rejected"
+        "the application sent an empty response; set one of accepted, wrong_offset, \
+         not_ready, rejected"
     )]
     Empty,
-    /// `Accepted` without a position, or with one that is none.
-    #[error("the application accepted without a position; set `next` to what it has stored")]
-    AcceptedWhat,
-    /// `Accepted` outside of what was pushed.
+    /// `Accepted` has a missing or invalid position.
+    #[error("the application accepted without a position; set `next` to the position it stored")]
+    MissingPosition,
+    /// `Accepted` has a position outside the push.
     #[error(
-        "the application accepted {accepted}, which is not between `base` and `next` = {next}; answer what it has stored"
+        "the application accepted {accepted}, which is not between `base` and `next` = \
+         {next}; return the position it stored"
     )]
     AcceptedOutside {
-        /// What it answered.
+        /// The position in the response.
         accepted: Position,
         /// The end of the push.
         next: Position,
     },
-    /// `WrongOffset` with a position that is none.
+    /// `WrongOffset` has an invalid position.
     #[error(
-        "the application's stored position is none: {stream_id} is no stream id; store all three numbers of `next`"
+        "the application's stored position has the invalid stream id {stream_id}; store all \
+         three fields of `next`"
     )]
-    StoredWhat {
-        /// What it answered.
+    InvalidPosition {
+        /// The stream id in the response.
         stream_id: u64,
     },
-    /// `WrongOffset` that names the very base of the push.
+    /// `WrongOffset` has the same position as the base of the push.
     #[error(
-        "the application called `base` = {base} wrong and names the same position; compare stream_id, epoch and offset with what is stored"
+        "the application returned WrongOffset, but its stored position equals `base` = \
+         {base}; compare stream_id, epoch and offset with the stored values"
     )]
-    WrongIsRight {
+    OffsetNotWrong {
         /// The base of the push.
         base: Position,
     },
-    /// `WrongOffset` without a position, in answer to a push without a base.
+    /// `WrongOffset` has no position, although the push had no base.
     #[error(
-        "the application has no position and did not store `next` = {next}; a push without `base` asks it to"
+        "the application has no position and did not store `next` = {next}; it must store \
+         `next` when `base` is unset"
     )]
     FirstNotStored {
-        /// What it should have stored.
+        /// The position that the application should have stored.
         next: Position,
     },
-    /// `Rejected` of a record that was not pushed.
+    /// `Rejected` refers to a record outside the push.
     #[error(
-        "the application rejected offset {offset}, which was not pushed; name the record that cannot be processed"
+        "the application rejected offset {offset}, which was not pushed; return the offset of \
+         the record that cannot be processed"
     )]
     RejectedOutside {
-        /// What it answered.
+        /// The offset in the response.
         offset: Offset,
     },
 }
 
-/// Why a stream stands still until somebody decides. Left when the application's stored position
-/// changes; never skipped over, never reset.
+/// The reason why a stream is halted until a user intervenes. A halt ends when the application's
+/// stored position changes. The pusher never skips records or resets the position by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Halt {
-    /// The name belongs to another stream now. Only a leader's word counts for this.
+    /// The name now belongs to a different stream, as confirmed by the leader.
     StreamReplaced {
-        /// What the application has stored.
+        /// The application's stored position.
         stored: Position,
-        /// The stream that has the name.
+        /// The id of the stream that now has the name.
         now: StreamId,
     },
-    /// The Writer was recovered with loss, and the application is above what was kept.
+    /// The Writer was recovered with data loss, and the application is past the surviving records.
     EpochChanged {
-        /// What the application has stored.
+        /// The application's stored position.
         stored: Position,
-        /// Up to here the older history is good, if known.
+        /// The offset up to which the older epoch is still valid, if known.
         safe: Option<Offset>,
     },
-    /// The next record of the application is deleted.
+    /// The next record that the application needs has been trimmed.
     Trimmed {
-        /// What the application has stored.
+        /// The application's stored position.
         stored: Position,
-        /// Oldest kept record, if known.
+        /// The offset of the oldest retained record, if known.
         first: Option<Offset>,
     },
-    /// The application has stored an offset that the stream has not reached. Only a leader's word
-    /// counts for this.
+    /// The stored offset is past the end of the stream, as confirmed by the leader.
     AheadOfStream {
-        /// What the application has stored.
+        /// The application's stored position.
         stored: Position,
-        /// How far the stream reaches.
+        /// The end of the stream.
         next: Offset,
     },
-    /// The application cannot process the next record. It has accepted all before it.
+    /// The application cannot process the next record. It has accepted all earlier ones.
     Rejected {
-        /// Which one.
+        /// The offset of the rejected record.
         offset: Offset,
-        /// Why, in its own words.
+        /// The reason that the application gave.
         reason: String,
     },
 }
 
 impl Halt {
-    /// As reports show it.
+    /// Returns the state to report for this halt.
     #[must_use]
     pub fn state(&self) -> PushState {
         match self {
@@ -189,28 +194,29 @@ impl fmt::Display for Halt {
         match self {
             Self::StreamReplaced { stored, now } => write!(
                 f,
-                "the application is at {stored}, but the stream of this name is now {now}: \
-                 decide what to do with the old records, then store a position of the new stream or none"
+                "the application is at {stored}, but the stream was recreated with id {now}; \
+                 decide what to do with the old records, then store a position in the new \
+                 stream or delete the stored position"
             ),
             Self::EpochChanged { stored, safe } => {
-                write!(f, "the application is at {stored}, and the Writer has lost records ")?;
+                write!(f, "the application is at {stored}, but the Writer has lost records ")?;
                 match safe {
-                    Some(safe) => write!(f, "above {safe}: undo what came after it, then store ")?,
-                    None => f.write_str("below that: undo their effects, then store ")?,
+                    Some(safe) => write!(f, "above {safe}; undo their effects, then store ")?,
+                    None => f.write_str("before that position; undo their effects, then store ")?,
                 }
-                f.write_str("a position up to there")
+                f.write_str("a position within the surviving records")
             }
             Self::Trimmed { stored, first } => {
-                write!(f, "the application is at {stored}, and records behind it are deleted: ")?;
+                write!(f, "the application is at {stored}, but the next records were trimmed; ")?;
                 match first {
-                    Some(first) => write!(f, "restore what is missing, then store offset {first}"),
-                    None => f.write_str("restore what is missing, then store the first offset"),
+                    Some(first) => write!(f, "restore the missing data, then store offset {first}"),
+                    None => f.write_str("restore the missing data, then store the first offset"),
                 }
             }
             Self::AheadOfStream { stored, next } => write!(
                 f,
-                "the application is at {stored}, but the stream ends at {next}: \
-                 find out why, then store a position up to there"
+                "the application is at {stored}, but the stream ends at {next}; find the \
+                 cause, then store a position within the stream"
             ),
             Self::Rejected { offset, reason } => write!(
                 f,
@@ -222,13 +228,13 @@ impl fmt::Display for Halt {
     }
 }
 
-/// Decides what an answer to a push means.
+/// Interprets the response to a push.
 ///
 /// # Errors
 ///
-/// [`Nonsense`]: the application's mistake, named.
-pub fn next_step(pushed: &Pushed, answer: Option<Answer>) -> Result<Step, Nonsense> {
-    match answer.ok_or(Nonsense::Empty)? {
+/// Fails if the response violates the push protocol.
+pub fn next_step(pushed: &Pushed, answer: Option<Answer>) -> Result<Step, ProtocolViolation> {
+    match answer.ok_or(ProtocolViolation::Empty)? {
         Answer::Accepted(pb::Accepted { next }) => accepted(pushed, next),
         Answer::WrongOffset(pb::WrongOffset { stored }) => wrong_offset(pushed, stored),
         Answer::NotReady(pb::NotReady { retry_after_ms: 0 }) => Ok(Step::Wait(None)),
@@ -238,9 +244,9 @@ pub fn next_step(pushed: &Pushed, answer: Option<Answer>) -> Result<Step, Nonsen
         Answer::Rejected(pb::Rejected { offset, reason }) => {
             let offset = Offset::new(offset);
             if !(pushed.first()..pushed.next.offset).contains(&offset) {
-                Err(Nonsense::RejectedOutside { offset })
+                Err(ProtocolViolation::RejectedOutside { offset })
             } else if offset == pushed.first() {
-                Ok(Step::Halt(Halt::Rejected { offset, reason: shortened(reason) }))
+                Ok(Step::Halt(Halt::Rejected { offset, reason: truncate_reason(reason) }))
             } else {
                 Ok(Step::PushBefore(offset))
             }
@@ -248,13 +254,14 @@ pub fn next_step(pushed: &Pushed, answer: Option<Answer>) -> Result<Step, Nonsen
     }
 }
 
-fn accepted(pushed: &Pushed, accepted: Option<pb::Position>) -> Result<Step, Nonsense> {
-    let accepted = accepted.ok_or(Nonsense::AcceptedWhat)?;
-    let accepted = Position::try_from(accepted).map_err(|_no_id| Nonsense::AcceptedWhat)?;
+fn accepted(pushed: &Pushed, accepted: Option<pb::Position>) -> Result<Step, ProtocolViolation> {
+    let accepted = accepted.ok_or(ProtocolViolation::MissingPosition)?;
+    let accepted =
+        Position::try_from(accepted).map_err(|_invalid| ProtocolViolation::MissingPosition)?;
     if pushed.base == Some(accepted) && pushed.records > 0 {
         return Ok(Step::AcceptedNothing);
     }
-    // A new epoch enters with `next`, so all above the base is in the epoch of `next`.
+    // A new epoch is introduced through `next`, so every position after the base has its epoch.
     let Pushed { base, next, .. } = *pushed;
     let in_range = match base {
         Some(base) => {
@@ -267,26 +274,27 @@ fn accepted(pushed: &Pushed, accepted: Option<pb::Position>) -> Result<Step, Non
     if in_range || base == Some(accepted) {
         Ok(Step::Accepted(accepted))
     } else {
-        Err(Nonsense::AcceptedOutside { accepted, next })
+        Err(ProtocolViolation::AcceptedOutside { accepted, next })
     }
 }
 
-fn wrong_offset(pushed: &Pushed, stored: Option<pb::Position>) -> Result<Step, Nonsense> {
+fn wrong_offset(pushed: &Pushed, stored: Option<pb::Position>) -> Result<Step, ProtocolViolation> {
     match (stored, pushed.base) {
-        (None, Some(_)) => Ok(Step::BeginAgain),
-        (None, None) => Err(Nonsense::FirstNotStored { next: pushed.next }),
+        (None, Some(_)) => Ok(Step::StartOver),
+        (None, None) => Err(ProtocolViolation::FirstNotStored { next: pushed.next }),
         (Some(stored), base) => {
-            let stored = Position::try_from(stored)
-                .map_err(|no_id| Nonsense::StoredWhat { stream_id: no_id.stream_id })?;
+            let stored = Position::try_from(stored).map_err(|invalid| {
+                ProtocolViolation::InvalidPosition { stream_id: invalid.stream_id }
+            })?;
             match base {
-                Some(base) if base == stored => Err(Nonsense::WrongIsRight { base }),
+                Some(base) if base == stored => Err(ProtocolViolation::OffsetNotWrong { base }),
                 Some(_) | None => Ok(Step::Resume(stored)),
             }
         }
     }
 }
 
-/// Where an application begins that says it has no position.
+/// Returns the start position for an application that has no stored position.
 #[must_use]
 pub fn first_position(start_from: StartFrom, stream: Stream) -> Position {
     let offset = match start_from {
@@ -299,14 +307,14 @@ pub fn first_position(start_from: StartFrom, stream: Stream) -> Position {
     Position { stream_id: stream.stream_id, epoch: stream.epoch, offset }
 }
 
-/// A stream, as its leader knows it.
+/// The leader's view of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stream {
-    /// Which one has the name.
+    /// The id of the stream that currently has the name.
     pub stream_id: StreamId,
-    /// Its history.
+    /// The current epoch.
     pub epoch: u32,
-    /// Oldest kept record.
+    /// The offset of the oldest retained record.
     pub first_offset: Offset,
     /// The offset of the next record.
     pub next_offset: Offset,
@@ -327,20 +335,20 @@ impl TryFrom<&pb::StreamInfo> for Stream {
     }
 }
 
-/// What a refused read at the application's position means.
+/// The action to take after a read at the application's position was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Halt the stream.
     Halt(Halt),
-    /// Any replica may have said it: ask the leader, and decide with [`leaders_word`].
-    AskLeader,
-    /// Read again after a wait.
+    /// The refusal may come from a stale replica. Query the leader and use [`check_against_leader`].
+    QueryLeader,
+    /// Retry the read after a backoff.
     Retry,
 }
 
-/// Decides what a read that was refused at `stored` means.
+/// Decides how to handle a read that was refused at `stored`.
 #[must_use]
-pub fn refused_read(stored: Position, refusal: &Refusal) -> Verdict {
+pub fn classify_refused_read(stored: Position, refusal: &Refusal) -> Verdict {
     match refusal.reason() {
         Reason::Trimmed => {
             let first = match refusal.detail {
@@ -356,7 +364,7 @@ pub fn refused_read(stored: Position, refusal: &Refusal) -> Verdict {
             };
             Verdict::Halt(Halt::EpochChanged { stored, safe })
         }
-        Reason::BeyondNext | Reason::StreamRecreated => Verdict::AskLeader,
+        Reason::BeyondNext | Reason::StreamRecreated => Verdict::QueryLeader,
         Reason::Unspecified
         | Reason::Invalid
         | Reason::NotFound
@@ -382,14 +390,14 @@ pub fn refused_read(stored: Position, refusal: &Refusal) -> Verdict {
     }
 }
 
-/// Decides, with what the leader says, whether a stored position halts the stream.
+/// Checks a stored position against the leader's view, and returns the resulting halt, if any.
 #[must_use]
-pub fn leaders_word(stored: Position, stream: Stream) -> Option<Halt> {
+pub fn check_against_leader(stored: Position, stream: Stream) -> Option<Halt> {
     if stored.stream_id != stream.stream_id && !Canary::IgnoresStreamId.is_planted() {
         return Some(Halt::StreamReplaced { stored, now: stream.stream_id });
     }
     if stored.epoch > stream.epoch {
-        // The leader has not heard of that epoch yet.
+        // The leader does not know this epoch yet.
         return None;
     }
     if stored.offset > stream.next_offset {
@@ -403,4 +411,290 @@ pub fn leaders_word(stored: Position, stream: Stream) -> Option<Halt> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use pyramid_protocol::pb::v1::{Accepted, NotReady, Rejected, WrongOffset};
+
+    use super::*;
+
+    fn at(offset: u64) -> Position {
+        in_epoch(1, offset)
+    }
+
+    fn in_epoch(epoch: u32, offset: u64) -> Position {
+        Position { stream_id: StreamId::new(7).unwrap(), epoch, offset: Offset::new(offset) }
+    }
+
+    fn in_stream(stream_id: u64, offset: u64) -> Position {
+        Position { stream_id: StreamId::new(stream_id).unwrap(), ..at(offset) }
+    }
+
+    /// The number of records in [`push`], which starts at offset 10.
+    const RECORDS: u64 = 4;
+
+    fn push() -> Pushed {
+        Pushed { base: Some(at(10)), next: at(14), records: RECORDS }
+    }
+
+    fn position_check() -> Pushed {
+        Pushed { base: Some(at(10)), next: at(10), records: 0 }
+    }
+
+    fn first_push() -> Pushed {
+        Pushed { base: None, next: at(10), records: 0 }
+    }
+
+    fn accepted(next: Position) -> Option<Answer> {
+        Some(Answer::Accepted(Accepted { next: Some(next.into()) }))
+    }
+
+    fn wrong(stored: Option<Position>) -> Option<Answer> {
+        Some(Answer::WrongOffset(WrongOffset { stored: stored.map(pb::Position::from) }))
+    }
+
+    fn rejected(offset: u64) -> Option<Answer> {
+        Some(Answer::Rejected(Rejected { offset, reason: "poison".to_owned() }))
+    }
+
+    fn outside(pushed: &Pushed, accepted: Position) -> Result<Step, ProtocolViolation> {
+        Err(ProtocolViolation::AcceptedOutside { accepted, next: pushed.next })
+    }
+
+    #[test]
+    fn accepted_position_must_be_within_the_push() {
+        let push = push();
+        for offset in 11..=14 {
+            assert_eq!(next_step(&push, accepted(at(offset))), Ok(Step::Accepted(at(offset))));
+        }
+        assert_eq!(next_step(&push, accepted(at(10))), Ok(Step::AcceptedNothing));
+        for wrong in [at(9), at(15), in_epoch(2, 12), in_epoch(0, 12), in_stream(8, 12)] {
+            assert_eq!(next_step(&push, accepted(wrong)), outside(&push, wrong), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn accepted_position_must_be_in_the_new_epoch() {
+        let push = Pushed { next: in_epoch(2, 14), ..push() };
+        for offset in 10..=14 {
+            let next = in_epoch(2, offset);
+            assert_eq!(next_step(&push, accepted(next)), Ok(Step::Accepted(next)));
+        }
+        // A position in the old epoch would attribute the records to the wrong history.
+        assert_eq!(next_step(&push, accepted(at(12))), outside(&push, at(12)));
+        assert_eq!(next_step(&push, accepted(at(10))), Ok(Step::AcceptedNothing));
+    }
+
+    #[test]
+    fn position_check_must_return_the_same_offset() {
+        assert_eq!(next_step(&position_check(), accepted(at(10))), Ok(Step::Accepted(at(10))));
+        let raised = Pushed { next: in_epoch(2, 10), ..position_check() };
+        for key in [at(10), in_epoch(2, 10)] {
+            assert_eq!(next_step(&raised, accepted(key)), Ok(Step::Accepted(key)));
+        }
+        for wrong in [at(9), at(11), in_epoch(2, 10)] {
+            assert_eq!(
+                next_step(&position_check(), accepted(wrong)),
+                outside(&position_check(), wrong)
+            );
+        }
+    }
+
+    #[test]
+    fn a_first_push_is_accepted_exactly() {
+        assert_eq!(next_step(&first_push(), accepted(at(10))), Ok(Step::Accepted(at(10))));
+        for wrong in [at(9), at(11), in_epoch(2, 10), in_stream(8, 10)] {
+            assert_eq!(next_step(&first_push(), accepted(wrong)), outside(&first_push(), wrong));
+        }
+    }
+
+    #[test]
+    fn wrong_offset_resumes_at_the_stored_position() {
+        for stored in [at(0), at(9), at(11), at(99), in_epoch(2, 10), in_stream(8, 10)] {
+            assert_eq!(next_step(&push(), wrong(Some(stored))), Ok(Step::Resume(stored)));
+            assert_eq!(next_step(&position_check(), wrong(Some(stored))), Ok(Step::Resume(stored)));
+        }
+        assert_eq!(next_step(&first_push(), wrong(Some(at(10)))), Ok(Step::Resume(at(10))));
+    }
+
+    #[test]
+    fn wrong_offset_equal_to_base_is_a_violation() {
+        let violation = Err(ProtocolViolation::OffsetNotWrong { base: at(10) });
+        assert_eq!(next_step(&push(), wrong(Some(at(10)))), violation);
+        assert_eq!(next_step(&position_check(), wrong(Some(at(10)))), violation);
+    }
+
+    #[test]
+    fn lost_database_starts_over() {
+        assert_eq!(next_step(&push(), wrong(None)), Ok(Step::StartOver));
+        assert_eq!(next_step(&position_check(), wrong(None)), Ok(Step::StartOver));
+    }
+
+    #[test]
+    fn unstored_first_position_is_a_violation() {
+        let violation = Err(ProtocolViolation::FirstNotStored { next: at(10) });
+        assert_eq!(next_step(&first_push(), wrong(None)), violation);
+    }
+
+    #[test]
+    fn not_ready_causes_a_wait() {
+        let not_ready = |retry_after_ms| Some(Answer::NotReady(NotReady { retry_after_ms }));
+        for pushed in [push(), position_check(), first_push()] {
+            assert_eq!(next_step(&pushed, not_ready(0)), Ok(Step::Wait(None)));
+            let wait = Some(Duration::from_millis(1));
+            assert_eq!(next_step(&pushed, not_ready(1)), Ok(Step::Wait(wait)));
+        }
+    }
+
+    #[test]
+    fn only_a_pushed_record_can_be_rejected() {
+        let halt = Halt::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
+        assert_eq!(next_step(&push(), rejected(10)), Ok(Step::Halt(halt)));
+        // The records before it are not accepted yet.
+        for offset in 11..14 {
+            let step = Step::PushBefore(Offset::new(offset));
+            assert_eq!(next_step(&push(), rejected(offset)), Ok(step));
+        }
+        for (pushed, offset) in [
+            (push(), 9),
+            (push(), 14),
+            (position_check(), 9),
+            (position_check(), 10),
+            (first_push(), 10),
+        ] {
+            let violation = Err(ProtocolViolation::RejectedOutside { offset: Offset::new(offset) });
+            assert_eq!(next_step(&pushed, rejected(offset)), violation, "{pushed:?}");
+        }
+    }
+
+    #[test]
+    fn long_reason_is_truncated_at_a_char_boundary() {
+        for (reason, kept) in [("é".repeat(350), 700), (format!("x{}", "é".repeat(350)), 699)] {
+            let answer = Answer::Rejected(Rejected { offset: 4, reason: reason.clone() });
+            let pushed = Pushed { base: Some(at(4)), next: at(5), records: 1 };
+            let halt = Halt::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
+            assert_eq!(next_step(&pushed, Some(answer)), Ok(Step::Halt(halt)));
+        }
+    }
+
+    #[test]
+    fn invalid_positions_and_empty_responses_are_violations() {
+        let none = Some(pb::Position { stream_id: 0, epoch: 1, offset: 12 });
+        let accepted = |next| Some(Answer::Accepted(Accepted { next }));
+        assert_eq!(next_step(&push(), accepted(None)), Err(ProtocolViolation::MissingPosition));
+        assert_eq!(next_step(&push(), accepted(none)), Err(ProtocolViolation::MissingPosition));
+        let stored = Some(Answer::WrongOffset(WrongOffset { stored: none }));
+        assert_eq!(
+            next_step(&push(), stored),
+            Err(ProtocolViolation::InvalidPosition { stream_id: 0 })
+        );
+        assert_eq!(next_step(&push(), None), Err(ProtocolViolation::Empty));
+    }
+
+    fn stream() -> Stream {
+        Stream {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 2,
+            first_offset: Offset::new(5),
+            next_offset: Offset::new(20),
+        }
+    }
+
+    #[test]
+    fn first_position_follows_start_from() {
+        assert_eq!(first_position(StartFrom::Earliest, stream()), in_epoch(2, 5));
+        assert_eq!(first_position(StartFrom::Unspecified, stream()), in_epoch(2, 5));
+        assert_eq!(first_position(StartFrom::Latest, stream()), in_epoch(2, 20));
+    }
+
+    #[test]
+    fn trimmed_or_lost_position_halts_immediately() {
+        let refusal = |reason, detail| Refusal { detail, ..Refusal::new(reason, "test") };
+        for (detail, first) in [(Some(Detail::FirstOffset(5)), Some(Offset::new(5))), (None, None)]
+        {
+            assert_eq!(
+                classify_refused_read(at(4), &refusal(Reason::Trimmed, detail)),
+                Verdict::Halt(Halt::Trimmed { stored: at(4), first })
+            );
+        }
+        for (detail, safe) in [(Some(Detail::SafeOffset(3)), Some(Offset::new(3))), (None, None)] {
+            assert_eq!(
+                classify_refused_read(at(4), &refusal(Reason::EpochChanged, detail)),
+                Verdict::Halt(Halt::EpochChanged { stored: at(4), safe })
+            );
+        }
+    }
+
+    #[test]
+    fn possibly_stale_refusals_are_checked_with_the_leader() {
+        for reason in [Reason::BeyondNext, Reason::StreamRecreated] {
+            assert_eq!(
+                classify_refused_read(at(4), &Refusal::new(reason, "test")),
+                Verdict::QueryLeader
+            );
+        }
+        for reason in [Reason::NotFound, Reason::Unavailable, Reason::Internal, Reason::Damaged] {
+            assert_eq!(classify_refused_read(at(4), &Refusal::new(reason, "test")), Verdict::Retry);
+        }
+    }
+
+    #[test]
+    fn leader_confirms_replaced_and_ahead_halts() {
+        let replaced = in_stream(8, 10);
+        for (stored, halt) in [
+            (in_epoch(2, 20), None),
+            (
+                in_epoch(2, 21),
+                Some(Halt::AheadOfStream { stored: in_epoch(2, 21), next: Offset::new(20) }),
+            ),
+            // The next read checks the position against the safe offset.
+            (in_epoch(1, 20), None),
+            (in_epoch(1, 21), Some(Halt::EpochChanged { stored: in_epoch(1, 21), safe: None })),
+            // The leader does not know this epoch yet.
+            (in_epoch(3, 21), None),
+            (replaced, Some(Halt::StreamReplaced { stored: replaced, now: stream().stream_id })),
+        ] {
+            assert_eq!(check_against_leader(stored, stream()), halt, "{stored}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_records_that_were_pushed() {
+        assert_eq!(push().describe("slow"), "records at offsets 10 to 13: slow");
+        let single = Pushed { next: at(11), records: 1, ..push() };
+        assert_eq!(single.describe("slow"), "record at offset 10: slow");
+        assert_eq!(position_check().describe("slow"), "slow");
+    }
+
+    #[test]
+    fn the_advice_for_a_rejected_record_skips_only_this_record() {
+        let halt = Halt::Rejected { offset: Offset::new(2), reason: "poison".to_owned() };
+        let text = halt.to_string();
+        assert!(text.ends_with("store offset 3 to skip only this record"), "{text}");
+    }
+
+    #[test]
+    fn each_halt_has_a_state_and_advice() {
+        let halts = [
+            (
+                Halt::StreamReplaced { stored: at(4), now: StreamId::new(8).unwrap() },
+                PushState::HaltedStreamReplaced,
+            ),
+            (
+                Halt::EpochChanged { stored: at(4), safe: Some(Offset::new(3)) },
+                PushState::HaltedEpochChanged,
+            ),
+            (Halt::Trimmed { stored: at(4), first: None }, PushState::HaltedTrimmed),
+            (
+                Halt::AheadOfStream { stored: at(4), next: Offset::new(3) },
+                PushState::HaltedAheadOfStream,
+            ),
+            (
+                Halt::Rejected { offset: Offset::new(4), reason: "poison".to_owned() },
+                PushState::HaltedRejected,
+            ),
+        ];
+        for (halt, state) in halts {
+            assert_eq!(halt.state(), state);
+            assert!(halt.to_string().contains("store"), "{halt}");
+        }
+    }
+}

@@ -1,44 +1,48 @@
-//! A pusher in a pod: it starts with names only and finds everything else out.
+//! Runs the pusher in a pod, where it starts with names only and discovers everything else.
 //!
 //! ```text
 //! ConfigMap pyramid-bootstrap ──► bootstrap ──┬──────────────► routes ──► subscriptions, Local
 //! service account token ─► issuer ─► identity ┴─► certificate ───┘
 //! ```
 //!
-//! The start needs nothing but its ports. The configuration, the issuer and the Writers may be away
-//! for as long as they like; each of them is tried again and again, said once, and taken into use
-//! without a restart. What changes later is taken into use the same way.
+//! Startup only needs the pusher's own ports. The configuration, the issuer and the Writers may be
+//! unavailable indefinitely: each is retried, its error is logged once, and it is picked up without
+//! a restart. Later changes are picked up the same way.
 
+mod bootstrap;
 pub mod config;
-mod upstreams;
+mod identity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use pyramid_protocol::bootstrap::TRUST_BUNDLE_KEY;
+use pyramid_client::{Client, connection};
+use pyramid_protocol::bootstrap::{Bootstrap, TRUST_BUNDLE_KEY, WriterAddress, find_stream};
 use pyramid_protocol::net::{Connect, TcpAccept, TcpConnect};
-use pyramid_protocol::{Clock, Entropy, SystemClock, SystemEntropy};
+use pyramid_protocol::{Clock, Entropy, SpiffeId, SystemClock, SystemEntropy};
+use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_tls::Tls;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
-use self::upstreams::Upstreams;
-use crate::bootstrap::{self, Heard};
-use crate::identity::Identity;
-use crate::pusher::{Error, Parts, Ports, Ready, certificate, listen, serve};
-use crate::routes::Routes;
+use self::identity::Identity;
+use crate::error::Error;
+use crate::pusher::{Parts, Ports, Ready, certificate, listen, serve};
+use crate::routes::{Delivery, Routes, Upstream};
 
-/// What a pusher in a pod runs on.
+/// The dependencies of a pusher in a pod, which tests can replace.
 #[derive(Clone)]
 pub struct Environment {
-    /// To the issuer, the Writers and the application.
+    /// The transport to the issuer, the Writers and the application.
     pub connect: Arc<dyn Connect>,
-    /// The time by which certificates are judged.
+    /// The clock for checking certificate validity.
     pub clock: Arc<dyn Clock>,
-    /// Jitter.
+    /// The random source for jitter.
     pub entropy: Arc<dyn Entropy>,
 }
 
@@ -58,11 +62,12 @@ impl Default for Environment {
     }
 }
 
-/// Runs a pusher in a pod until `shutdown`. `ready` is told when it serves.
+/// Runs a pusher in a pod until `shutdown`, and notifies `ready` once it is serving.
 ///
 /// # Errors
 ///
-/// [`Error::Listen`], [`Error::Serve`], [`Error::Task`]; nothing that is away is one.
+/// Returns [`Error::Listen`], [`Error::Serve`] or [`Error::Task`]. An unavailable dependency is
+/// retried and is not an error.
 pub async fn run(
     config: Config,
     environment: Environment,
@@ -76,11 +81,11 @@ pub async fn run(
         namespace = config.namespace,
         uid = config.pod_uid,
         subscriptions = config.subscriptions.len(),
-        "the pusher starts"
+        "starting the pusher"
     );
     let stop = shutdown.child_token();
     let absent = bootstrap::Error::Absent.to_string();
-    let (heard_sender, heard) = watch::channel(Heard::Err(absent.clone()));
+    let (updates_sender, updates) = watch::channel(ConfigState::Err(absent.clone()));
     let (tls_sender, tls) = watch::channel(None);
     let (routes_sender, routes) =
         watch::channel(Arc::new(Routes::waiting(&config.namespace, absent)));
@@ -96,18 +101,18 @@ pub async fn run(
     let upstreams = upstreams(&config, &environment.connect, &environment.entropy);
     let mut tasks: JoinSet<Result<(), Error>> = JoinSet::new();
     let poll = config.pod_timing.poll;
-    let watching = bootstrap::watch(config.bootstrap, poll, heard_sender);
-    let keeping = identity.keep(heard.clone(), tls_sender);
-    let renewing = use_renewals(tls.clone(), config.pod_timing, stop.clone());
-    let routing = keep_routes(upstreams, heard, tls.clone(), routes_sender);
+    let watching = bootstrap::watch(config.bootstrap, poll, updates_sender);
+    let issuing = identity.run(updates.clone(), tls_sender);
+    let renewing = reload_certificates(tls.clone(), config.pod_timing, stop.clone());
+    let routing = update_routes(upstreams, updates, tls.clone(), routes_sender);
     tasks.spawn(until(stop.clone(), watching));
-    tasks.spawn(until(stop.clone(), keeping));
+    tasks.spawn(until(stop.clone(), issuing));
     tasks.spawn(until(stop.clone(), renewing));
     tasks.spawn(until(stop.clone(), routing));
-    let whole_name = |name: &String| whole_name(&config.namespace, name).into();
+    let qualified_name = |name: &String| qualified_name(&config.namespace, name).into();
     let parts = Parts {
         routes,
-        subscriptions: config.subscriptions.iter().map(whole_name).collect(),
+        subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
         connect_application: environment.connect,
         pod: config.pod_name,
         readiness: config.readiness,
@@ -122,16 +127,16 @@ pub async fn run(
 
 fn upstreams(config: &Config, connect: &Arc<dyn Connect>, entropy: &Arc<dyn Entropy>) -> Upstreams {
     let namespace = &config.namespace;
-    let subscription = |name: &String| (name.clone(), whole_name(namespace, name).into());
-    let names_all = |stream: &&String| stream.as_str() != "*";
+    let subscription = |name: &String| (name.clone(), qualified_name(namespace, name).into());
+    let is_not_wildcard = |stream: &&String| stream.as_str() != "*";
     Upstreams {
         namespace: namespace.clone(),
         subscriptions: config.subscriptions.iter().map(subscription).collect(),
         append: config
             .append
             .iter()
-            .filter(names_all)
-            .map(|stream| whole_name(namespace, stream))
+            .filter(is_not_wildcard)
+            .map(|stream| qualified_name(namespace, stream))
             .collect(),
         app_port: config.app_port,
         connect: Arc::clone(connect),
@@ -142,12 +147,12 @@ fn upstreams(config: &Config, connect: &Arc<dyn Connect>, entropy: &Arc<dyn Entr
     }
 }
 
-/// As the Writer knows it.
-fn whole_name(namespace: &str, name: &str) -> String {
+/// Qualifies a name with the namespace, as the Writer expects it.
+fn qualified_name(namespace: &str, name: &str) -> String {
     if name.contains('/') { name.to_owned() } else { format!("{namespace}/{name}") }
 }
 
-/// Runs a task until `stop`: a call that it waits for must not hold up the end.
+/// Runs a task until `stop`, so that a pending call cannot delay the shutdown.
 async fn until(stop: CancellationToken, task: impl Future<Output = ()>) -> Result<(), Error> {
     tokio::select! {
         biased;
@@ -157,8 +162,8 @@ async fn until(stop: CancellationToken, task: impl Future<Output = ()>) -> Resul
     Ok(())
 }
 
-/// Takes renewals into use, from the first certificate on.
-async fn use_renewals(
+/// Waits for the first certificate and then reloads it whenever it is renewed.
+async fn reload_certificates(
     mut tls: watch::Receiver<Option<Tls>>,
     timing: Timing,
     stop: CancellationToken,
@@ -172,28 +177,161 @@ async fn use_renewals(
     }
 }
 
-/// Makes the routes anew whenever something else is known.
-async fn keep_routes(
+/// Rebuilds the routes whenever the configuration or the certificate changes.
+async fn update_routes(
     mut upstreams: Upstreams,
-    mut heard: watch::Receiver<Heard>,
+    mut updates: watch::Receiver<ConfigState>,
     mut tls: watch::Receiver<Option<Tls>>,
     routes: watch::Sender<Arc<Routes>>,
 ) {
     loop {
-        let (known, certificate) =
-            (heard.borrow_and_update().clone(), tls.borrow_and_update().clone());
-        let made = match (known, certificate) {
-            (Err(why), _) => Routes::waiting(&upstreams.namespace, why),
+        let (loaded, certificate) =
+            (updates.borrow_and_update().clone(), tls.borrow_and_update().clone());
+        let made = match (loaded, certificate) {
+            (Err(reason), _) => Routes::waiting(&upstreams.namespace, reason),
             (Ok(_), None) => {
-                let why = "the issuer has given no certificate yet".to_owned();
-                Routes::waiting(&upstreams.namespace, why)
+                let reason = "no certificate has been issued yet".to_owned();
+                Routes::waiting(&upstreams.namespace, reason)
             }
-            (Ok(known), Some(tls)) => upstreams.routes(&known.bootstrap, &tls),
+            (Ok(loaded), Some(tls)) => upstreams.routes(&loaded.bootstrap, &tls),
         };
         routes.send_replace(Arc::new(made));
         tokio::select! {
-            changed = heard.changed() => if changed.is_err() { return },
+            changed = updates.changed() => if changed.is_err() { return },
             changed = tls.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Builds routes from the bootstrap configuration, reusing the clients of unchanged Writers.
+struct Upstreams {
+    namespace: String,
+    /// The pod's subscriptions, as pairs of bare and qualified name.
+    subscriptions: Vec<(String, Arc<str>)>,
+    /// The qualified names of the streams that the application intends to append to.
+    append: Vec<String>,
+    app_port: Option<u16>,
+    connect: Arc<dyn Connect>,
+    entropy: Arc<dyn Entropy>,
+    call_timeout: Duration,
+    /// The clients by Writer name. A Writer that leaves the configuration is kept, because open
+    /// calls still use it and it may return.
+    open: BTreeMap<String, (WriterAddress, Arc<Upstream>)>,
+    /// The subscriptions and streams that have been logged as missing.
+    missing: BTreeSet<String>,
+}
+
+impl Upstreams {
+    /// Builds the routes for this configuration.
+    fn routes(&mut self, bootstrap: &Bootstrap, tls: &Tls) -> Routes {
+        for (name, address) in &bootstrap.writers {
+            if let Err(error) = self.upsert(name, address, &bootstrap.trust_domain, tls) {
+                tracing::warn!("failed to configure a client for Writer {name}: {error:#}");
+            }
+        }
+        let mut deliveries = BTreeMap::new();
+        let mut missing = BTreeSet::new();
+        for (name, qualified_name) in &self.subscriptions {
+            let key = bootstrap.subscriptions.get(name);
+            let upstream = key.and_then(|key| self.upstream(bootstrap, &key.writer));
+            let Some((key, upstream)) = key.zip(upstream) else {
+                missing.insert(format!("Subscription {qualified_name}"));
+                continue;
+            };
+            let port = self.app_port.unwrap_or(key.port);
+            let application = format!("127.0.0.1:{port}");
+            deliveries.insert(Arc::clone(qualified_name), Delivery { upstream, application });
+        }
+        let upstream = |(stream, writer): (&String, &String)| {
+            Some((stream.clone(), self.upstream(bootstrap, writer)?))
+        };
+        let upstreams: BTreeMap<_, _> = bootstrap.streams.iter().filter_map(upstream).collect();
+        let is_missing = |stream: &&String| find_stream(&upstreams, stream).is_none();
+        for stream in self.append.iter().filter(is_missing) {
+            missing.insert(format!("stream {stream}"));
+        }
+        for what in missing.difference(&self.missing) {
+            tracing::warn!("{what} is not in the bootstrap configuration yet; waiting for it");
+        }
+        for what in self.missing.difference(&missing) {
+            tracing::info!("{what} is now available");
+        }
+        self.missing = missing;
+        Routes::for_namespace(&self.namespace, deliveries, upstreams)
+    }
+
+    fn upstream(&self, bootstrap: &Bootstrap, writer: &str) -> Option<Arc<Upstream>> {
+        let is_named = bootstrap.writers.contains_key(writer);
+        self.open.get(writer).filter(|_| is_named).map(|(_, upstream)| Arc::clone(upstream))
+    }
+
+    /// Creates or updates the client for a Writer.
+    fn upsert(
+        &mut self,
+        name: &str,
+        address: &WriterAddress,
+        trust_domain: &str,
+        tls: &Tls,
+    ) -> anyhow::Result<()> {
+        if self.open.get(name).is_some_and(|(loaded, _)| loaded == address) {
+            return Ok(());
+        }
+        let client = match self.open.get(name) {
+            Some((_, upstream)) => {
+                upstream.client.set_addresses(address.replicas.clone())?;
+                upstream.client.clone()
+            }
+            None => self.client(name, address, trust_domain, tls)?,
+        };
+        let store =
+            |address: &WriterAddress| (address.object_store_ca.clone(), address.object_store_http);
+        let same = self.open.get(name).filter(|(loaded, _)| store(loaded) == store(address));
+        let upstream = match same {
+            Some((_, upstream)) => Arc::clone(upstream),
+            None => Arc::new(Upstream {
+                writer: name.into(),
+                client,
+                fetcher: fetcher(name, address),
+                tls: Some(tls.clone()),
+            }),
+        };
+        self.open.insert(name.to_owned(), (address.clone(), upstream));
+        Ok(())
+    }
+
+    /// Creates a client that only accepts this Writer's identity.
+    fn client(
+        &self,
+        name: &str,
+        address: &WriterAddress,
+        trust_domain: &str,
+        tls: &Tls,
+    ) -> anyhow::Result<Client> {
+        let (namespace, bare_name) = name.split_once('/').unwrap_or((&self.namespace, name));
+        let identity = SpiffeId::writer(trust_domain, namespace, bare_name)?;
+        let connect = tls.connect(Arc::clone(&self.connect)).expecting(identity);
+        Ok(Client::new(connection::Options {
+            addresses: address.replicas.clone(),
+            connect: Arc::new(connect),
+            entropy: Arc::clone(&self.entropy),
+            call_timeout: self.call_timeout,
+        })?)
+    }
+}
+
+/// Creates a fetcher for a Writer's object store. Without one, chunks are read through the Writer.
+fn fetcher(writer: &str, address: &WriterAddress) -> Option<Fetcher> {
+    let plain = address.object_store_http;
+    let fetcher = match &address.object_store_ca {
+        Some(ca_pem) => Fetcher::new().with_http_believing(ca_pem, plain),
+        None => Fetcher::new().with_http(HttpSettings { ca_file: None, allows_plain_http: plain }),
+    };
+    fetcher
+        .inspect_err(|error| {
+            tracing::warn!(
+                "cannot access the object store directly, reading chunks through Writer {writer}: \
+             {error}"
+            );
+        })
+        .ok()
 }

@@ -1,38 +1,42 @@
-//! [`PushSize`]: how many records the next push of a stream has, and how long it may take. Pure.
+//! Adaptive push sizing: [`PushSize`] limits the records and time of a stream's next push, and
+//! [`InFlight`] limits the bytes of all pushes together.
 //!
-//! A push that fails is never repeated as it was: the next one has half as many records, down to a
-//! single one. So an application makes progress that is too slow for large pushes, and the records
-//! before one that always fails are accepted. Accepted pushes let the size grow again. An application
-//! that is not ready says nothing about the records, so the size stays.
+//! A failed push is never repeated unchanged: the next one has half as many records, down to one.
+//! An application that is too slow for large pushes therefore makes progress, and the records
+//! before a poison record are accepted. Accepted pushes grow the size again. `NotReady` is
+//! unrelated to the records and leaves the size unchanged.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::Offset;
+use pyramid_protocol::limits::PUSH_BYTES_MAX;
 
-/// Longest time limit of a push of a single record, unless the subscription allows more.
+/// The maximum timeout for a single-record push, unless the subscription allows more.
 const SINGLE_RECORD_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
-/// After so many slow pushes, a size that timed out before is tried again. It costs an application
-/// that is too slow for this size one timeout in seventeen pushes.
+/// The number of slow pushes after which a size that timed out is tried again. An application that
+/// is too slow for that size pays one timeout per seventeen pushes.
 const SLOW_PUSHES_MAX: u32 = 16;
 
 /// The push size of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PushSize {
-    /// At least 1.
+    /// The current record limit, at least 1.
     records_max: u64,
-    /// How often a push of a single record has timed out.
+    /// The number of timeouts of single-record pushes.
     timeouts: u32,
-    /// Records of the last push that timed out; `u64::MAX` if as many may be accepted now.
+    /// The size of the last push that timed out, or `u64::MAX` if that size may be tried again.
     timed_out: u64,
-    /// Slow pushes that were accepted since then.
+    /// The number of slow pushes accepted since that timeout.
     slow_pushes: u32,
-    /// The record that the application rejected last, when it was not the first one of its push.
+    /// The last rejected record that was not the first in its push.
     rejected: Option<Offset>,
 }
 
 impl PushSize {
-    /// As large as the limits in bytes allow.
+    /// Starts without a record limit, so only the byte limits apply.
     pub(crate) const fn new() -> Self {
         Self {
             records_max: u64::MAX,
@@ -43,9 +47,9 @@ impl PushSize {
         }
     }
 
-    /// Most records of a push that starts at `first`. At least 1.
+    /// Returns the record limit for a push that starts at `first`, at least 1.
     ///
-    /// A push ends before a record that was rejected, and the one after it has only this record.
+    /// A push stops before a rejected record, and that record is then pushed alone.
     pub(crate) fn records_max(&self, first: Offset) -> u64 {
         match self.rejected {
             Some(rejected) if first <= rejected => {
@@ -56,26 +60,26 @@ impl PushSize {
         }
     }
 
-    /// How long a push of so many records may take, where the subscription allows `timeout`.
+    /// Returns the timeout for a push of `records` records, given the subscription's `timeout`.
     ///
-    /// A single record cannot be made smaller, so its limit doubles after each timeout.
+    /// A single record cannot be split, so its timeout doubles after each expiry.
     pub(crate) fn timeout(&self, records: u64, timeout: Duration) -> Duration {
         if records != 1 {
             return timeout;
         }
         let longest = timeout.max(SINGLE_RECORD_TIMEOUT_MAX);
-        // Past 2^20 times the first limit, the longest one has long been reached.
+        // The maximum is reached long before 2^20 times the initial timeout.
         timeout.saturating_mul(1 << self.timeouts.min(20)).min(longest)
     }
 
-    /// So many records were accepted after `took`, where the subscription allows `timeout`.
+    /// Records that `records` records were accepted in `took`, given the subscription's `timeout`.
     ///
-    /// The next push may have twice as many. After a quick push these take less than the limit, even
-    /// if the time doubles as well. A slow push may have a high cost that does not depend on its
-    /// records, so the size grows after it, too, unless as many records have timed out before.
+    /// The next push may be twice as large. After a quick push, it stays within the timeout even if
+    /// its duration doubles. A slow push may be dominated by a fixed cost, so it grows the size
+    /// too, unless the doubled size has timed out before.
     pub(crate) fn accepted(&mut self, records: u64, took: Duration, timeout: Duration) {
         if took > timeout {
-            // Only a single record gets so much time.
+            // Only a single record can get this much time.
             return;
         }
         let is_quick = took <= timeout / 2;
@@ -93,7 +97,7 @@ impl PushSize {
         }
     }
 
-    /// A push of so many records failed. A push without records changes nothing.
+    /// Records a failed push. A push without records has no effect.
     pub(crate) fn failed(&mut self, records: u64, is_timeout: bool) {
         if records == 0 {
             return;
@@ -107,15 +111,57 @@ impl PushSize {
         }
     }
 
-    /// The application rejected the record at `offset`, which was not the first one of a push of so
-    /// many records.
+    /// Records that the application rejected the record at `offset`, which was not the first of a
+    /// push of `records` records.
     ///
-    /// There may be other bad records before it, because the application names any one. With half as
-    /// many records it takes few pushes to find the first of them.
+    /// The application may report any bad record, so there can be earlier ones. Halving the size
+    /// finds the first one in a few pushes.
     pub(crate) fn rejected(&mut self, records: u64, offset: Offset) {
         self.failed(records, false);
         self.rejected = Some(offset);
     }
+}
+
+/// The limit on the total size of in-flight pushes. Each push may exceed it by one batch.
+pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+/// The smallest size limit. Smaller pushes are hardly worth a round trip.
+const PUSH_BYTES_MIN: usize = 64 << 10;
+
+/// Tracks the total size of in-flight pushes, each of which is copied while it is being sent.
+///
+/// No push ever waits for another one. An application that hangs on a large push only makes the
+/// following pushes smaller.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct InFlight(Arc<AtomicUsize>);
+
+/// Accounts for one in-flight push until it is dropped.
+#[derive(Debug)]
+pub(crate) struct InFlightGuard {
+    in_flight: InFlight,
+    bytes: usize,
+}
+
+impl InFlight {
+    /// Returns the size limit for the next push.
+    pub(crate) fn push_bytes_max(&self) -> usize {
+        push_bytes_max(self.0.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn send(&self, bytes: usize) -> InFlightGuard {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        InFlightGuard { in_flight: self.clone(), bytes }
+    }
+}
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        self.in_flight.0.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// Returns a quarter of the remaining capacity.
+fn push_bytes_max(in_flight: usize) -> usize {
+    (IN_FLIGHT_BYTES_MAX.saturating_sub(in_flight) / 4).clamp(PUSH_BYTES_MIN, PUSH_BYTES_MAX)
 }
 
 #[cfg(test)]
@@ -124,11 +170,11 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Pushes 20,000 records as a worker does, at most `pushes` times, and starts with `size`.
-    /// Returns the size, where the application is, and the time that was spent.
+    /// Simulates a worker that delivers 20,000 records in at most `pushes` pushes. Returns the
+    /// final size, the application's offset and the elapsed time.
     ///
-    /// `application` gets the first offset and the number of records. It returns how long it takes for
-    /// them, and whether it accepts them in the end.
+    /// `application` receives the first offset and the record count. It returns its processing time
+    /// and whether it accepts the records.
     fn deliver(
         mut size: PushSize,
         application: impl Fn(u64, u64) -> (Duration, bool),
@@ -154,11 +200,11 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_application_gets_all_records_in_little_more_than_their_time() {
+    fn slow_application_gets_all_records_with_few_timeouts() {
         let slow = |_first: u64, records: u64| (Duration::from_millis(10 * records), true);
         let (_size, at, spent) = deliver(PushSize::new(), slow, 30);
         assert_eq!(at, 20_000);
-        // 200 s of work, and three timeouts until the size is right.
+        // The work takes 200 s, and it takes three timeouts to find the right size.
         assert_eq!(spent, Duration::from_secs(200) + 3 * TIMEOUT);
     }
 
@@ -183,7 +229,7 @@ mod tests {
             let outage = |_first: u64, _records: u64| (took, false);
             let (size, at, _spent) = deliver(PushSize::new(), outage, 20);
             assert_eq!((at, size.records_max(Offset::START)), (0, 1));
-            // 1, 2, 4 and so on: 15 pushes are the fewest.
+            // Doubling from 1 needs at least 15 pushes.
             let (_size, at, _spent) = deliver(size, costly, 15);
             assert_eq!(at, 20_000, "{is_timeout}");
         }
@@ -200,7 +246,7 @@ mod tests {
             size.accepted(records, TIMEOUT, TIMEOUT);
         }
         assert_eq!(sizes, [&[4; 16][..], &[8]].concat());
-        // As many were accepted now, so more may be.
+        // The size that timed out was accepted, so it grows further.
         assert_eq!(size.records_max(Offset::START), 16);
     }
 
@@ -215,7 +261,7 @@ mod tests {
             size.accepted(records, took, TIMEOUT);
         }
         assert_eq!((sizes, size.records_max(Offset::START)), (vec![4, 8, 8], 16));
-        // A push may have fewer records than allowed, because no more are there.
+        // A push may be below the limit because no more records are available.
         size.accepted(1, Duration::ZERO, TIMEOUT);
         assert_eq!(size.records_max(Offset::START), 16);
     }
@@ -232,7 +278,7 @@ mod tests {
         assert_eq!(seconds, [30, 60, 120, 240, 300, 300]);
         let hour = Duration::from_secs(3600);
         assert_eq!((size.timeout(1, hour), size.timeout(0, TIMEOUT)), (hour, TIMEOUT));
-        // The next record may need as long.
+        // The next record may take just as long.
         size.accepted(1, 4 * TIMEOUT, TIMEOUT);
         assert_eq!((size.timeout(1, TIMEOUT), size.records_max(Offset::START)), (10 * TIMEOUT, 1));
         size.accepted(1, Duration::ZERO, TIMEOUT);
@@ -254,7 +300,8 @@ mod tests {
             loop {
                 pushes += 1;
                 let records = size.records_max(Offset::new(at)).min(20_000 - at);
-                // All from `first_bad` on are bad, and the application names the last one.
+                // All records from `first_bad` on are bad, and the application reports the last
+                // one.
                 let last = at + records - 1;
                 if last < first_bad {
                     size.accepted(records, Duration::ZERO, TIMEOUT);
@@ -271,9 +318,37 @@ mod tests {
     }
 
     #[test]
-    fn a_question_that_fails_changes_nothing() {
+    fn failed_position_check_keeps_the_size() {
         let mut size = PushSize::new();
         size.failed(0, true);
         assert_eq!(size, PushSize::new());
+    }
+
+    #[test]
+    fn pushes_shrink_before_exceeding_the_limit() {
+        let in_flight = InFlight::default();
+        assert_eq!(in_flight.push_bytes_max(), PUSH_BYTES_MAX);
+        let mut sent = Vec::new();
+        let mut bytes = 0;
+        while in_flight.push_bytes_max() > PUSH_BYTES_MIN {
+            bytes += in_flight.push_bytes_max();
+            sent.push(in_flight.send(in_flight.push_bytes_max()));
+        }
+        assert!(sent.len() > 5 && bytes <= IN_FLIGHT_BYTES_MAX, "{} with {bytes}", sent.len());
+        sent.clear();
+        assert_eq!(in_flight.push_bytes_max(), PUSH_BYTES_MAX);
+    }
+
+    #[test]
+    fn push_size_limit_is_clamped() {
+        assert_eq!(push_bytes_max(IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MAX), PUSH_BYTES_MAX);
+        assert_eq!(
+            push_bytes_max(IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MAX + 4),
+            PUSH_BYTES_MAX - 1
+        );
+        for in_flight in [IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MIN, IN_FLIGHT_BYTES_MAX, usize::MAX]
+        {
+            assert_eq!(push_bytes_max(in_flight), PUSH_BYTES_MIN);
+        }
     }
 }

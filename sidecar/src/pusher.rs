@@ -1,11 +1,10 @@
-//! The pusher: its parts, and how they start and end together.
+//! Assembles the pusher's components and manages their startup and shutdown.
 //!
-//! Where everything is comes from the [`Routes`] that are current: fixed from the settings here, and
-//! changing with its namespace in a pod (`pod`).
+//! All addresses come from the current `Routes`. They are fixed for a standalone pusher, and follow
+//! the bootstrap configuration in a [`pod`](crate::pod).
 
 use std::convert::identity;
 use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -13,61 +12,61 @@ use pyramid_client::{ByteBudget, Client, connection};
 use pyramid_protocol::limits::PUSHER_BYTES_MAX;
 use pyramid_protocol::net::{self, Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_protocol::{Entropy, SystemClock, SystemEntropy};
-use pyramid_storage::{Fetcher, HttpSettings, TrustError};
+use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_telemetry::metrics::{Certificate, Registry, WatchCertificate};
 use pyramid_telemetry::ops;
 use pyramid_tls::{Status, Tls};
 use tokio::sync::{Semaphore, oneshot, watch};
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Timing};
 use crate::drain::Drain;
+use crate::error::Error;
 use crate::health::{Readiness, Vitals};
-use crate::in_flight::{IN_FLIGHT_BYTES_MAX, InFlight};
 use crate::local;
 use crate::metrics::Metrics;
+use crate::push_size::{IN_FLIGHT_BYTES_MAX, InFlight};
 use crate::routes::{Delivery, Routes, Upstream};
 use crate::status::Board;
-use crate::subscription::Subscribed;
+use crate::subscription::SubscriptionTask;
 
-/// Of the bytes that a pusher may hold, those that are still in the windows of connections and in
-/// the frames that are opened ahead of a reader.
+/// The part of the pusher's memory that is set aside for connection windows and for chunk frames
+/// that are decoded ahead of a reader.
 const UNCOUNTED_BYTES: usize = 20 << 20;
-/// Of those that are read ahead, what is kept for streams that hold nothing, all subscriptions
-/// together.
+/// The read-ahead memory reserved for streams that hold nothing, across all subscriptions.
 const RESERVE_BYTES: usize = 8 << 20;
-/// What all streams together read ahead beside that.
+/// The remaining read-ahead memory, which all streams share.
 const READ_AHEAD_BYTES: usize =
     PUSHER_BYTES_MAX - UNCOUNTED_BYTES - IN_FLIGHT_BYTES_MAX - RESERVE_BYTES;
-/// Chunks that are open at once, all subscriptions together, but at least one for each.
+/// The maximum number of open chunks across all subscriptions. Each subscription gets at least one.
 const CHUNKS_MAX: usize = 12;
 
-/// What a pusher runs on; another one in a simulation.
+/// The dependencies of a pusher, which simulations replace.
 #[derive(Clone)]
 pub struct Environment {
-    /// To the Writer.
+    /// The transport to the Writer.
     pub connect: Arc<dyn Connect>,
-    /// To the applications.
+    /// The transport to the applications.
     pub connect_application: Arc<dyn Connect>,
-    /// Jitter.
+    /// The random source for jitter.
     pub entropy: Arc<dyn Entropy>,
-    /// Opens chunk locations.
+    /// Fetches chunks from the object store.
     pub fetcher: Fetcher,
-    /// What `connect` proves itself with, kept up to date while the pusher runs.
+    /// The TLS identity that `connect` uses. It is reloaded while the pusher runs.
     pub tls: Option<Tls>,
 }
 
-/// Where a pusher listens.
+/// The listeners of a pusher.
 #[derive(Default)]
 pub struct Ports {
-    /// For its application; `None`: the `Local` service is not served.
+    /// The listener for the `Local` service, or `None` to disable it.
     pub local: Option<Port>,
-    /// For health and metrics; `None`: they are not served.
+    /// The listener for health checks and metrics, or `None` to disable them.
     pub ops: Option<Port>,
 }
 
-/// An address, and the connections that come there.
+/// A listener and its address.
 pub type Port = (SocketAddr, Box<dyn Accept>);
 
 impl fmt::Debug for Environment {
@@ -76,74 +75,20 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// The pusher serves.
+/// The addresses of a pusher that has started serving.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ready {
-    /// Where the `Local` service listens; `None` if it is switched off.
+    /// The address of the `Local` service, or `None` if it is disabled.
     pub local: Option<SocketAddr>,
-    /// Where health and metrics are; `None` if they are not served.
+    /// The address for health checks and metrics, or `None` if they are disabled.
     pub ops: Option<SocketAddr>,
 }
 
-/// Why a pusher cannot go on.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// Change the addresses of the Writer.
-    #[error("connect to the Writer")]
-    Writer(#[source] connection::Error),
-    /// Change the directory, or what lies in it.
-    #[error("--tls")]
-    Tls(#[source] pyramid_tls::Error),
-    /// Give a directory with a certificate.
-    #[error(
-        "{address} is not a loopback address; give --tls with the directory of key, \
-             certificate and trust bundle"
-    )]
-    NoTls {
-        /// The Writer's.
-        address: String,
-    },
-    /// Change the file.
-    #[error("--object-store-ca")]
-    ObjectStoreCa(#[source] TrustError),
-    /// Change the application's address.
-    #[error("{address:?} is no address of an application; give host:port")]
-    Application {
-        /// What was given.
-        address: String,
-    },
-    /// The `Local` service trusts everybody who can reach it.
-    #[error("the local service must listen on a loopback address, not on {address}")]
-    NotLoopback {
-        /// What was given.
-        address: SocketAddr,
-    },
-    /// Take another port.
-    #[error("listen on {address}")]
-    Listen {
-        /// What was given.
-        address: SocketAddr,
-        /// What the operating system said.
-        source: io::Error,
-    },
-    /// The `Local` service has ended.
-    #[error("serve on {address}")]
-    Serve {
-        /// Where it listened.
-        address: SocketAddr,
-        /// Why.
-        source: tonic::transport::Error,
-    },
-    /// A task has panicked: a bug. The pusher must be started again.
-    #[error("a task of the pusher has ended")]
-    Task(#[source] JoinError),
-}
-
-/// Runs a pusher over TCP until `shutdown`. `ready` is told when it serves.
+/// Runs a pusher over TCP until `shutdown`, and notifies `ready` once it is serving.
 ///
 /// # Errors
 ///
-/// As [`Error`] says; a Writer or an application that is absent is none.
+/// Returns any fatal [`Error`]. An unreachable Writer or application is retried instead.
 pub async fn run(
     config: Config,
     ready: oneshot::Sender<Ready>,
@@ -160,7 +105,7 @@ pub async fn run(
     let tls = config.tls.as_deref().map(|directory| Tls::open(directory, Arc::new(SystemClock)));
     let tls = tls.transpose().map_err(Error::Tls)?;
     let environment = Environment {
-        connect: to_writer(&config.writers, tls.as_ref())?,
+        connect: writer_transport(&config.writers, tls.as_ref())?,
         connect_application: Arc::new(TcpConnect),
         entropy: Arc::new(SystemEntropy),
         fetcher,
@@ -170,8 +115,8 @@ pub async fn run(
     run_with(config, environment, ports, ready, shutdown).await
 }
 
-/// Without TLS the records of a stream must not leave this machine.
-fn to_writer(addresses: &[String], tls: Option<&Tls>) -> Result<Arc<dyn Connect>, Error> {
+/// Selects the transport to the Writer. Without TLS, records must not leave this machine.
+fn writer_transport(addresses: &[String], tls: Option<&Tls>) -> Result<Arc<dyn Connect>, Error> {
     if let Some(tls) = tls {
         return Ok(Arc::new(tls.connect(Arc::new(TcpConnect))));
     }
@@ -182,11 +127,11 @@ fn to_writer(addresses: &[String], tls: Option<&Tls>) -> Result<Arc<dyn Connect>
 }
 
 impl Ports {
-    /// Listens where the settings say.
+    /// Binds the configured ports.
     ///
     /// # Errors
     ///
-    /// [`Error::NotLoopback`], [`Error::Listen`].
+    /// Returns [`Error::NotLoopback`] or [`Error::Listen`].
     pub async fn open(config: &Config) -> Result<Self, Error> {
         if let Some(address) = config.local.filter(|address| !address.ip().is_loopback()) {
             return Err(Error::NotLoopback { address });
@@ -196,7 +141,7 @@ impl Ports {
     }
 }
 
-/// Listens there; `clients` says for whom.
+/// Binds `address`, if set, and configures the listener with `clients`.
 pub(crate) async fn listen(
     address: Option<SocketAddr>,
     clients: fn(TcpAccept) -> TcpAccept,
@@ -208,11 +153,11 @@ pub(crate) async fn listen(
     Ok(Some((bound, Box::new(clients(accept)))))
 }
 
-/// Runs a pusher in an environment until `shutdown`.
+/// Runs a pusher with the given dependencies until `shutdown`.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// Fails like [`run`].
 pub async fn run_with(
     config: Config,
     environment: Environment,
@@ -261,11 +206,11 @@ pub async fn run_with(
     serve(parts, ports, ready, shutdown).await
 }
 
-/// What a pusher is put together from.
+/// The inputs from which [`serve`] assembles a pusher.
 pub(crate) struct Parts {
-    /// Where everything is now. Its sender lives as long as the pusher.
+    /// The current routes. The sender lives as long as the pusher.
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
-    /// Names of all subscriptions, also of those that have no route yet.
+    /// The names of all subscriptions, including those without a route yet.
     pub(crate) subscriptions: Vec<Arc<str>>,
     pub(crate) connect_application: Arc<dyn Connect>,
     pub(crate) pod: String,
@@ -273,9 +218,9 @@ pub(crate) struct Parts {
     pub(crate) pushes_max: usize,
     pub(crate) timing: Timing,
     pub(crate) certificate: WatchCertificate,
-    /// What keeps the routes up to date.
+    /// The tasks that keep the routes up to date.
     pub(crate) tasks: JoinSet<Result<(), Error>>,
-    /// Ends everything when one task ends, so that none is left half running.
+    /// Cancelled when any task exits, so that the pusher never keeps running partially.
     pub(crate) stop: CancellationToken,
 }
 
@@ -294,42 +239,43 @@ pub(crate) async fn serve(
     let vitals =
         Arc::new(Vitals::new(readiness, board.clone(), routes.clone(), drain.pushing().clone()));
     let registry = metrics.registry(board.clone(), parts.certificate);
-    let (mut watching, ops) = watch_all(ops, &vitals, registry);
+    let (mut watching, ops) = serve_ops(ops, &vitals, registry);
     let budget = ByteBudget::new(bytes(READ_AHEAD_BYTES));
-    // One more for the readers of the local service.
-    let memory = part_of(&budget, subscriptions.len() + 1);
+    // The extra partition is for the readers of the local service.
+    let memory = partition_factory(&budget, subscriptions.len() + 1);
     let in_flight = InFlight::default();
     for name in subscriptions {
-        let subscribed = Subscribed {
+        let task = SubscriptionTask {
             name,
             routes: routes.clone(),
             connect: Arc::clone(&parts.connect_application),
             pod: parts.pod.clone(),
             board: board.clone(),
             metrics: metrics.clone(),
-            // Turns and memory of its own: an application that hangs takes none from another one.
+            // Each subscription has its own memory and push slots, so a hung application cannot
+            // starve another one.
             memory: memory(),
-            turns: Arc::new(Semaphore::new(pushes_max)),
+            push_slots: Arc::new(Semaphore::new(pushes_max)),
             in_flight: in_flight.clone(),
             timing,
             drain: drain.clone(),
         };
         let stop = stop.clone();
         tasks.spawn(async move {
-            subscribed.run().await?;
-            // Drained, it has nothing more to do while the others go on.
+            task.run().await?;
+            // A drained subscription must not exit yet, because that would stop the other tasks.
             stop.cancelled().await;
             Ok(())
         });
     }
     let local = local.map(|(address, accept)| {
-        let service = local::Service::new(routes, memory(), board, drain);
+        let service = local::Service { routes, memory: memory(), board, drain };
         tasks.spawn(local::serve(service, address, accept, stop.clone()));
         address
     });
-    // Nobody may wait for it.
+    // The caller may have dropped the receiver.
     drop(ready.send(Ready { local, ops }));
-    vitals.serves();
+    vitals.set_serving();
     let mut outcome = Ok(());
     if tasks.is_empty() {
         shutdown.cancelled().await;
@@ -343,16 +289,16 @@ pub(crate) async fn serve(
     outcome
 }
 
-/// Serves health and metrics as long as the returned tasks are there: until everything else has
-/// ended.
-fn watch_all(
+/// Starts serving health checks and metrics. They are served until the returned tasks are dropped,
+/// which happens after everything else has stopped.
+fn serve_ops(
     ops: Option<Port>,
     vitals: &Arc<Vitals>,
     registry: Registry,
 ) -> (JoinSet<()>, Option<SocketAddr>) {
     let mut watching = JoinSet::new();
     let address = ops.map(|(address, accept)| {
-        watching.spawn(Arc::clone(vitals).keep_looking());
+        watching.spawn(Arc::clone(vitals).run_heartbeat());
         let (health, never) = (Arc::clone(vitals), CancellationToken::new());
         watching.spawn(ops::serve(accept, health, registry, never));
         address
@@ -360,14 +306,14 @@ fn watch_all(
     (watching, address)
 }
 
-/// What metrics tell of the certificate in use.
+/// Returns the metrics for the current certificate.
 pub(crate) fn certificate(tls: &Tls) -> Certificate {
     let Status { not_after_ms, reloads, reload_failures, .. } = tls.status();
     Certificate { not_after_ms, reloads, reload_failures }
 }
 
-/// Makes the memory of one of so many parts.
-fn part_of(budget: &ByteBudget, parts: usize) -> impl Fn() -> ByteBudget {
+/// Returns a function that creates one of `parts` equal partitions of the budget.
+fn partition_factory(budget: &ByteBudget, parts: usize) -> impl Fn() -> ByteBudget {
     let reserve = RESERVE_BYTES.checked_div(parts).unwrap_or(RESERVE_BYTES);
     let chunks_max = CHUNKS_MAX.checked_div(parts).unwrap_or(CHUNKS_MAX);
     let budget = budget.clone();

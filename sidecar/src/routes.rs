@@ -1,4 +1,4 @@
-//! [`Routes`]: which Writer has what, as it is known now.
+//! [`Routes`]: the current mapping from streams and subscriptions to Writers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,23 +10,23 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_storage::Fetcher;
 use pyramid_tls::Tls;
 
-/// One Writer, and how it is reached.
+/// A Writer and the means to reach it.
 #[derive(Debug)]
 pub(crate) struct Upstream {
-    /// Its name, which tells it from others.
+    /// The Writer's unique name.
     pub(crate) writer: Arc<str>,
     pub(crate) client: Client,
-    /// Opens chunk locations; `None`: the Writer reads chunks for us.
+    /// Fetches chunks directly. Without one, they are read through the Writer.
     pub(crate) fetcher: Option<Fetcher>,
-    /// What the client proves itself with.
+    /// The TLS identity that the client uses.
     pub(crate) tls: Option<Tls>,
 }
 
-/// Where a subscription comes from and goes to.
+/// The Writer and the application of a subscription.
 #[derive(Clone, Debug)]
 pub(crate) struct Delivery {
     pub(crate) upstream: Arc<Upstream>,
-    /// `host:port`.
+    /// The application's `host:port`.
     pub(crate) application: String,
 }
 
@@ -36,102 +36,100 @@ impl PartialEq for Delivery {
     }
 }
 
-/// Everything that has a place now.
+/// A snapshot of all known routes.
 #[derive(Clone, Debug)]
 pub(crate) struct Routes {
     deliveries: BTreeMap<Arc<str>, Delivery>,
     streams: Streams,
-    /// Why there is nothing yet: one line, without names.
+    /// The reason why there are no routes yet. It is one line and contains no object names.
     waiting_for: Option<String>,
 }
 
 #[derive(Clone)]
 enum Streams {
-    /// One Writer has all of them, under the names that the application gives.
-    Of(Arc<Upstream>),
-    /// Those that a namespace may use, with keys as in the bootstrap configuration.
-    In { namespace: String, upstreams: BTreeMap<String, Arc<Upstream>> },
+    /// One Writer serves all streams, under the names that the application uses.
+    Single(Arc<Upstream>),
+    /// The streams that a namespace may use, keyed as in the bootstrap configuration.
+    Namespace { namespace: String, upstreams: BTreeMap<String, Arc<Upstream>> },
 }
 
 impl fmt::Debug for Streams {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Of(_) => f.write_str("all"),
-            Self::In { upstreams, .. } => f.debug_set().entries(upstreams.keys()).finish(),
+            Self::Single(_) => f.write_str("all"),
+            Self::Namespace { upstreams, .. } => f.debug_set().entries(upstreams.keys()).finish(),
         }
     }
 }
 
 impl Routes {
-    /// Everything is at one Writer, for ever.
+    /// Creates static routes to a single Writer.
     pub(crate) fn fixed(
         upstream: Arc<Upstream>,
         deliveries: impl IntoIterator<Item = (Arc<str>, Delivery)>,
     ) -> Self {
         Self {
             deliveries: deliveries.into_iter().collect(),
-            streams: Streams::Of(upstream),
+            streams: Streams::Single(upstream),
             waiting_for: None,
         }
     }
 
-    /// Nothing is known of a namespace yet, because it waits for something.
+    /// Creates empty routes for a namespace whose configuration is not available yet.
     pub(crate) fn waiting(namespace: &str, waiting_for: String) -> Self {
-        let streams = Streams::In { namespace: namespace.to_owned(), upstreams: BTreeMap::new() };
+        let streams =
+            Streams::Namespace { namespace: namespace.to_owned(), upstreams: BTreeMap::new() };
         Self { deliveries: BTreeMap::new(), streams, waiting_for: Some(waiting_for) }
     }
 
-    /// What a namespace has: deliveries by the whole name of the subscription, Writers by the whole
-    /// name of the stream, or as [`find_stream`] finds them.
-    pub(crate) fn of_namespace(
+    /// Creates the routes of a namespace. `deliveries` is keyed by qualified subscription name, and
+    /// `upstreams` as [`find_stream`] expects.
+    pub(crate) fn for_namespace(
         namespace: &str,
         deliveries: BTreeMap<Arc<str>, Delivery>,
         upstreams: BTreeMap<String, Arc<Upstream>>,
     ) -> Self {
-        let streams = Streams::In { namespace: namespace.to_owned(), upstreams };
+        let streams = Streams::Namespace { namespace: namespace.to_owned(), upstreams };
         Self { deliveries, streams, waiting_for: None }
     }
 
-    /// Of one subscription, if it is known.
+    /// Returns the route of a subscription, if it is known.
     pub(crate) fn delivery(&self, subscription: &str) -> Option<&Delivery> {
         self.deliveries.get(subscription)
     }
 
-    /// Why there is nothing yet.
+    /// Returns the reason why there are no routes yet.
     pub(crate) fn waiting_for(&self) -> Option<&str> {
         self.waiting_for.as_deref()
     }
 
-    /// A stream's name as its Writer has it: one without a namespace is of our own.
-    pub(crate) fn whole_name(&self, stream: &str) -> String {
+    /// Returns the name that the Writer uses for a stream, adding the pod's namespace if it has
+    /// none.
+    pub(crate) fn qualified_name(&self, stream: &str) -> String {
         match &self.streams {
-            Streams::In { namespace, .. } if !stream.is_empty() && !stream.contains('/') => {
+            Streams::Namespace { namespace, .. } if !stream.is_empty() && !stream.contains('/') => {
                 format!("{namespace}/{stream}")
             }
-            Streams::In { .. } | Streams::Of(_) => stream.to_owned(),
+            Streams::Namespace { .. } | Streams::Single(_) => stream.to_owned(),
         }
     }
 
-    /// The Writer of a stream, by its whole name.
-    ///
-    /// # Errors
-    ///
-    /// It is not known, at least not yet.
-    pub(crate) fn upstream(&self, whole_name: &str) -> Result<&Arc<Upstream>, Refusal> {
+    /// Returns the Writer of a stream by its qualified name, or a refusal if it is not known (yet).
+    pub(crate) fn upstream(&self, qualified_name: &str) -> Result<&Arc<Upstream>, Refusal> {
         let (namespace, upstreams) = match &self.streams {
-            Streams::Of(upstream) => return Ok(upstream),
-            Streams::In { namespace, upstreams } => (namespace, upstreams),
+            Streams::Single(upstream) => return Ok(upstream),
+            Streams::Namespace { namespace, upstreams } => (namespace, upstreams),
         };
         if let Some(waiting_for) = &self.waiting_for {
-            let message = format!("this pod has no Writer yet: {waiting_for}; try again");
+            let message = format!("this pod has no Writer yet: {waiting_for}; retry later");
             return Err(Refusal::new(Reason::Unavailable, message));
         }
-        find_stream(upstreams, whole_name).ok_or_else(|| {
+        find_stream(upstreams, qualified_name).ok_or_else(|| {
             let message = format!(
-                "the stream {whole_name} is not known in the namespace {namespace}, at least not \
-                 yet; see `kubectl get streams`, and who may append to it"
+                "stream {qualified_name} is not known in namespace {namespace} (yet); check \
+                 `kubectl get streams` and the stream's append permissions"
             );
-            // It may come, without a restart.
+            // The stream may still appear without a restart.
             Refusal::new(Reason::NotFound, message)
         })
     }

@@ -1,5 +1,5 @@
-//! What is pushed next: a bounded read-ahead of one stream, from chunks while behind, live when
-//! close.
+//! A bounded read-ahead buffer for one stream. It reads chunks while the application lags, and live
+//! batches once it has caught up.
 
 use std::collections::VecDeque;
 
@@ -14,60 +14,60 @@ use tokio::time::Instant;
 
 use crate::metrics::Metrics;
 
-/// Tag and length in front of a batch in a push. Unit: bytes.
+/// The maximum size of the tag and length that precede a batch in a push.
 const FIELD_LEN_MAX: usize = 6;
 
-/// One stream reads ahead until it holds this much, a push on its way and two that follow, while
-/// at least half of the pusher's budget is free; else one push only, so that a stream that stands
-/// still does not starve the others.
+/// The read-ahead limit per stream: one push in flight and two more. It applies while at least half
+/// of the budget is free. Otherwise the limit is one push, so that a stalled stream does not starve
+/// the others.
 const READ_AHEAD_BYTES: usize = 3 * PUSH_BYTES_MAX;
 
-/// Reads one stream from a position on.
+/// Reads one stream, starting at a position.
 pub(crate) struct Source {
     reader: Reader,
     budget: ByteBudget,
-    /// Where the first buffered batch begins, in the epoch that the stream has now.
+    /// The start of the first buffered batch, in the stream's current epoch.
     position: Position,
-    buffered: VecDeque<Piece>,
+    buffered: VecDeque<BufferedBatch>,
     buffered_bytes: usize,
     stream_next: Offset,
-    /// What the Writer told last of the end of the stream.
-    news: Option<News>,
-    /// The Writer has said that there was no more, and sent nothing but live records since.
+    /// The end of the stream as last reported by the Writer.
+    stream_end: Option<StreamEnd>,
+    /// Whether the read has caught up and has received only live records since.
     is_live: bool,
     metrics: Metrics,
-    /// Why nothing more comes.
+    /// The error that terminated the read.
     end: Option<read::Error>,
-    /// The Writer cannot be reached now.
+    /// The reason why the Writer is currently unreachable.
     interrupted: Option<String>,
 }
 
-/// Where a stream ended, and when that was known.
+/// The end of a stream and the time at which it was observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct StreamEnd {
     pub(crate) end: Offset,
     pub(crate) at: Instant,
 }
 
-struct Piece {
-    /// As it is pushed. The records of `batch` lie in it.
+struct BufferedBatch {
+    /// The batch as it is pushed. The records of `batch` are a slice of it.
     encoded: Bytes,
     batch: Batch,
-    // Its bytes in the pusher's budget.
-    _held: BytePermit,
+    // The batch's share of the memory budget.
+    _permit: BytePermit,
 }
 
-/// Some batches, ready to be pushed. The last one may be shortened at its end.
+/// The batches for one push. The last one may omit trailing records.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct PushContent {
     pub(crate) batches: Vec<Bytes>,
     pub(crate) records: u64,
     pub(crate) next: Position,
 }
 
-/// What all streams of a pusher share to read.
+/// The resources that the streams of a subscription share for reading.
 #[derive(Clone, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct ReadContext {
     pub(crate) client: Client,
     pub(crate) fetcher: Option<pyramid_storage::Fetcher>,
     pub(crate) budget: ByteBudget,
@@ -75,45 +75,45 @@ pub(crate) struct Reading {
 }
 
 impl Source {
-    /// Reads from `position` on, once it is polled.
-    pub(crate) fn open(reading: &Reading, stream: &StreamName, position: Position) -> Self {
+    /// Creates a source that starts reading at `position` when it is first polled.
+    pub(crate) fn open(
+        read_context: &ReadContext,
+        stream: &StreamName,
+        position: Position,
+    ) -> Self {
         let options = read::Options {
             follow: true,
-            fetcher: reading.fetcher.clone(),
-            budget: reading.budget.clone(),
+            fetcher: read_context.fetcher.clone(),
+            budget: read_context.budget.clone(),
             ..read::Options::from_position(stream.clone(), position)
         };
         Self {
-            reader: Reader::new(reading.client.clone(), options),
-            budget: reading.budget.clone(),
+            reader: Reader::new(read_context.client.clone(), options),
+            budget: read_context.budget.clone(),
             position,
             buffered: VecDeque::new(),
             buffered_bytes: 0,
             stream_next: position.offset,
-            news: None,
+            stream_end: None,
             is_live: false,
-            metrics: reading.metrics.clone(),
+            metrics: read_context.metrics.clone(),
             end: None,
             interrupted: None,
         }
     }
 
-    /// Reads one item further.
-    ///
-    /// # Cancel safety
-    ///
-    /// Safe to drop.
+    /// Reads the next item into the buffer. This method is cancel safe.
     pub(crate) async fn fill(&mut self) {
         match self.reader.next().await {
             Some(Ok(Item::Started { position, first_offset: _, next_offset })) => {
                 self.interrupted = None;
-                // All that is buffered was read at or below a position that this epoch confirms.
+                // Everything buffered is at or below a position that is valid in this epoch.
                 self.position.epoch = position.epoch;
                 self.is_live = false;
-                self.heard_end(next_offset);
+                self.observe_end(next_offset);
             }
             Some(Ok(Item::Batches(batches))) => {
-                if let Err(error) = self.take(batches) {
+                if let Err(error) = self.buffer(batches) {
                     self.end = Some(read::Error::NoAnswer { last: error.to_string() });
                 }
             }
@@ -128,51 +128,51 @@ impl Source {
                 self.end = Some(error);
             }
             None => {
-                let last = "the read has ended".to_owned();
+                let last = "the read ended unexpectedly".to_owned();
                 self.end.get_or_insert(read::Error::NoAnswer { last });
             }
         }
     }
 
-    /// The Writer tells where the stream ends now.
-    fn heard_end(&mut self, end: Offset) {
+    /// Records the end of the stream that the Writer reported.
+    fn observe_end(&mut self, end: Offset) {
         self.stream_next = self.stream_next.max(end);
-        self.news = Some(News { end, at: Instant::now() });
+        self.stream_end = Some(StreamEnd { end, at: Instant::now() });
     }
 
     fn caught_up(&mut self, end: Offset) {
         self.is_live = true;
-        self.heard_end(end);
+        self.observe_end(end);
     }
 
-    /// Where the stream ends, and when that was so; `None` until the Writer has said it. While all
-    /// that came is pushed and accepted, and the Writer sends what comes, that is here and now.
-    pub(crate) fn end_of_stream(&self) -> Option<News> {
+    /// Returns the last known end of the stream, or `None` before the Writer has reported one.
+    /// While the read is live and the buffer is empty, the end is the current position.
+    pub(crate) fn end_of_stream(&self) -> Option<StreamEnd> {
         if self.is_live && self.buffered.is_empty() && self.interrupted.is_none() {
-            return Some(News { end: self.position.offset, at: Instant::now() });
+            return Some(StreamEnd { end: self.position.offset, at: Instant::now() });
         }
-        self.news
+        self.stream_end
     }
 
-    fn take(&mut self, batches: Batches) -> Result<(), batch::Error> {
-        let Batches { batches, mut held, origin } = batches;
+    fn buffer(&mut self, batches: Batches) -> Result<(), batch::Error> {
+        let Batches { batches, mut permit, origin } = batches;
         let bytes = batches.iter().map(Batch::encoded_len).sum();
         self.metrics.read(origin, bytes);
         for batch in batches {
-            // Copied once here, so that a push and its repetitions need no copy, and so that a
-            // small batch does not keep a whole frame in memory.
+            // Copy once here, so that pushes and retries need no copy and a small batch does not
+            // pin a whole frame in memory.
             let encoded = batch.encode();
             let batch = Batch::decode(encoded.clone())?;
             self.buffered_bytes += encoded.len();
             self.stream_next = self.stream_next.max(batch.next_offset());
-            let held = held.split(encoded.len());
-            self.buffered.push_back(Piece { encoded, batch, _held: held });
+            let permit = permit.split(encoded.len());
+            self.buffered.push_back(BufferedBatch { encoded, batch, _permit: permit });
         }
         Ok(())
     }
 
-    /// Takes what has already come, up to a full push.
-    pub(crate) fn fill_at_once(&mut self) {
+    /// Buffers the items that are available without waiting, up to a full push.
+    pub(crate) fn fill_available(&mut self) {
         while self.wants_more() && !self.is_full() {
             if self.fill().now_or_never().is_none() {
                 return;
@@ -180,7 +180,7 @@ impl Source {
         }
     }
 
-    /// More is read only while there is room, and only if more can come.
+    /// Returns whether the buffer has capacity and the read is still running.
     pub(crate) fn wants_more(&self) -> bool {
         let max = if self.budget.is_half_free() { READ_AHEAD_BYTES } else { PUSH_BYTES_MAX };
         self.buffered_bytes < max && self.end.is_none()
@@ -190,7 +190,7 @@ impl Source {
         self.buffered.is_empty()
     }
 
-    /// A push would be full.
+    /// Returns whether the buffer holds a full push.
     fn is_full(&self) -> bool {
         self.buffered_bytes >= PUSH_BYTES_MAX
     }
@@ -203,7 +203,7 @@ impl Source {
         self.interrupted.as_deref()
     }
 
-    /// Where the next push begins, in the epoch that the stream has now.
+    /// Returns the start of the next push, in the stream's current epoch.
     pub(crate) fn position(&self) -> Position {
         self.position
     }
@@ -212,16 +212,20 @@ impl Source {
         self.stream_next
     }
 
-    /// Batches from the front: whole ones up to `bytes_max`, at least one, and up to `records_max`
-    /// records, for which the last batch is shortened.
+    /// Returns the batches for the next push: at least one, then whole batches up to `bytes_max`.
+    /// The last batch is shortened to stay within `records_max`.
     ///
     /// # Errors
     ///
-    /// A batch that must be shortened was damaged in memory.
-    pub(crate) fn load(&self, bytes_max: usize, records_max: u64) -> Result<Load, batch::Error> {
-        let mut load = Load { batches: Vec::new(), records: 0, next: self.position };
+    /// Fails if a batch that must be shortened was corrupted in memory.
+    pub(crate) fn load(
+        &self,
+        bytes_max: usize,
+        records_max: u64,
+    ) -> Result<PushContent, batch::Error> {
+        let mut load = PushContent { batches: Vec::new(), records: 0, next: self.position };
         let mut bytes = 0;
-        for Piece { encoded, batch, .. } in &self.buffered {
+        for BufferedBatch { encoded, batch, .. } in &self.buffered {
             let records = u64::from(batch.record_count).min(records_max - load.records);
             let next = Offset::new(batch.base_offset.get().saturating_add(records));
             let encoded = if next < batch.next_offset() {
@@ -243,7 +247,8 @@ impl Source {
         Ok(load)
     }
 
-    /// Goes on at `stored`, if it is within what is buffered; else the stream must be read anew.
+    /// Discards the records before `stored`. Returns false if that position is outside the buffer,
+    /// in which case the stream must be reopened.
     pub(crate) fn advance(&mut self, stored: Position) -> Result<bool, batch::Error> {
         let end =
             self.buffered.back().map_or(self.position.offset, |last| last.batch.next_offset());
@@ -272,4 +277,151 @@ impl Source {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use pyramid_client::connection;
+    use pyramid_client::read::Origin;
+    use pyramid_protocol::limits::APPEND_BYTES_MAX;
+    use pyramid_protocol::{Records, StreamId};
+
+    use super::*;
+
+    fn at(offset: u64) -> Position {
+        Position { stream_id: StreamId::new(7).unwrap(), epoch: 1, offset: Offset::new(offset) }
+    }
+
+    /// Returns a batch of `count` records with an encoded size of about `bytes`.
+    fn batch(base: u64, count: usize, bytes: usize) -> Batch {
+        let value = vec![b'x'; bytes / count];
+        let record = pyramid_protocol::pb::v1::Record { value: value.into(), headers: vec![] };
+        let records = Records::encode(&vec![record; count]).unwrap();
+        Batch::new(Offset::new(base), 1, &records)
+    }
+
+    /// Returns a source at offset 10 that has buffered these batches, and its budget.
+    async fn source(batches: Vec<Batch>) -> (Source, ByteBudget) {
+        let client = Client::new(connection::Options::tcp(vec!["127.0.0.1:1".to_owned()])).unwrap();
+        let budget = ByteBudget::new(64 << 20);
+        let read_context = ReadContext {
+            client,
+            fetcher: None,
+            budget: budget.clone(),
+            metrics: Metrics::default(),
+        };
+        let mut source = Source::open(&read_context, &"a".parse().unwrap(), at(10));
+        let permit = budget.share().hold(batches.iter().map(Batch::encoded_len).sum()).await;
+        source.buffer(Batches { batches, permit, origin: Origin::Writer }).unwrap();
+        (source, budget)
+    }
+
+    fn offsets(load: &PushContent) -> Vec<u64> {
+        let batches = load.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap());
+        batches.map(|batch| batch.base_offset.get()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_push_holds_whole_batches_up_to_its_size_and_at_least_one() {
+        let batches = [batch(10, 2, 100), batch(12, 2, 100), batch(14, 2, 100)];
+        let two = batches[0].encoded_len() + batches[1].encoded_len() + 2 * FIELD_LEN_MAX;
+        let (source, _budget) = source(batches.to_vec()).await;
+        for (bytes_max, base_offsets, next) in [
+            (0, vec![10], 12),
+            (two - 1, vec![10], 12),
+            (two, vec![10, 12], 14),
+            (usize::MAX, vec![10, 12, 14], 16),
+        ] {
+            let load = source.load(bytes_max, u64::MAX).unwrap();
+            assert_eq!(offsets(&load), base_offsets, "at most {bytes_max}");
+            assert_eq!((load.records, load.next), (next - 10, at(next)));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_push_of_few_records_has_a_part_of_the_last_batch() {
+        let (source, _budget) = source(vec![batch(10, 2, 100), batch(12, 3, 100)]).await;
+        for (records_max, counts) in
+            [(1, vec![1]), (2, vec![2]), (3, vec![2, 1]), (5, vec![2, 3]), (6, vec![2, 3])]
+        {
+            let load = source.load(usize::MAX, records_max).unwrap();
+            let batches = load.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap());
+            let batches: Vec<Batch> = batches.collect();
+            assert!(batches.iter().all(|batch| batch.verify().is_ok()));
+            assert_eq!(batches.iter().map(|batch| batch.record_count).collect::<Vec<_>>(), counts);
+            let records = records_max.min(5);
+            assert_eq!((load.records, load.next), (records, at(10 + records)));
+        }
+    }
+
+    #[tokio::test]
+    async fn accepted_batches_are_released() {
+        let (mut source, budget) = source(vec![batch(10, 2, 100), batch(12, 2, 100)]).await;
+        assert_eq!(source.advance(at(12)), Ok(true));
+        assert_eq!(offsets(&source.load(usize::MAX, u64::MAX).unwrap()), [12]);
+        assert_eq!(source.advance(at(13)), Ok(true));
+        let load = source.load(usize::MAX, u64::MAX).unwrap();
+        assert_eq!((offsets(&load), load.records, load.next), (vec![13], 1, at(14)));
+        Batch::decode(load.batches[0].clone()).unwrap().verify().unwrap();
+        assert_eq!(source.advance(at(14)), Ok(true));
+        assert_eq!((source.is_empty(), source.buffered_bytes, budget.free()), (true, 0, 64 << 20));
+    }
+
+    #[tokio::test]
+    async fn position_outside_the_buffer_needs_a_new_read() {
+        let elsewhere = [
+            at(9),
+            at(15),
+            Position { epoch: 2, ..at(12) },
+            Position { stream_id: StreamId::new(8).unwrap(), ..at(12) },
+        ];
+        let (mut source, _budget) = source(vec![batch(10, 4, 100)]).await;
+        for stored in elsewhere {
+            assert_eq!(source.advance(stored), Ok(false), "{stored}");
+        }
+        assert_eq!(source.advance(at(10)), Ok(true));
+        assert_eq!(source.load(usize::MAX, u64::MAX).unwrap().next, at(14));
+    }
+
+    fn large(base: u64) -> Batch {
+        batch(base, 2, APPEND_BYTES_MAX - 100)
+    }
+
+    async fn more(base: u64, budget: &ByteBudget) -> Batches {
+        let permit = budget.share().hold(1).await;
+        Batches { batches: vec![large(base)], permit, origin: Origin::Writer }
+    }
+
+    #[tokio::test]
+    async fn read_ahead_shrinks_under_memory_pressure() {
+        let (mut source, budget) = source(vec![large(10)]).await;
+        assert!(source.wants_more());
+        let held = budget.share().hold(40 << 20).await;
+        assert!(source.wants_more(), "one push is always read");
+        source.buffer(more(12, &budget).await).unwrap();
+        assert!(!source.wants_more());
+        drop(held);
+        assert!(source.wants_more());
+        for base in [14, 16, 18] {
+            assert!(source.wants_more(), "{base}");
+            source.buffer(more(base, &budget).await).unwrap();
+        }
+        assert!(!source.wants_more());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_end_is_current_only_when_live_and_empty() {
+        let (mut source, _budget) = source(vec![batch(10, 2, 100)]).await;
+        assert_eq!(source.end_of_stream(), None);
+        let started = Instant::now();
+        let stream_end = |end, at| Some(StreamEnd { end: Offset::new(end), at });
+        source.observe_end(Offset::new(20));
+        tokio::time::advance(Duration::from_secs(3)).await;
+        assert_eq!(source.end_of_stream(), stream_end(20, started));
+        // The buffer is empty, but the Writer has not reported that the read has caught up.
+        source.advance(at(12)).unwrap();
+        assert_eq!(source.end_of_stream(), stream_end(20, started));
+        source.caught_up(Offset::new(12));
+        tokio::time::advance(Duration::from_secs(3)).await;
+        assert_eq!(source.end_of_stream(), stream_end(12, Instant::now()));
+    }
+}

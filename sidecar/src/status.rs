@@ -1,37 +1,38 @@
-//! [`Board`]: what each stream is doing, for reports, the `Local` service and whoever waits.
+//! [`Board`]: the shared status of all streams, for reports, metrics and the `Local` service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{Offset, Position, StreamName};
+use pyramid_protocol::{Offset, Position, StreamName, millis};
 use pyramid_telemetry::health::LastTrue;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Which stream of which subscription.
+/// Identifies a stream within a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct StreamKey {
     pub(crate) subscription: Arc<str>,
     pub(crate) stream: StreamName,
 }
 
-/// What is known of one of them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The push status of one stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Status {
-    /// What the application stored last; `None` if not known yet.
+    /// The position that the application last stored, if known.
     pub(crate) accepted: Option<Position>,
     pub(crate) state: PushState,
-    /// For people, when there is something to say.
+    /// A human-readable explanation of the state. It may be empty.
     pub(crate) message: String,
-    /// Records in the newest push that had any.
+    /// The number of records in the latest non-empty push.
     pub(crate) push_records: u64,
     /// The last push that failed, if the application has accepted no record since then.
     pub(crate) failed_push: Option<FailedPush>,
     pub(crate) stream_next: Offset,
-    /// Since when the state is `RETRYING`, if it is.
+    /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
     /// The board's version at the last change.
     changed: u64,
@@ -42,15 +43,16 @@ pub(crate) struct Status {
 pub(crate) struct FailedPush {
     /// The offset of its first record.
     pub(crate) first: Offset,
-    /// Text of a `PushFailure` or of a `Said`: a label of metrics.
+    /// The metric label of the `PushFailure` or `PushOutcome`.
     pub(crate) reason: &'static str,
-    /// The error, with the offsets of the records in front.
+    /// The error, prefixed with the offsets of the records.
     pub(crate) error: String,
 }
 
 impl FailedPush {
-    /// What is shown after a later `error`, which does not name the records although they may be its
-    /// cause: an application that crashes on a record cannot be reached afterwards.
+    /// Combines this failure with a later `error`. The later error does not mention the records,
+    /// but they may be its cause: an application that crashes on a record is unreachable
+    /// afterwards.
     pub(crate) fn followed_by(&self, error: &str) -> String {
         if self.error.ends_with(error) {
             self.error.clone()
@@ -60,55 +62,37 @@ impl FailedPush {
     }
 }
 
-/// Shared by all tasks of a pusher. Cheap to clone.
+/// The status board that all tasks of a pusher share. Clones are cheap.
 #[derive(Clone, Debug)]
 pub(crate) struct Board(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    statuses: Mutex<BTreeMap<Place, Status>>,
-    /// Rises with each change of a status.
+    statuses: Mutex<BTreeMap<StreamKey, Status>>,
+    /// A counter that increases with every status change.
     version: watch::Sender<u64>,
-    /// Whether each subscription is attached. Fixed from the start.
+    /// The attachment state of each subscription. The set of subscriptions is fixed.
     links: BTreeMap<Arc<str>, Link>,
-    /// Streams of which an application has accepted all that there was, at least once.
-    caught_up: Mutex<BTreeSet<Place>>,
-    /// How many have never heard which streams they have.
-    unassigned: watch::Sender<usize>,
+    /// The streams that have caught up at least once.
+    caught_up: Mutex<BTreeSet<StreamKey>>,
 }
 
 impl Board {
-    /// A board for these subscriptions.
+    /// Creates a board for these subscriptions.
     pub(crate) fn new(subscriptions: impl IntoIterator<Item = Arc<str>>) -> Self {
-        let links: BTreeMap<_, _> =
-            subscriptions.into_iter().map(|name| (name, Link::default())).collect();
-        let subscriptions = links.len();
+        let links = subscriptions.into_iter().map(|name| (name, Link::default())).collect();
         Self(Arc::new(Inner {
             statuses: Mutex::default(),
             version: watch::Sender::new(0),
             links,
             caught_up: Mutex::default(),
-            unassigned: watch::Sender::new(subscriptions),
         }))
     }
 
-    fn statuses(&self) -> MutexGuard<'_, BTreeMap<Place, Status>> {
-        self.0.statuses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Changes the status of one stream, which appears with it. Tells whether it is another one now.
-    pub(crate) fn update(&self, place: &Place, change: impl FnOnce(&mut Status)) -> bool {
-        let mut statuses = self.statuses();
-        let status = statuses.entry(place.clone()).or_insert_with(|| Status {
-            accepted: None,
-            state: PushState::Unspecified,
-            message: String::new(),
-            push_records: 0,
-            failed_push: None,
-            stream_next: Offset::START,
-            retrying_since: None,
-            changed: 0,
-        });
+    /// Updates the status of a stream, adding it if necessary. Returns whether the status changed.
+    pub(crate) fn update(&self, key: &StreamKey, change: impl FnOnce(&mut Status)) -> bool {
+        let mut statuses = self.0.statuses.lock();
+        let status = statuses.entry(key.clone()).or_default();
         let before = status.clone();
         change(status);
         status.retrying_since = (status.state == PushState::Retrying)
@@ -116,7 +100,7 @@ impl Board {
         if *status == before {
             return false;
         }
-        // Under the lock, so that whoever sees the version finds the change.
+        // Update the version under the lock, so that a reader who sees it also sees the change.
         self.0.version.send_modify(|version| {
             *version += 1;
             status.changed = *version;
@@ -124,138 +108,141 @@ impl Board {
         true
     }
 
-    pub(crate) fn remove(&self, place: &Place) {
-        self.statuses().remove(place);
+    pub(crate) fn remove(&self, key: &StreamKey) {
+        self.0.statuses.lock().remove(key);
         self.0.version.send_modify(|version| *version += 1);
     }
 
-    /// Tells of changes.
+    /// Subscribes to changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.0.version.subscribe()
     }
 
-    /// Reports on one subscription: what changed after `version`, and the version to go on with.
+    /// Returns the reports for a subscription's streams that changed after `version`, and the
+    /// current version.
     pub(crate) fn reports(&self, subscription: &str, version: u64) -> (Vec<pb::StreamReport>, u64) {
-        let statuses = self.statuses();
+        let statuses = self.0.statuses.lock();
         let reports = statuses
             .iter()
-            .filter(|(place, status)| {
-                &*place.subscription == subscription && status.changed > version
-            })
-            .map(|(place, status)| report(place, status))
+            .filter(|(key, status)| &*key.subscription == subscription && status.changed > version)
+            .map(|(key, status)| report(key, status))
             .collect();
         (reports, *self.0.version.borrow())
     }
 
-    /// All of them.
+    /// Returns the status of all streams.
     pub(crate) fn all(&self) -> Vec<pb::StreamStatus> {
-        self.statuses()
+        self.0
+            .statuses
+            .lock()
             .iter()
-            .map(|(place, status)| pb::StreamStatus {
-                subscription: place.subscription.to_string(),
-                report: Some(report(place, status)),
+            .map(|(key, status)| pb::StreamStatus {
+                subscription: key.subscription.to_string(),
+                report: Some(report(key, status)),
                 stream_next_offset: status.stream_next.get(),
             })
             .collect()
     }
 
-    /// The pushes that failed last, of streams whose application has accepted no record since then.
-    pub(crate) fn failed_pushes(&self) -> Vec<(Place, FailedPush)> {
-        self.statuses()
+    /// Returns the last failed push of each stream that has had no record accepted since.
+    pub(crate) fn failed_pushes(&self) -> Vec<(StreamKey, FailedPush)> {
+        self.0
+            .statuses
+            .lock()
             .iter()
-            .filter_map(|(place, status)| Some((place.clone(), status.failed_push.clone()?)))
+            .filter_map(|(key, status)| Some((key.clone(), status.failed_push.clone()?)))
             .collect()
     }
 
-    /// Those of one stream, in all subscriptions that have it.
-    pub(crate) fn of_stream(&self, stream: &str) -> Vec<Status> {
-        self.statuses()
+    /// Returns the status of a stream in every subscription that includes it.
+    pub(crate) fn statuses_of(&self, stream: &str) -> Vec<Status> {
+        self.0
+            .statuses
+            .lock()
             .iter()
-            .filter(|(place, _)| place.stream.as_str() == stream)
+            .filter(|(key, _)| key.stream.as_str() == stream)
             .map(|(_, status)| status.clone())
             .collect()
     }
 
-    /// A subscription is attached until the returned value is dropped.
-    pub(crate) fn attach(&self, subscription: &Arc<str>) -> Attached {
+    /// Marks a subscription as attached until the returned guard is dropped.
+    pub(crate) fn attach(&self, subscription: &Arc<str>) -> AttachGuard {
         if let Some(link) = self.0.links.get(subscription) {
             link.attached.store(true, Ordering::Release);
         }
-        Attached { board: self.clone(), subscription: Arc::clone(subscription) }
+        AttachGuard { board: self.clone(), subscription: Arc::clone(subscription) }
     }
 
-    /// The Writer has told a subscription its streams, for the `number`-th time.
-    pub(crate) fn told(&self, subscription: &str, number: u64) {
+    /// Records that a subscription received its assignment with this sequence number.
+    pub(crate) fn assignment_received(&self, subscription: &str, number: u64) {
         if let Some(link) = self.0.links.get(subscription) {
-            link.told.store(number, Ordering::Release);
+            link.received.store(number, Ordering::Release);
         }
     }
 
-    /// What was told is done: all of its streams are on the board.
-    pub(crate) fn agreed(&self, subscription: &str, number: u64) {
+    /// Records that the assignment was applied, so all its streams are on the board.
+    pub(crate) fn assignment_applied(&self, subscription: &str, number: u64) {
         if let Some(link) = self.0.links.get(subscription) {
-            link.agreed.store(number, Ordering::Release);
+            link.applied.store(number, Ordering::Release);
         }
     }
 
-    /// The application of a stream has accepted all that there was.
-    pub(crate) fn caught_up(&self, place: &Place) {
-        let mut caught_up = self.0.caught_up.lock().unwrap_or_else(PoisonError::into_inner);
-        if !caught_up.contains(place) {
-            caught_up.insert(place.clone());
+    /// Records that a stream has caught up.
+    pub(crate) fn mark_caught_up(&self, key: &StreamKey) {
+        let mut caught_up = self.0.caught_up.lock();
+        if !caught_up.contains(key) {
+            caught_up.insert(key.clone());
         }
     }
 
-    /// Removes the streams of a subscription that it does not have any more.
+    /// Removes the streams that are no longer part of a subscription.
     pub(crate) fn retain(&self, subscription: &str, has_stream: impl Fn(&StreamName) -> bool) {
-        let mut statuses = self.statuses();
+        let mut statuses = self.0.statuses.lock();
         let before = statuses.len();
-        statuses
-            .retain(|place, _| &*place.subscription != subscription || has_stream(&place.stream));
+        statuses.retain(|key, _| &*key.subscription != subscription || has_stream(&key.stream));
         if statuses.len() < before {
             self.0.version.send_modify(|version| *version += 1);
         }
     }
 
-    /// What readiness is decided from.
+    /// Returns the attachment state of each subscription, for the readiness check.
     pub(crate) fn links(&self) -> Vec<LinkStatus> {
         let links = self.0.links.values().map(|link| {
             let attached = link.attached.load(Ordering::Acquire);
-            let agreed = link.agreed.load(Ordering::Acquire);
+            let applied = link.applied.load(Ordering::Acquire);
             LinkStatus {
                 lost_for: link.last.lost_for(attached),
-                knows_streams: attached && agreed == link.told.load(Ordering::Acquire),
+                knows_streams: attached && applied == link.received.load(Ordering::Acquire),
             }
         });
         links.collect()
     }
 
-    /// How many streams there are, and how many of them have never caught up. One that another
-    /// pusher pushes is as good as caught up: a pod that stands by is what it shall be.
+    /// Returns the number of streams, and the number that have never caught up. A stream on standby
+    /// counts as caught up, because standing by is a healthy state.
     pub(crate) fn behind(&self) -> (usize, usize) {
-        let statuses = self.statuses();
-        let caught_up = self.0.caught_up.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_behind = |(place, status): &(&Place, &Status)| {
-            status.state != PushState::Standby && !caught_up.contains(*place)
+        let statuses = self.0.statuses.lock();
+        let caught_up = self.0.caught_up.lock();
+        let is_behind = |(key, status): &(&StreamKey, &Status)| {
+            status.state != PushState::Standby && !caught_up.contains(*key)
         };
         let behind = statuses.iter().filter(is_behind).count();
         (statuses.len(), behind)
     }
 
-    /// A subscription has heard which streams it has, and all are on the board. Only its first time
-    /// counts.
-    pub(crate) fn assigned(&self, subscription: &str) {
+    /// Records that a subscription has applied an assignment. Only the first call has an effect.
+    pub(crate) fn mark_assigned(&self, subscription: &str) {
         let link = self.0.links.get(subscription);
         if link.is_none_or(|link| link.was_assigned.swap(true, Ordering::AcqRel)) {
             return;
         }
-        self.0.unassigned.send_modify(|unassigned| *unassigned = unassigned.saturating_sub(1));
         self.0.version.send_modify(|version| *version += 1);
     }
 
-    /// A stream that is not on the board now is none of this pusher's.
+    /// Returns whether all subscriptions have an assignment, so that a stream that is missing from
+    /// the board is not pushed by this pusher.
     pub(crate) fn is_complete(&self) -> bool {
-        *self.0.unassigned.borrow() == 0
+        self.0.links.values().all(|link| link.was_assigned.load(Ordering::Acquire))
     }
 
     pub(crate) fn is_attached(&self) -> bool {
@@ -263,51 +250,51 @@ impl Board {
     }
 }
 
-/// One subscription and the Writer.
+/// The attachment state of one subscription.
 #[derive(Debug, Default)]
 struct Link {
     attached: AtomicBool,
     last: LastTrue,
-    /// Which assignment was told last, and which one is done.
-    told: AtomicU64,
-    agreed: AtomicU64,
+    /// The sequence numbers of the last received and the last applied assignment.
+    received: AtomicU64,
+    applied: AtomicU64,
     was_assigned: AtomicBool,
 }
 
-/// How one subscription stands.
+/// A snapshot of a subscription's attachment state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LinkStatus {
-    /// For how long it is not attached; zero while it is, `None` if it never was.
+    /// The time since the attachment was lost: zero while attached, `None` if it never was.
     pub(crate) lost_for: Option<Duration>,
-    /// It is attached, and all of its streams are on the board.
+    /// Whether the subscription is attached and all its streams are on the board.
     pub(crate) knows_streams: bool,
 }
 
-/// See [`Board::attach`].
-pub(crate) struct Attached {
+/// The guard returned by [`Board::attach`].
+pub(crate) struct AttachGuard {
     board: Board,
     subscription: Arc<str>,
 }
 
-impl Drop for Attached {
+impl Drop for AttachGuard {
     fn drop(&mut self) {
         if let Some(link) = self.board.0.links.get(&self.subscription) {
-            // The loss is counted from now on.
+            // Start measuring the loss from now.
             link.last.lost_for(true);
             link.attached.store(false, Ordering::Release);
         }
     }
 }
 
-fn report(place: &Place, status: &Status) -> pb::StreamReport {
+fn report(key: &StreamKey, status: &Status) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
     pb::StreamReport {
-        stream: place.stream.to_string(),
+        stream: key.stream.to_string(),
         accepted: status.accepted.map(pb::Position::from),
         state: status.state.into(),
         message: status.message.clone(),
         push_records: retrying.map_or(0, |_| status.push_records),
-        retrying_ms: retrying.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
+        retrying_ms: retrying.map_or(0, millis),
     }
 }
 
@@ -316,10 +303,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_report_says_for_how_long_a_stream_is_retrying() {
+    async fn report_includes_the_retry_duration() {
         let subscription: Arc<str> = "s".into();
         let board = Board::new([Arc::clone(&subscription)]);
-        let place = Place { subscription, stream: "a".parse().unwrap() };
+        let key = StreamKey { subscription, stream: "a".parse().unwrap() };
         let mut retrying = Vec::new();
         for (state, push_records) in [
             (PushState::Pushing, 8),
@@ -328,7 +315,7 @@ mod tests {
             (PushState::Waiting, 4),
             (PushState::Retrying, 1),
         ] {
-            board.update(&place, |status| {
+            board.update(&key, |status| {
                 (status.state, status.push_records) = (state, push_records);
             });
             tokio::time::advance(Duration::from_secs(3)).await;
@@ -339,9 +326,13 @@ mod tests {
     }
 
     #[test]
-    fn a_later_error_stands_after_the_one_that_names_the_records() {
+    fn later_error_is_appended_to_the_push_error() {
         let error = "record at offset 7: connection reset".to_owned();
-        let failed = FailedPush { first: Offset::new(7), reason: "absent", error };
+        let failed = FailedPush {
+            first: Offset::new(7),
+            reason: "record at offset 7: connection reset",
+            error,
+        };
         let both = "record at offset 7: connection reset; since then: connection refused";
         assert_eq!(failed.followed_by("connection refused"), both);
         for same in ["connection reset", &failed.error] {

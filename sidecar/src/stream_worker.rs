@@ -1,55 +1,57 @@
-//! One stream of one subscription: ask, read, push, decide, repeat.
-
-mod reading;
-mod standby;
+//! [`StreamWorker`]: the loop that reads one stream of one subscription and pushes it to the
+//! application.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pyramid_client::{connection, read};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
-use pyramid_protocol::{Offset, Position};
+use pyramid_protocol::{Backoff, Entropy, Offset, Position};
 use pyramid_telemetry::metrics::Label;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, Application};
-use crate::backoff::Waits;
 use crate::config::Timing;
 use crate::drain::Drain;
-use crate::in_flight::InFlight;
+use crate::health::has_caught_up;
+use crate::lease;
 use crate::lease::{self, Lease};
-use crate::metrics::{PushFailure, Said};
-use crate::negotiation::{Halt, Pushed, Step};
-use crate::push_size::PushSize;
-use crate::source::{Load, Reading, Source};
-use crate::status::{Board, FailedPush, Place};
+use crate::metrics::{PushFailure, PushOutcome};
+use crate::negotiation::{
+    Halt, Pushed, Step, Stream, Verdict, check_against_leader, classify_refused_read,
+};
+use crate::push_size::{InFlight, PushSize};
+use crate::source::{PushContent, ReadContext, Source};
+use crate::status::{Board, FailedPush, StreamKey};
 
-/// After so many failures in a row what was read ahead is given up, for the sake of other streams;
-/// it is read again when the application is back.
+/// The number of consecutive failures after which the read-ahead buffer is released for other
+/// streams. It is refilled when the application recovers.
 const FAILURES_WITH_READ_AHEAD_MAX: u32 = 3;
-/// So is what was read ahead before a longer wait than this.
+/// The read-ahead buffer is also released before a backoff that is longer than this.
 const WAIT_WITH_READ_AHEAD_MAX: Duration = Duration::from_secs(1);
 
-/// What an assignment says of a stream.
+/// The settings of a stream, from its assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Settings {
-    /// Which stream has the name now. A change only makes the worker look again.
+    /// The id of the stream that currently has the name. A change only wakes the worker.
     pub(crate) stream_id: u64,
     pub(crate) start_from: StartFrom,
     pub(crate) paused: bool,
     pub(crate) push_timeout: Duration,
 }
 
-/// What the workers of a subscription share.
+/// The state that the workers of a subscription share.
 #[derive(Clone, Debug)]
 pub(crate) struct Shared {
-    pub(crate) reading: Reading,
+    pub(crate) read_context: ReadContext,
     pub(crate) board: Board,
-    /// Pushes to one application that may be on their way at once.
-    pub(crate) turns: Arc<Semaphore>,
+    /// Limits the concurrent pushes to one application.
+    pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) in_flight: InFlight,
     pub(crate) timing: Timing,
     pub(crate) drain: Drain,
@@ -58,21 +60,21 @@ pub(crate) struct Shared {
 /// Pushes one stream.
 pub(crate) struct StreamWorker {
     shared: Shared,
-    place: Place,
+    key: StreamKey,
     application: Application,
     settings: watch::Receiver<Settings>,
     lease: watch::Receiver<Lease>,
-    losses: watch::Receiver<u64>,
+    disconnects: watch::Receiver<u64>,
     stop: CancellationToken,
 
-    /// What the application reported last; `None`: it is asked with a first push.
+    /// The position that the application last reported. If `None`, a first push queries it.
     stored: Option<Position>,
-    /// The application is asked where it is before anything else is pushed.
-    must_ask: bool,
-    /// The stream stands still.
+    /// Whether the application's position must be checked before more records are pushed.
+    needs_check: bool,
+    /// The reason why the stream is halted, if it is.
     halt: Option<Halt>,
     source: Option<Source>,
-    waits: Waits,
+    delays: RetryDelays,
     size: PushSize,
     /// The last push with records that failed, until the application accepts records.
     failed_push: Option<FailedPush>,
@@ -82,111 +84,112 @@ pub(crate) struct StreamWorker {
 /// The worker was stopped.
 struct Stopped;
 
-/// What became of a push.
-enum Pushing {
-    /// The application is at this place now.
+/// The result of one push attempt.
+enum PushResult {
+    /// The application is now at this position.
     At(Position),
-    /// Nothing was achieved; the state says why. To be repeated, perhaps differently.
+    /// The push made no progress and will be retried, possibly with fewer records.
     Failed,
 }
 
 impl StreamWorker {
     pub(crate) fn new(
         shared: Shared,
-        place: Place,
+        key: StreamKey,
         application: Application,
         settings: watch::Receiver<Settings>,
         lease: watch::Receiver<Lease>,
         stop: CancellationToken,
     ) -> Self {
         Self {
-            losses: application.losses(),
+            disconnects: application.disconnects(),
             shared,
-            place,
+            key,
             application,
             settings,
             lease,
             stop,
             stored: None,
-            must_ask: true,
+            needs_check: true,
             halt: None,
             source: None,
-            waits: Waits::new(),
+            delays: RetryDelays::new(),
             size: PushSize::new(),
             failed_push: None,
             last_push: Instant::now(),
         }
     }
 
-    /// Pushes until it is stopped. A push that is on its way then is still waited for.
+    /// Pushes until the worker is stopped, and then waits for any push in flight.
     pub(crate) async fn run(mut self) {
-        while !self.stop.is_cancelled() && self.turn().await.is_ok() {}
+        while !self.stop.is_cancelled() && self.step().await.is_ok() {}
     }
 
-    /// One thing after the other.
-    async fn turn(&mut self) -> Result<(), Stopped> {
+    /// Performs the next action for the current state.
+    async fn step(&mut self) -> Result<(), Stopped> {
         if self.settings.borrow_and_update().paused {
             self.source = None;
-            self.must_ask = true;
+            self.needs_check = true;
             self.forget_failures();
-            self.say(PushState::Paused, String::new());
+            self.set_state(PushState::Paused, String::new());
             return self.pause(None).await;
         }
         if !self.has_lease() {
             return self.stand_by().await;
         }
         self.handle_lost_connection();
-        // Also while reading fails: a lost database must show on any stream.
-        if self.halt.is_none() && self.last_push.elapsed() >= self.shared.timing.idle_ask {
-            self.must_ask = true;
+        // Check the position even while reads fail, so that a lost database is always detected.
+        if self.halt.is_none() && self.last_push.elapsed() >= self.shared.timing.idle_check {
+            self.needs_check = true;
         }
         match self.stored {
             None => self.first_push().await,
-            Some(stored) if self.must_ask => self.ask(stored).await,
-            Some(_) if self.halt.is_some() => self.stand_still().await,
+            Some(stored) if self.needs_check => self.check_position(stored).await,
+            Some(_) if self.halt.is_some() => self.wait_while_halted().await,
             Some(stored) => self.deliver(stored).await,
         }
     }
 
-    /// After the loss of a connection the application may be another process: it is asked where it
-    /// is, and it may accept a record that the old one rejected.
+    /// After a disconnect, the application may be a new process. Its position is checked again, and
+    /// it may accept a record that the old process rejected.
     fn handle_lost_connection(&mut self) {
-        if self.losses.has_changed().unwrap_or(false) {
-            self.losses.mark_unchanged();
-            self.must_ask = true;
+        if self.disconnects.has_changed().unwrap_or(false) {
+            self.disconnects.mark_unchanged();
+            self.needs_check = true;
             self.halt.take_if(|halt| matches!(halt, Halt::Rejected { .. }));
         }
     }
 
     fn forget_failures(&mut self) {
-        (self.waits, self.size, self.failed_push) = (Waits::new(), PushSize::new(), None);
+        (self.delays, self.size, self.failed_push) = (RetryDelays::new(), PushSize::new(), None);
     }
 
-    /// Asks an application whose position is not known, and tells it where to begin if it has none.
+    /// Queries the application's position, and proposes a start position in case it has none.
     async fn first_push(&mut self) -> Result<(), Stopped> {
-        self.say_if_not_failing(PushState::Asking);
-        let Some(stream) = self.leaders_stream().await? else { return Ok(()) };
-        self.heard_of(stream.next_offset);
+        self.set_state_unless_failing(PushState::Asking);
+        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+        self.set_stream_next(stream.next_offset);
         let start_from = self.settings.borrow().start_from;
         let next = crate::negotiation::first_position(start_from, stream);
-        let load = Load { batches: Vec::new(), records: 0, next };
+        let load = PushContent { batches: Vec::new(), records: 0, next };
         self.push(None, load).await.map(drop)
     }
 
-    /// Asks whether the application is still where it was.
-    async fn ask(&mut self, stored: Position) -> Result<(), Stopped> {
+    /// Sends an empty push to check that the application is still at `stored`.
+    async fn check_position(&mut self, stored: Position) -> Result<(), Stopped> {
         if self.halt.is_none() {
-            self.say_if_not_failing(PushState::Asking);
+            self.set_state_unless_failing(PushState::Asking);
         }
-        // A new epoch enters with a question too, once a read has confirmed it for this place.
+        // A position check can also introduce a new epoch, once a read has confirmed it at this
+        // offset.
         let confirmed = self.source.as_ref().map(Source::position).filter(|position| {
             (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
         });
         let next = confirmed.unwrap_or(stored);
-        let load = Load { batches: Vec::new(), records: 0, next };
-        if let Pushing::At(position) = self.push(Some(stored), load).await? {
+        let load = PushContent { batches: Vec::new(), records: 0, next };
+        if let PushResult::At(position) = self.push(Some(stored), load).await? {
             if position == stored {
-                self.say_halted();
+                self.report_halt();
             } else {
                 self.halt = None;
             }
@@ -194,11 +197,11 @@ impl StreamWorker {
         Ok(())
     }
 
-    /// Reads and pushes what comes next; comes back after each push and whenever something else
-    /// has to be looked at.
+    /// Reads and pushes the next records. Returns after each push, and whenever another event needs
+    /// attention.
     async fn deliver(&mut self, stored: Position) -> Result<(), Stopped> {
         if self.source.is_none() {
-            self.source = Some(Source::open(&self.shared.reading, &self.place.stream, stored));
+            self.source = Some(Source::open(&self.shared.read_context, &self.key.stream, stored));
         }
         let Some(source) = &mut self.source else { return Ok(()) };
         if let Some(error) = source.end().cloned() {
@@ -207,77 +210,81 @@ impl StreamWorker {
         if source.is_empty() {
             return self.wait_for_records().await;
         }
-        source.fill_at_once();
+        source.fill_available();
         let bytes_max = self.shared.in_flight.push_bytes_max();
         match source.load(bytes_max, self.size.records_max(stored.offset)) {
             Ok(load) => self.push(Some(stored), load).await.map(drop),
             Err(error) => {
                 self.source = None;
-                self.failed(error.to_string()).await.map(drop)
+                self.back_off(error.to_string()).await.map(drop)
             }
         }
     }
 
-    /// Until it is time to ask whether the application has moved.
-    async fn stand_still(&mut self) -> Result<(), Stopped> {
-        let ask_at = Instant::now() + self.shared.timing.halt_ask;
+    /// Waits until the next position check of a halted stream is due.
+    async fn wait_while_halted(&mut self) -> Result<(), Stopped> {
+        let check_at = Instant::now() + self.shared.timing.halt_check;
         tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(Stopped),
-            changed = self.losses.changed() => if changed.is_ok() {
-                // The next turn knows what it means.
-                self.losses.mark_changed();
+            changed = self.disconnects.changed() => if changed.is_ok() {
+                // Leave the change for the next step to handle.
+                self.disconnects.mark_changed();
             },
             changed = self.settings.changed() => changed.map_err(|_gone| Stopped)?,
             () = lease::lost(&mut self.lease) => {}
-            () = sleep_until(ask_at) => {}
+            () = sleep_until(check_at) => {}
         }
-        self.must_ask = true;
+        self.needs_check = true;
         Ok(())
     }
 
     async fn wait_for_records(&mut self) -> Result<(), Stopped> {
         let Some(source) = &self.source else { return Ok(()) };
         let interrupted = source.interrupted().map(str::to_owned);
-        // Before the Writer has answered, the source knows no more than its own place.
+        // Until the Writer has responded, the source only knows its own position.
         if let Some(end) = source.end_of_stream() {
-            self.heard_of(end.end);
+            self.set_stream_next(end.end);
         }
         self.note_catching_up();
         match interrupted {
-            None => self.show_progress(PushState::Waiting),
-            Some(message) => self.say_retrying(&format!("read again: {message}")),
+            None => self.report_progress(PushState::Waiting),
+            Some(message) => self.report_retrying(&format!("retrying read: {message}")),
         }
         let Some(source) = &mut self.source else { return Ok(()) };
-        let ask_at = self.last_push + self.shared.timing.idle_ask;
+        let check_at = self.last_push + self.shared.timing.idle_check;
         tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(Stopped),
             () = source.fill() => {}
-            changed = self.losses.changed() => self.must_ask |= changed.is_ok(),
+            changed = self.disconnects.changed() => self.needs_check |= changed.is_ok(),
             changed = self.settings.changed() => changed.map_err(|_gone| Stopped)?,
             () = lease::lost(&mut self.lease) => {}
-            () = sleep_until(ask_at) => self.must_ask = true,
+            () = sleep_until(check_at) => self.needs_check = true,
         }
         Ok(())
     }
 
-    /// Pushes once, reads ahead meanwhile, and takes the answer.
-    async fn push(&mut self, base: Option<Position>, load: Load) -> Result<Pushing, Stopped> {
-        let turns = Arc::clone(&self.shared.turns);
-        let mut turn = tokio::select! {
+    /// Sends one push, reads ahead while waiting, and handles the response.
+    async fn push(
+        &mut self,
+        base: Option<Position>,
+        load: PushContent,
+    ) -> Result<PushResult, Stopped> {
+        let push_slots = Arc::clone(&self.shared.push_slots);
+        let mut slot = tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(Stopped),
-            turn = turns.acquire() => Some(turn),
+            slot = push_slots.acquire() => Some(slot),
         };
         if !self.has_lease() {
-            // It was lost while others had their turn; the next one stands by.
-            return Ok(Pushing::Failed);
+            // The lease was lost while waiting for a slot. The next step goes on standby.
+            return Ok(PushResult::Failed);
         }
         if load.records > 0 {
-            self.show_progress(PushState::Pushing);
+            self.report_progress(PushState::Pushing);
             let known = self.source.as_ref().map_or(load.next.offset, Source::stream_next);
-            self.shared.board.update(&self.place, |status| {
+            self.shared.board.update(&self.key, |status| {
                 status.push_records = load.records;
                 status.stream_next = status.stream_next.max(known);
             });
@@ -288,8 +295,8 @@ impl StreamWorker {
         let request = self.request(base, load);
         let push_timeout = self.settings.borrow().push_timeout;
         let deadline = self.size.timeout(pushed.records, push_timeout);
-        let began = Instant::now();
-        // The connection may have been lost while this push waited for its turn.
+        let started_at = Instant::now();
+        // The connection may have been lost while this push waited for a slot.
         self.handle_lost_connection();
         let answer = {
             let answer = self.application.push(request, deadline);
@@ -300,27 +307,30 @@ impl StreamWorker {
                     biased;
                     answer = &mut answer => break Some(answer),
                     () = self.stop.cancelled() => {
-                        let wait = self.shared.drain.last_answer_timeout();
+                        let wait = self.shared.drain.final_push_timeout();
                         break timeout(wait, &mut answer).await.ok();
                     }
-                    // A single record may get more time, but other streams do not wait for it.
-                    () = sleep_until(began + push_timeout), if turn.is_some() => turn = None,
+                    // A single record may get extra time, but it must not hold a slot for that
+                    // long.
+                    () = sleep_until(started_at + push_timeout), if slot.is_some() => slot = None,
                     () = fill(source) => {}
                 }
             }
         };
-        drop(turn);
+        drop(slot);
         self.last_push = Instant::now();
         let Some(answer) = answer else { return Err(Stopped) };
-        self.shared.reading.metrics.pushed(pushed.records, bytes);
+        self.shared.read_context.metrics.pushed(pushed.records, bytes);
         match answer {
-            Ok(response) => self.answered(&pushed, began.elapsed(), response.answer).await,
+            Ok(response) => {
+                self.handle_response(&pushed, started_at.elapsed(), response.answer).await
+            }
             Err(error) => {
                 let reason = PushFailure::from(&error);
-                self.shared.reading.metrics.push_failures.inc(reason);
-                let is_timeout = matches!(error, application::Error::Slow { .. });
+                self.shared.read_context.metrics.push_failures.inc(reason);
+                let is_timeout = matches!(error, application::Error::Timeout { .. });
                 if is_timeout {
-                    // It may take long; others can use the memory meanwhile.
+                    // Retries may take a long time, so release the memory for other streams.
                     self.source = None;
                 }
                 self.size.failed(pushed.records, is_timeout);
@@ -329,87 +339,88 @@ impl StreamWorker {
         }
     }
 
-    fn request(&self, base: Option<Position>, load: Load) -> pb::PushRequest {
+    fn request(&self, base: Option<Position>, load: PushContent) -> pb::PushRequest {
         let known = self.source.as_ref().map_or(Offset::START, Source::stream_next);
         pb::PushRequest {
-            subscription: self.place.subscription.to_string(),
-            stream: self.place.stream.to_string(),
+            subscription: self.key.subscription.to_string(),
+            stream: self.key.stream.to_string(),
             base: base.map(pb::Position::from),
             batches: load.batches,
             next: Some(load.next.into()),
-            stream_next_offset: known.max(self.heard()).max(load.next.offset).get(),
+            stream_next_offset: known.max(self.known_stream_next()).max(load.next.offset).get(),
         }
     }
 
-    /// Does what the answer to a push means, which came after `took`.
-    async fn answered(
+    /// Acts on the response to a push, which arrived after `took`.
+    async fn handle_response(
         &mut self,
         pushed: &Pushed,
         took: Duration,
         answer: Option<Answer>,
-    ) -> Result<Pushing, Stopped> {
-        let step = match self.shared.reading.metrics.answered(pushed, took, answer) {
+    ) -> Result<PushResult, Stopped> {
+        let step = match self.shared.read_context.metrics.record_response(pushed, took, answer) {
             Ok(step) => step,
-            Err(nonsense) => {
-                tracing::error!(stream = %self.place.stream, subscription = &*self.place.subscription, "{nonsense}");
+            Err(violation) => {
+                tracing::error!(stream = %self.key.stream, subscription = &*self.key.subscription, "{violation}");
                 self.size.failed(pushed.records, false);
                 return self
-                    .push_failed(pushed, Said::Nonsense.text(), &nonsense.to_string())
+                    .push_failed(pushed, PushOutcome::Invalid.text(), &violation.to_string())
                     .await;
             }
         };
-        self.must_ask = false;
+        self.needs_check = false;
         match step {
             Step::Accepted(position) => {
                 self.accepted(pushed, took, position);
-                Ok(Pushing::At(position))
+                Ok(PushResult::At(position))
             }
             Step::Resume(position) => {
                 tracing::info!(
-                    stream = %self.place.stream, subscription = &*self.place.subscription,
-                    "the application is at {position}"
+                    stream = %self.key.stream, subscription = &*self.key.subscription,
+                    "resuming at the application's position {position}"
                 );
                 self.halt = None;
                 self.failed_push = None;
-                self.go_on_at(position);
-                let wait = self.waits.resumed(self.shared.reading.client.entropy());
+                self.resume_at(position);
+                let wait = self.delays.resumed(self.shared.read_context.client.entropy());
                 self.pause(Some(wait)).await?;
-                Ok(Pushing::At(position))
+                Ok(PushResult::At(position))
             }
-            Step::BeginAgain => {
+            Step::StartOver => {
                 tracing::warn!(
-                    stream = %self.place.stream, subscription = &*self.place.subscription,
-                    "the application has lost its position and begins again"
+                    stream = %self.key.stream, subscription = &*self.key.subscription,
+                    "the application has lost its position; starting over"
                 );
                 self.halt = None;
                 self.failed_push = None;
                 self.stored = None;
                 self.source = None;
-                self.shared.board.update(&self.place, |status| status.accepted = None);
-                let wait = self.waits.resumed(self.shared.reading.client.entropy());
+                self.shared.board.update(&self.key, |status| status.accepted = None);
+                let wait = self.delays.resumed(self.shared.read_context.client.entropy());
                 self.pause(Some(wait)).await?;
-                Ok(Pushing::Failed)
+                Ok(PushResult::Failed)
             }
             Step::AcceptedNothing => {
-                let message = "the application accepted none of the records; it answers NotReady if it \
-                               cannot take them now";
+                let message = "the application accepted none of the records; it should return NotReady if \
+                 it cannot process them now";
                 self.size.failed(pushed.records, false);
-                self.push_failed(pushed, Said::Nonsense.text(), message).await
+                self.push_failed(pushed, PushOutcome::Invalid.text(), message).await
             }
             Step::Wait(advised) => {
-                // This says nothing about the records: the next push has as many.
+                // `NotReady` is unrelated to the records, so the push size stays the same.
                 let message = "the application is not ready";
-                let error = self.remember_failure(pushed, Said::NotReady.text(), message);
-                let wait = self.waits.not_ready(advised, self.shared.reading.client.entropy());
+                let error = self.remember_failure(pushed, PushOutcome::NotReady.text(), message);
+                let wait =
+                    self.delays.not_ready(advised, self.shared.read_context.client.entropy());
                 self.retry_after(wait, error).await
             }
             Step::PushBefore(rejected) => {
                 self.size.rejected(pushed.records, rejected);
-                Ok(Pushing::Failed)
+                Ok(PushResult::Failed)
             }
             Step::Halt(halt) => {
                 self.halt(halt);
-                Ok(Pushing::Failed)
+                Ok(PushResult::Failed)
             }
         }
     }
@@ -421,14 +432,14 @@ impl StreamWorker {
             self.size.accepted(records, took, self.settings.borrow().push_timeout);
             self.failed_push = None;
         }
-        // The answer to a question says nothing about the records of a push that failed.
+        // A successful position check does not mean that the failed records would succeed.
         if self.failed_push.is_none() {
-            self.waits.worked();
+            self.delays.reset();
         }
-        self.go_on_at(position);
+        self.resume_at(position);
     }
 
-    fn go_on_at(&mut self, position: Position) {
+    fn resume_at(&mut self, position: Position) {
         self.stored = Some(position);
         let kept = match &mut self.source {
             Some(source) => source.advance(position),
@@ -438,11 +449,11 @@ impl StreamWorker {
             Ok(true) => self.note_catching_up(),
             Ok(false) => self.source = None,
             Err(error) => {
-                tracing::error!(stream = %self.place.stream, "read ahead again: {error}");
+                tracing::error!(stream = %self.key.stream, "discarding the read-ahead buffer: {error}");
                 self.source = None;
             }
         }
-        self.shared.board.update(&self.place, |status| {
+        self.shared.board.update(&self.key, |status| {
             status.accepted = Some(position);
             status.stream_next = status.stream_next.max(position.offset);
         });
@@ -451,36 +462,36 @@ impl StreamWorker {
     fn halt(&mut self, halt: Halt) {
         self.failed_push = None;
         let (state, message) = (halt.state(), halt.to_string());
-        if self.say(state, message.clone()) {
+        if self.set_state(state, message.clone()) {
             tracing::error!(
-                stream = %self.place.stream, subscription = &*self.place.subscription,
-                "the stream is halted: {message}"
+                stream = %self.key.stream, subscription = &*self.key.subscription,
+                "stream halted: {message}"
             );
         }
         self.halt = Some(halt);
         self.source = None;
     }
 
-    /// Shows the halt again after a question that found nothing new.
-    fn say_halted(&mut self) {
+    /// Reports the halt again after a position check found no change.
+    fn report_halt(&mut self) {
         if let Some(halt) = &self.halt {
             let (state, message) = (halt.state(), halt.to_string());
-            self.say(state, message);
+            self.set_state(state, message);
         }
     }
 
-    /// Waits before a push that failed is repeated, perhaps with fewer records.
+    /// Records a failed push and backs off before the retry.
     async fn push_failed(
         &mut self,
         pushed: &Pushed,
         reason: &'static str,
         error: &str,
-    ) -> Result<Pushing, Stopped> {
+    ) -> Result<PushResult, Stopped> {
         let error = self.remember_failure(pushed, reason, error);
-        self.failed(error).await
+        self.back_off(error).await
     }
 
-    /// Remembers a push with records that failed. Returns the error with their offsets.
+    /// Remembers a failed push if it had records. Returns the error, prefixed with their offsets.
     fn remember_failure(&mut self, pushed: &Pushed, reason: &'static str, error: &str) -> String {
         let error = pushed.describe(error);
         if pushed.records > 0 {
@@ -490,25 +501,30 @@ impl StreamWorker {
         error
     }
 
-    async fn failed(&mut self, message: String) -> Result<Pushing, Stopped> {
-        let wait = self.waits.failed(self.shared.reading.client.entropy());
+    async fn back_off(&mut self, message: String) -> Result<PushResult, Stopped> {
+        let wait = self.delays.failed(self.shared.read_context.client.entropy());
         self.retry_after(wait, message).await
     }
 
-    async fn retry_after(&mut self, wait: Duration, message: String) -> Result<Pushing, Stopped> {
-        // A halt stays in sight: the application being away is the smaller trouble.
+    async fn retry_after(
+        &mut self,
+        wait: Duration,
+        message: String,
+    ) -> Result<PushResult, Stopped> {
+        // Keep reporting a halt, because it matters more than an unreachable application.
         if self.halt.is_none() {
-            self.say_retrying(&message);
+            self.report_retrying(&message);
         }
-        if self.waits.failures() > FAILURES_WITH_READ_AHEAD_MAX || wait > WAIT_WITH_READ_AHEAD_MAX {
+        if self.delays.failures() > FAILURES_WITH_READ_AHEAD_MAX || wait > WAIT_WITH_READ_AHEAD_MAX
+        {
             self.source = None;
         }
-        // The answer may be on its way to nobody; the next push finds out.
+        // The application may still apply the abandoned push. The next push detects that.
         self.pause(Some(wait)).await?;
-        Ok(Pushing::Failed)
+        Ok(PushResult::Failed)
     }
 
-    /// Waits, or until settings change.
+    /// Waits for `wait`, or indefinitely if it is `None`. A settings change ends the wait early.
     async fn pause(&mut self, wait: Option<Duration>) -> Result<(), Stopped> {
         if wait == Some(Duration::ZERO) {
             return Ok(());
@@ -523,57 +539,247 @@ impl StreamWorker {
         }
     }
 
-    /// Shows what the stream is doing. Tells whether that is something else than before.
-    fn say(&self, state: PushState, message: String) -> bool {
-        self.shared.board.update(&self.place, |status| {
+    /// Publishes the stream's state on the board. Returns whether it changed.
+    fn set_state(&self, state: PushState, message: String) -> bool {
+        self.shared.board.update(&self.key, |status| {
             status.state = state;
             status.message = message;
             status.failed_push.clone_from(&self.failed_push);
         })
     }
 
-    fn say_retrying(&self, error: &str) {
+    fn report_retrying(&self, error: &str) {
         let message = match &self.failed_push {
             Some(failed) => failed.followed_by(error),
             None => error.to_owned(),
         };
-        if self.say(PushState::Retrying, message.clone()) {
+        if self.set_state(PushState::Retrying, message.clone()) {
             tracing::warn!(
-                stream = %self.place.stream, subscription = &*self.place.subscription, "{message}"
+                stream = %self.key.stream, subscription = &*self.key.subscription, "{message}"
             );
         }
     }
 
-    /// Shows that records are pushed or waited for. After a push that failed, its error is shown
-    /// until records are accepted.
-    fn show_progress(&self, state: PushState) {
+    /// Publishes `state`, unless a push has failed. Its error is then reported until the
+    /// application accepts records.
+    fn report_progress(&self, state: PushState) {
         let (state, message) = match &self.failed_push {
             Some(failed) => (PushState::Retrying, failed.error.clone()),
             None => (state, String::new()),
         };
-        self.say(state, message);
+        self.set_state(state, message);
     }
 
-    fn say_if_not_failing(&self, state: PushState) {
-        if self.waits.failures() == 0 {
-            self.say(state, String::new());
+    fn set_state_unless_failing(&self, state: PushState) {
+        if self.delays.failures() == 0 {
+            self.set_state(state, String::new());
         }
     }
 
-    fn heard_of(&self, stream_next: Offset) {
-        self.shared.board.update(&self.place, |status| status.stream_next = stream_next);
+    fn set_stream_next(&self, stream_next: Offset) {
+        self.shared.board.update(&self.key, |status| status.stream_next = stream_next);
     }
 
-    fn heard(&self) -> Offset {
-        let statuses = self.shared.board.of_stream(self.place.stream.as_str());
+    fn known_stream_next(&self) -> Offset {
+        let statuses = self.shared.board.statuses_of(self.key.stream.as_str());
         statuses.iter().map(|status| status.stream_next).max().unwrap_or_default()
+    }
+
+    /// Marks the stream as caught up if the application has reached its end.
+    fn note_catching_up(&self) {
+        let Some((stored, source)) = self.stored.zip(self.source.as_ref()) else { return };
+        if has_caught_up(stored.offset, source.end_of_stream(), Instant::now()) {
+            self.shared.board.mark_caught_up(&self.key);
+        }
+    }
+
+    /// Handles the error that terminated the source.
+    async fn read_ended(&mut self, stored: Position, error: read::Error) -> Result<(), Stopped> {
+        let was_read = self.source.take().is_some_and(|source| !source.is_empty());
+        if was_read {
+            // The refusal applies to a later position, which the application may never reach in
+            // this epoch. Reading again from the application's own position gives the relevant
+            // result.
+            return Ok(());
+        }
+        let refusal = match error {
+            read::Error::Refused(refusal) => *refusal,
+            read::Error::NoAnswer { last } => return self.back_off(last).await.map(drop),
+        };
+        match classify_refused_read(stored, &refusal) {
+            Verdict::Halt(halt) => {
+                self.halt(halt);
+                Ok(())
+            }
+            Verdict::QueryLeader => {
+                let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+                self.set_stream_next(stream.next_offset);
+                match check_against_leader(stored, stream) {
+                    Some(halt) => {
+                        self.halt(halt);
+                        Ok(())
+                    }
+                    None => self.back_off(refusal.message).await.map(drop),
+                }
+            }
+            Verdict::Retry => self.back_off(refusal.message).await.map(drop),
+        }
+    }
+
+    /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.
+    async fn fetch_from_leader(&mut self) -> Result<Option<Stream>, Stopped> {
+        let request =
+            pb::GetStreamRequest { stream: self.key.stream.to_string(), min_next_offset: None };
+        let client = self.shared.read_context.client.clone();
+        let answer = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => return Err(Stopped),
+            answer = client.get_stream(request) => answer,
+        };
+        let message = match answer.as_ref().map(Stream::try_from) {
+            Ok(Ok(stream)) => return Ok(Some(stream)),
+            Ok(Err(no_id)) => no_id.to_string(),
+            Err(connection::Error::Refused(refusal)) => {
+                format!("the Writer refused: {}", refusal.message)
+            }
+            Err(error) => error.to_string(),
+        };
+        self.back_off(message).await?;
+        Ok(None)
+    }
+
+    fn has_lease(&self) -> bool {
+        self.lease.borrow().is_held()
+    }
+
+    /// Waits for the lease. The known position is discarded, because the active pusher advances it
+    /// if both share a database.
+    async fn stand_by(&mut self) -> Result<(), Stopped> {
+        self.stored = None;
+        self.halt = None;
+        self.source = None;
+        // Keep the push size: the lease may return soon, with the application as slow as before.
+        (self.delays, self.failed_push) = (RetryDelays::new(), None);
+        self.needs_check = true;
+        self.shared.board.update(&self.key, |status| {
+            status.accepted = None;
+            status.state = PushState::Standby;
+            status.message.clear();
+            status.failed_push = None;
+        });
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => Err(Stopped),
+            changed = self.settings.changed() => changed.map_err(|_gone| Stopped),
+            () = lease::gained(&mut self.lease) => Ok(()),
+        }
     }
 }
 
-/// Reads ahead if there is room, else waits for ever.
+/// Reads ahead into `source`. Without a source, the future never completes.
 async fn fill(source: Option<&mut Source>) {
     match source {
         Some(source) => source.fill().await,
         None => std::future::pending().await,
+    }
+}
+
+/// The initial and maximum backoff after a failed push.
+const RETRY_FIRST: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(5);
+/// The maximum delay that an application may request, so that a unit mistake cannot stall a stream
+/// for days.
+const ADVISED_MAX: Duration = Duration::from_secs(60);
+/// The number of consecutive position corrections that are followed without a delay. A restored
+/// database causes one, and a shared database causes a few.
+const IMMEDIATE_RESUMES_MAX: u32 = 3;
+
+/// The retry delays of one stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RetryDelays {
+    failures: Backoff,
+    resumes: u32,
+}
+
+impl RetryDelays {
+    const fn new() -> Self {
+        Self { failures: Backoff::new(RETRY_FIRST, RETRY_MAX), resumes: 0 }
+    }
+
+    /// Returns the delay after a failure.
+    fn failed(&mut self, entropy: &dyn Entropy) -> Duration {
+        self.failures.next_jittered(entropy)
+    }
+
+    /// Returns the delay after `NotReady`: the application's suggestion (capped), or the backoff.
+    fn not_ready(&mut self, advised: Option<Duration>, entropy: &dyn Entropy) -> Duration {
+        let own = self.failures.next_jittered(entropy);
+        advised.map_or(own, |advised| advised.min(ADVISED_MAX))
+    }
+
+    /// Returns the delay after a position correction. The first few corrections have none.
+    fn resumed(&mut self, entropy: &dyn Entropy) -> Duration {
+        self.resumes = self.resumes.saturating_add(1);
+        if self.resumes <= IMMEDIATE_RESUMES_MAX {
+            Duration::ZERO
+        } else {
+            self.failures.next_jittered(entropy)
+        }
+    }
+
+    /// Returns the number of consecutive failures.
+    fn failures(&self) -> u32 {
+        self.failures.failures()
+    }
+
+    /// Resets the delays after accepted records or a successful position check.
+    fn reset(&mut self) {
+        *self = Self::new();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::SeededEntropy;
+
+    use super::*;
+
+    #[test]
+    fn backoff_grows_up_to_a_limit() {
+        let entropy = SeededEntropy::new(3);
+        let mut delays = RetryDelays::new();
+        let first = delays.failed(&entropy);
+        assert!(RETRY_FIRST / 2 <= first && first <= RETRY_FIRST, "{first:?}");
+        for _ in 0..20 {
+            delays.failed(&entropy);
+        }
+        let long = delays.failed(&entropy);
+        assert!(RETRY_MAX / 2 <= long && long <= RETRY_MAX, "{long:?}");
+        delays.reset();
+        assert_eq!(delays, RetryDelays::new());
+    }
+
+    #[test]
+    fn requested_delay_is_capped() {
+        let entropy = SeededEntropy::new(3);
+        let mut delays = RetryDelays::new();
+        for (advised, waited) in [
+            (Duration::from_millis(1), Duration::from_millis(1)),
+            (ADVISED_MAX, ADVISED_MAX),
+            (ADVISED_MAX + Duration::from_millis(1), ADVISED_MAX),
+        ] {
+            assert_eq!(delays.not_ready(Some(advised), &entropy), waited);
+        }
+        assert!(delays.not_ready(None, &entropy) > Duration::ZERO);
+    }
+
+    #[test]
+    fn only_the_first_corrections_have_no_delay() {
+        let entropy = SeededEntropy::new(3);
+        let mut delays = RetryDelays::new();
+        for _ in 0..IMMEDIATE_RESUMES_MAX {
+            assert_eq!(delays.resumed(&entropy), Duration::ZERO);
+        }
+        assert!(delays.resumed(&entropy) > Duration::ZERO);
     }
 }

@@ -1,55 +1,61 @@
-//! [`Subscribed`]: one subscription of this pusher, wherever its Writer is now.
+//! Runs one subscription: follows its route, keeps it attached, and runs a worker for each of its
+//! streams.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pyramid_client::ByteBudget;
+use pyramid_protocol::StreamName;
 use pyramid_protocol::net::Connect;
+use pyramid_protocol::pb::v1::{PushState, StartFrom};
 use tokio::sync::{Semaphore, watch};
+use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::Application;
-use crate::attachment::Attachment;
+use crate::attachment::{Attachment, ReceivedAssignment};
 use crate::config::Timing;
 use crate::drain::Drain;
-use crate::in_flight::InFlight;
+use crate::error::Error;
+use crate::lease::Lease;
 use crate::metrics::Metrics;
-use crate::pusher::Error;
+use crate::push_size::InFlight;
 use crate::routes::{Delivery, Routes};
-use crate::source::Reading;
-use crate::status::Board;
-use crate::stream_worker::Shared;
-use crate::workers::Workers;
+use crate::source::ReadContext;
+use crate::status::{Board, StreamKey};
+use crate::stream_worker::{Settings, Shared, StreamWorker};
 
 /// Keeps one subscription attached and pushes its streams.
-pub(crate) struct Subscribed {
-    /// As the Writer knows it.
+pub(crate) struct SubscriptionTask {
+    /// The subscription's name on the Writer.
     pub(crate) name: Arc<str>,
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
-    /// To the application.
+    /// The transport to the application.
     pub(crate) connect: Arc<dyn Connect>,
     pub(crate) pod: String,
     pub(crate) board: Board,
     pub(crate) metrics: Metrics,
     pub(crate) memory: ByteBudget,
-    pub(crate) turns: Arc<Semaphore>,
+    pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) in_flight: InFlight,
     pub(crate) timing: Timing,
     pub(crate) drain: Drain,
 }
 
-impl Subscribed {
-    /// Runs until pushes end: waits for a route, and begins anew when another one is told.
+impl SubscriptionTask {
+    /// Runs until pushes stop. Waits for a route, and restarts whenever the route changes.
     ///
     /// # Errors
     ///
-    /// [`Error::Application`], [`Error::Task`].
+    /// Returns [`Error::Application`] or [`Error::Task`].
     pub(crate) async fn run(mut self) -> Result<(), Error> {
         let stop = self.drain.pushing().clone();
         while !stop.is_cancelled() {
             let delivery = self.routes.borrow_and_update().delivery(&self.name).cloned();
             if let Some(delivery) = delivery {
                 self.follow(&delivery, &stop).await?;
-            } else if !self.wait_for_a_change(&stop).await {
+            } else if !self.wait_for_route_change(&stop).await {
                 break;
             }
         }
@@ -57,8 +63,8 @@ impl Subscribed {
         Ok(())
     }
 
-    /// Whether there was one.
-    async fn wait_for_a_change(&mut self, stop: &CancellationToken) -> bool {
+    /// Waits for the routes to change. Returns false on shutdown.
+    async fn wait_for_route_change(&mut self, stop: &CancellationToken) -> bool {
         tokio::select! {
             biased;
             () = stop.cancelled() => false,
@@ -66,17 +72,17 @@ impl Subscribed {
         }
     }
 
-    /// Delivers until pushes end or there is another route.
+    /// Delivers until pushes stop or the route changes.
     async fn follow(&mut self, delivery: &Delivery, stop: &CancellationToken) -> Result<(), Error> {
-        let here = stop.child_token();
-        let serving = self.serve(delivery, here.clone())?;
+        let route_stop = stop.child_token();
+        let serving = self.serve(delivery, route_stop.clone())?;
         let Self { name, routes, .. } = self;
         let is_another = |routes: &Arc<Routes>| routes.delivery(name) != Some(delivery);
         let moved = async {
-            // Without anybody who tells, it stays.
+            // If the sender is gone, the route can no longer change.
             if routes.wait_for(is_another).await.is_ok() {
                 tracing::info!(subscription = &**name, "the route has changed");
-                here.cancel();
+                route_stop.cancel();
             }
         };
         tokio::pin!(serving, moved);
@@ -106,14 +112,14 @@ impl Subscribed {
             metrics: self.metrics.clone(),
         };
         let shared = Shared {
-            reading: Reading {
+            read_context: ReadContext {
                 client: upstream.client.clone(),
                 fetcher: upstream.fetcher.clone(),
                 budget: self.memory.clone(),
                 metrics: self.metrics.clone(),
             },
             board: self.board.clone(),
-            turns: Arc::clone(&self.turns),
+            push_slots: Arc::clone(&self.push_slots),
             in_flight: self.in_flight.clone(),
             timing: self.timing,
             drain: self.drain.clone(),
@@ -121,7 +127,7 @@ impl Subscribed {
         let (board, name) = (self.board.clone(), Arc::clone(&self.name));
         let workers = Workers::new(shared, Arc::clone(&self.name), application);
         Ok(async move {
-            // The attachment outlives the pushes: until then nobody else shall get the leases.
+            // Detach only after the pushes have finished, so that the leases are held until then.
             let leave = CancellationToken::new();
             let working = async {
                 let worked = workers.run(assigned, stop).await;
@@ -132,5 +138,150 @@ impl Subscribed {
             board.retain(&name, |_| false);
             worked
         })
+    }
+}
+
+/// The workers of one subscription.
+pub(crate) struct Workers {
+    shared: Shared,
+    subscription: Arc<str>,
+    application: Application,
+    running: BTreeMap<StreamName, Running>,
+    tasks: JoinSet<StreamName>,
+}
+
+struct Running {
+    settings: watch::Sender<Settings>,
+    lease: watch::Sender<Lease>,
+    stop: CancellationToken,
+}
+
+impl Workers {
+    pub(crate) fn new(shared: Shared, subscription: Arc<str>, application: Application) -> Self {
+        Self { shared, subscription, application, running: BTreeMap::new(), tasks: JoinSet::new() }
+    }
+
+    /// Runs one worker per assigned stream, until it is stopped and all workers have exited.
+    pub(crate) async fn run(
+        mut self,
+        mut assigned: watch::Receiver<Option<ReceivedAssignment>>,
+        stop: CancellationToken,
+    ) -> Result<(), Error> {
+        loop {
+            let assignment = assigned.borrow_and_update().clone();
+            if let Some(assigned) = assignment {
+                self.reconcile(&assigned, &stop);
+                self.shared.board.assignment_applied(&self.subscription, assigned.number);
+                self.shared.board.mark_assigned(&self.subscription);
+            }
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                changed = assigned.changed() => if changed.is_err() { break },
+                Some(ended) = self.tasks.join_next() => self.ended(ended)?,
+            }
+        }
+        // The streams stay on the board, so that the final report includes their positions.
+        while let Some(ended) = self.tasks.join_next().await {
+            ended.map_err(Error::Task)?;
+        }
+        Ok(())
+    }
+
+    /// Removes an exited worker. If its stream was reassigned, the next reconciliation restarts it.
+    fn ended(&mut self, ended: Result<StreamName, JoinError>) -> Result<(), Error> {
+        let stream = ended.map_err(Error::Task)?;
+        self.running.remove(&stream);
+        self.shared.board.remove(&self.key(&stream));
+        Ok(())
+    }
+
+    /// Starts, updates and stops workers to match an assignment.
+    fn reconcile(&mut self, assigned: &ReceivedAssignment, stop: &CancellationToken) {
+        let ReceivedAssignment { assignment, received_at, .. } = assigned;
+        let push_timeout = match assignment.ack_timeout_ms {
+            0 => self.shared.timing.push_timeout,
+            ms => Duration::from_millis(ms.into()),
+        };
+        let start_from = match assignment.start_from() {
+            StartFrom::Latest => StartFrom::Latest,
+            StartFrom::Earliest | StartFrom::Unspecified => StartFrom::Earliest,
+        };
+        let mut wanted = BTreeMap::new();
+        for assigned in &assignment.streams {
+            let Ok(stream) = assigned.stream.parse::<StreamName>() else {
+                tracing::error!(
+                    "the Writer assigned a stream with the invalid name {:?}",
+                    assigned.stream
+                );
+                continue;
+            };
+            let settings = assigned.stream_id.map(|stream_id| Settings {
+                stream_id,
+                start_from,
+                paused: assignment.paused,
+                push_timeout,
+            });
+            let lease = Lease::from_assignment(assignment.mode(), assigned, *received_at);
+            wanted.insert(stream, settings.map(|settings| (settings, lease)));
+        }
+        for (stream, running) in &self.running {
+            if !matches!(wanted.get(stream), Some(Some(_))) {
+                running.stop.cancel();
+            }
+        }
+        // A nonexistent stream has no worker that would remove its status on exit.
+        self.shared.board.retain(&self.subscription, |stream| {
+            wanted.contains_key(stream) || self.running.contains_key(stream)
+        });
+        for (stream, wanted) in wanted {
+            match (wanted, self.running.get(&stream)) {
+                (Some((settings, lease)), Some(running)) => {
+                    running
+                        .settings
+                        .send_if_modified(|now| std::mem::replace(now, settings) != settings);
+                    running.lease.send_if_modified(|now| std::mem::replace(now, lease) != lease);
+                }
+                (Some((settings, lease)), None) => self.start(stream, settings, lease, stop),
+                (None, Some(_)) => {}
+                (None, None) => {
+                    self.shared.board.update(&self.key(&stream), |status| {
+                        status.state = PushState::Retrying;
+                        "the stream does not exist, or this pod may not read it"
+                            .clone_into(&mut status.message);
+                    });
+                }
+            }
+        }
+    }
+
+    fn start(
+        &mut self,
+        stream: StreamName,
+        settings: Settings,
+        lease: Lease,
+        stop: &CancellationToken,
+    ) {
+        self.shared.board.update(&self.key(&stream), |status| status.state = PushState::Asking);
+        let (settings, settings_rx) = watch::channel(settings);
+        let (lease, lease_rx) = watch::channel(lease);
+        let stop = stop.child_token();
+        let worker = StreamWorker::new(
+            self.shared.clone(),
+            self.key(&stream),
+            self.application.clone(),
+            settings_rx,
+            lease_rx,
+            stop.clone(),
+        );
+        self.running.insert(stream.clone(), Running { settings, lease, stop });
+        self.tasks.spawn(async move {
+            worker.run().await;
+            stream
+        });
+    }
+
+    fn key(&self, stream: &StreamName) -> StreamKey {
+        StreamKey { subscription: Arc::clone(&self.subscription), stream: stream.clone() }
     }
 }

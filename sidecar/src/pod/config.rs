@@ -1,132 +1,131 @@
-//! Settings of a pusher in a pod: what the injector has written into its container.
+//! The settings of a pusher in a pod, which the injector writes into its container.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{APPEND_PORT, PUSHES_MAX, port_or};
+use crate::config::{APPEND_PORT, PUSHES_MAX, SUBSCRIPTIONS_MAX, port_or};
 use crate::health::Readiness;
 use crate::{config, drain};
 
-/// Port of health and metrics, unless the settings name another one.
+/// The default port for health checks and metrics.
 const OPS_PORT: u16 = 7411;
-/// Most subscriptions of one pod.
-const SUBSCRIPTIONS_MAX: usize = 64;
-/// Most streams that the annotation `append` may name.
+/// The maximum number of streams in the `append` annotation.
 const APPEND_MAX: usize = 64;
-/// Longest name of an object of Kubernetes. Unit: bytes.
+/// The maximum length of a Kubernetes object name.
 const NAME_LEN_MAX: usize = 253;
 
-/// Flags of `pyramid-pusher run`. The injector sets the variables; the paths are those of its mounts.
+/// The flags of `pyramid-pusher run`. The injector sets the environment variables, and the default
+/// paths match its volume mounts.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Directory with the files of the ConfigMap pyramid-bootstrap, looked at again and again.
+    /// Directory where the ConfigMap pyramid-bootstrap is mounted. It is polled for changes.
     #[arg(long, default_value = "/etc/pyramid/bootstrap", value_name = "DIR")]
     bootstrap: PathBuf,
 
-    /// The service account's token for the issuer, read anew for each certificate.
+    /// Service account token for the issuer. It is reread for each certificate.
     #[arg(long, default_value = "/var/run/pyramid/token/token", value_name = "FILE")]
     token: PathBuf,
 
-    /// Where key, certificate and trust bundle are kept, in memory.
+    /// In-memory directory that stores the key, certificate and trust bundle.
     #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIR")]
     identity: PathBuf,
 
-    /// The pod's name.
+    /// Name of the pod.
     #[arg(long, env = "PYRAMID_POD_NAME")]
     pod_name: String,
 
-    /// The pod's namespace.
+    /// Namespace of the pod.
     #[arg(long, env = "PYRAMID_POD_NAMESPACE")]
     pod_namespace: String,
 
-    /// The pod's uid, for the log.
+    /// UID of the pod, used in logs.
     #[arg(long, env = "PYRAMID_POD_UID", default_value = "")]
     pod_uid: String,
 
-    /// Names of Subscriptions of the pod's namespace, separated by commas.
+    /// Comma-separated names of Subscriptions in the pod's namespace.
     #[arg(long, env = "PYRAMID_SUBSCRIPTIONS", default_value = "")]
     subscriptions: String,
 
-    /// Streams that the application appends to, NAME or NAMESPACE/NAME, separated by commas; or *.
-    /// Whether it may is decided by the Writer.
+    /// Comma-separated streams that the application appends to (NAME or NAMESPACE/NAME), or *. The
+    /// Writer enforces the permissions.
     #[arg(long, env = "PYRAMID_APPEND", default_value = "")]
     append: String,
 
-    /// Port of the application on 127.0.0.1. Default: that of each Subscription.
+    /// Port of the application on 127.0.0.1. Defaults to the port in each Subscription.
     #[arg(long, env = "PYRAMID_APP_PORT", value_parser = port_or::<0>)]
     app_port: Option<u16>,
 
-    /// Port of the Local service, on 127.0.0.1.
+    /// Port of the Local service on 127.0.0.1.
     #[arg(long, env = "PYRAMID_APPEND_PORT", default_value_t = APPEND_PORT,
           value_parser = port_or::<APPEND_PORT>)]
     append_port: u16,
 
-    /// Port of health and metrics, on all addresses of the pod.
+    /// Port for health checks and metrics, on all addresses of the pod.
     #[arg(long, env = "PYRAMID_OPS_PORT", default_value_t = OPS_PORT,
           value_parser = port_or::<OPS_PORT>)]
     ops_port: u16,
 
-    /// Time that the pod has to end. Unit: seconds.
+    /// Termination grace period of the pod, in seconds.
     #[arg(long, env = "PYRAMID_GRACE_SECONDS", default_value_t = 30)]
     grace_seconds: u32,
 
-    /// When the pod is ready.
+    /// Condition under which the pod reports ready.
     #[arg(long, env = "PYRAMID_READINESS", default_value = "Local")]
     readiness: Readiness,
 }
 
-/// Valid settings.
+/// The validated settings of a pusher in a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The pod's name, which tells this pusher from others of a subscription.
+    /// The pod's name, which identifies this pusher within its subscriptions.
     pub pod_name: String,
-    /// Names without a namespace are of this one.
+    /// The pod's namespace, which is the default for unqualified names.
     pub namespace: String,
     /// The pod's uid.
     pub pod_uid: String,
-    /// Bare names in the namespace. May be empty.
+    /// The unqualified names of the subscriptions. The list may be empty.
     pub subscriptions: Vec<String>,
-    /// Streams that the application means to append to, as it wrote them.
+    /// The streams that the application intends to append to, as written in the annotation.
     pub append: Vec<String>,
-    /// Port of the application; `None`: that of the Subscription.
+    /// The application's port, or `None` to use the port in each Subscription.
     pub app_port: Option<u16>,
-    /// Where `Local` listens.
+    /// The address of the `Local` service.
     pub local: SocketAddr,
-    /// Where health and metrics are served.
+    /// The address for health checks and metrics.
     pub ops: SocketAddr,
-    /// When the pod is ready.
+    /// The condition under which the pod reports ready.
     pub readiness: Readiness,
-    /// Directory of the bootstrap configuration.
+    /// The directory with the bootstrap configuration.
     pub bootstrap: PathBuf,
-    /// The token's file.
+    /// The path of the service account token.
     pub token: PathBuf,
     /// The TLS directory.
     pub identity: PathBuf,
-    /// Pushes to one application that may be on their way at once. At least 1.
+    /// The maximum number of concurrent pushes to one application, at least 1.
     pub pushes_max: usize,
-    /// Waits of the pusher.
+    /// The timeouts and intervals for pushing.
     pub timing: config::Timing,
-    /// Waits of what keeps it informed.
+    /// The intervals for configuration and certificate updates.
     pub pod_timing: Timing,
 }
 
-/// Waits, short in tests.
+/// The intervals for configuration and certificate updates, which tests can shorten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How often files are looked at.
+    /// The interval at which files are polled.
     pub poll: Duration,
-    /// First wait after the issuer gave no certificate; doubled from then on.
+    /// The initial backoff after a failed certificate request. It doubles with each failure.
     pub issue_retry: Duration,
-    /// Longest of these waits.
+    /// The maximum backoff after a failed certificate request.
     pub issue_retry_max: Duration,
-    /// Within this time after a change of the trust bundle a new certificate is asked for.
+    /// The window after a trust bundle change within which a new certificate is requested.
     pub spread: Duration,
 }
 
 impl Timing {
-    /// Those of the documents.
+    /// The documented defaults.
     pub const DEFAULT: Self = Self {
         poll: Duration::from_secs(2),
         issue_retry: Duration::from_secs(1),
@@ -135,42 +134,42 @@ impl Timing {
     };
 }
 
-/// A setting is wrong. Change the annotation of the pod.
+/// An invalid setting, usually from one of the pod's annotations.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// See the text.
+    /// A subscription name is invalid.
     #[error(
-        "{text:?} is no name of a Subscription; give names in the pod's namespace, separated by \
-         commas"
+        "invalid Subscription name {text:?}; expected comma-separated names in the pod's \
+         namespace"
     )]
     Subscription {
-        /// What was given.
+        /// The invalid value.
         text: String,
     },
-    /// See the text.
-    #[error("{text:?} is no stream; give NAME or NAMESPACE/NAME, separated by commas, or *")]
+    /// A stream name is invalid.
+    #[error("invalid stream {text:?}; expected comma-separated NAME or NAMESPACE/NAME, or *")]
     Append {
-        /// What was given.
+        /// The invalid value.
         text: String,
     },
-    /// See the text.
-    #[error("{name:?} is given twice")]
-    Twice {
-        /// Which one.
+    /// A name is listed twice.
+    #[error("duplicate name {name:?}")]
+    Duplicate {
+        /// The repeated name.
         name: String,
     },
-    /// See the text.
-    #[error("{given} names are too many for one pod; it may have {max}")]
+    /// A list has too many names.
+    #[error("too many names: {given}, but the limit per pod is {max}")]
     TooMany {
-        /// How many were given.
+        /// The number of names.
         given: usize,
-        /// How many there may be.
+        /// The maximum number of names.
         max: usize,
     },
-    /// The injector sets both.
-    #[error("PYRAMID_POD_NAME and PYRAMID_POD_NAMESPACE must hold names, not {text:?}")]
+    /// The pod's name or namespace is invalid. The injector sets both.
+    #[error("PYRAMID_POD_NAME and PYRAMID_POD_NAMESPACE must be valid names, not {text:?}")]
     Pod {
-        /// What was given.
+        /// The invalid value.
         text: String,
     },
 }
@@ -179,50 +178,36 @@ impl TryFrom<Args> for Config {
     type Error = Error;
 
     fn try_from(args: Args) -> Result<Self, Error> {
-        let Args {
-            bootstrap,
-            token,
-            identity,
-            pod_name,
-            pod_namespace,
-            pod_uid,
-            subscriptions,
-            append,
-            app_port,
-            append_port,
-            ops_port,
-            grace_seconds,
-            readiness,
-        } = args;
-        for text in [&pod_name, &pod_namespace] {
+        for text in [&args.pod_name, &args.pod_namespace] {
             if !is_name(text) {
                 return Err(Error::Pod { text: text.clone() });
             }
         }
-        let subscriptions = list(&subscriptions, SUBSCRIPTIONS_MAX)?;
+        let subscriptions = list(&args.subscriptions, SUBSCRIPTIONS_MAX)?;
         if let Some(text) = subscriptions.iter().find(|name| !is_name(name)) {
             return Err(Error::Subscription { text: text.clone() });
         }
-        let append = list(&append, APPEND_MAX)?;
+        let append = list(&args.append, APPEND_MAX)?;
         if let Some(text) = append.iter().find(|stream| !is_stream(stream)) {
             return Err(Error::Append { text: text.clone() });
         }
-        let grace = Duration::from_secs(grace_seconds.into());
-        let timing = config::Timing { drain: drain::wait_of(grace), ..config::Timing::DEFAULT };
+        let grace = Duration::from_secs(args.grace_seconds.into());
+        let timing =
+            config::Timing { drain: drain::drain_timeout(grace), ..config::Timing::DEFAULT };
         Ok(Self {
-            pod_name,
-            namespace: pod_namespace,
-            pod_uid,
+            pod_name: args.pod_name,
+            namespace: args.pod_namespace,
+            pod_uid: args.pod_uid,
             subscriptions,
             append,
-            app_port: app_port.filter(|port| *port != 0),
-            local: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), append_port),
-            // The kubelet asks at the pod's address, of IPv4 or IPv6.
-            ops: SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), ops_port),
-            readiness,
-            bootstrap,
-            token,
-            identity,
+            app_port: args.app_port.filter(|port| *port != 0),
+            local: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), args.append_port),
+            // The kubelet probes the pod's IP address, which may be IPv4 or IPv6.
+            ops: SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), args.ops_port),
+            readiness: args.readiness,
+            bootstrap: args.bootstrap,
+            token: args.token,
+            identity: args.identity,
             pushes_max: PUSHES_MAX,
             timing,
             pod_timing: Timing::DEFAULT,
@@ -230,7 +215,7 @@ impl TryFrom<Args> for Config {
     }
 }
 
-/// The parts between commas. Nothing is an empty list.
+/// Splits a comma-separated list of unique names. Blank input yields an empty list.
 fn list(text: &str, max: usize) -> Result<Vec<String>, Error> {
     if text.trim().is_empty() {
         return Ok(Vec::new());
@@ -241,13 +226,13 @@ fn list(text: &str, max: usize) -> Result<Vec<String>, Error> {
     }
     for (at, name) in names.iter().enumerate() {
         if names.iter().take(at).any(|before| before == name) {
-            return Err(Error::Twice { name: name.clone() });
+            return Err(Error::Duplicate { name: name.clone() });
         }
     }
     Ok(names)
 }
 
-/// A name of an object of Kubernetes, roughly: whether there is one is known later.
+/// Returns whether the text looks like a Kubernetes object name. Existence is checked later.
 fn is_name(text: &str) -> bool {
     let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
     (1..=NAME_LEN_MAX).contains(&text.len()) && text.chars().all(is_part)
@@ -296,7 +281,8 @@ mod tests {
             pod_timing: Timing::DEFAULT,
         };
         assert_eq!(config(&[]), Ok(expected.clone()));
-        // What Kubernetes sets for Services `pyramid-app`, `pyramid-append` and `pyramid-ops`.
+        // Kubernetes sets such values for Services named `pyramid-app`, `pyramid-append` and
+        // `pyramid-ops`.
         let link = "tcp://10.0.0.1:80";
         let links = ["--app-port", link, "--append-port", link, "--ops-port", link];
         assert_eq!(config(&links), Ok(expected.clone()));
@@ -314,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_looked_at() {
+    fn names_are_validated() {
         let long = "n".repeat(NAME_LEN_MAX + 1);
         for text in ["A", "a/b", "a,,b", "*", &long] {
             let wrong = text.split(',').find(|name| !is_name(name)).unwrap().to_owned();
@@ -327,7 +313,7 @@ mod tests {
             assert_eq!(config(&["--append", text]), error);
         }
         assert_eq!(config(&["--append", "*"]).unwrap().append, ["*"]);
-        let twice = Err(Error::Twice { name: "a".to_owned() });
+        let twice = Err(Error::Duplicate { name: "a".to_owned() });
         assert_eq!(config(&["--subscriptions", "a,b,a"]), twice);
     }
 

@@ -1,22 +1,25 @@
-//! What is pushed changes while the pusher runs.
+//! Tests assignments and exclusive leases that change while the pusher runs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1::local_client::LocalClient;
-use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, DeliveryMode, PushState, Reason, Refusal};
+use pyramid_sidecar::Config;
+use pyramid_sidecar::health::Readiness;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::fake_application::FakeApplication;
-use crate::fake_writer::DEADLINE;
-use crate::fake_writer::FakeWriter;
-use crate::{LOOK_PERIOD, Pusher, config, reported, writer_with_a};
+use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_writer::{DEADLINE, FakeWriter};
+use crate::ops::wait_for_response;
+use crate::{LONG, POLL_INTERVAL, Pusher, config, reported, start_all, writer_with_a};
 
 #[tokio::test]
 async fn streams_are_added_and_removed_without_a_restart() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     writer.create("b");
     writer.append("b", &["1", "2"]);
@@ -25,14 +28,18 @@ async fn streams_are_added_and_removed_without_a_restart() {
 
     let before = application.values("a");
     writer.assign("s", &["b"]);
-    // A push after the removal shows that it has reached the pusher.
+    // A push after the removal proves that the pusher has received it.
     reported(&writer, "b", PushState::Waiting).await;
-    let asked = application.look(|state| state.questions["a"]);
+    let checks = application.inspect(|state| state.position_checks["a"]);
     writer.append("b", &["3"]);
     application.wait_for_values("b", &writer.values("b")).await;
-    application.wait_for("b is asked", |state| state.questions["b"] > asked + 1).await;
+    application
+        .wait_for("position checks of b", |state| state.position_checks["b"] > checks + 1)
+        .await;
     writer.append("a", &["while it is not assigned"]);
-    application.wait_for("b is asked", |state| state.questions["b"] > asked + 3).await;
+    application
+        .wait_for("position checks of b", |state| state.position_checks["b"] > checks + 3)
+        .await;
     assert_eq!(application.values("a"), before);
 
     writer.assign("s", &["a"]);
@@ -54,7 +61,7 @@ async fn a_stream_that_does_not_exist_yet_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_missing_stream_that_leaves_the_subscription_has_no_status() {
+async fn unassigned_missing_stream_loses_its_status() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     writer.assign("s", &["a", "missing"]);
     let pusher = Pusher::start(&writer, &application).await;
@@ -64,7 +71,7 @@ async fn a_missing_stream_that_leaves_the_subscription_has_no_status() {
     let mut local = LocalClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
     let removed = async {
         while local.status(pb::StatusRequest {}).await.unwrap().into_inner().streams.len() > 1 {
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout(DEADLINE, removed).await.expect("only the other stream has a status");
@@ -78,7 +85,10 @@ async fn a_paused_subscription_pushes_nothing() {
     writer.change_assignment("s", |assignment| assignment.paused = true);
     let _pusher = Pusher::start(&writer, &application).await;
     reported(&writer, "a", PushState::Paused).await;
-    assert_eq!(application.look(|state| (state.pushes.len(), state.questions.len())), (0, 0));
+    assert_eq!(
+        application.inspect(|state| (state.pushes.len(), state.position_checks.len())),
+        (0, 0)
+    );
     writer.change_assignment("s", |assignment| assignment.paused = false);
     application.wait_for_values("a", &writer.values("a")).await;
     writer.change_assignment("s", |assignment| assignment.paused = true);
@@ -132,9 +142,8 @@ async fn is_connected(local: &mut LocalClient<Channel>) -> bool {
 }
 
 #[tokio::test]
-async fn a_subscription_that_is_taken_stops_pushes_and_goes_on_when_it_is_given_back() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    let pusher = Pusher::start(&writer, &application).await;
+async fn revoked_subscription_stops_until_it_is_restored() {
+    let (writer, application, pusher) = start_all().await;
     let address = pusher.local.to_string();
     let mut local = LocalClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
     application.wait_for_values("a", &writer.values("a")).await;
@@ -148,13 +157,15 @@ async fn a_subscription_that_is_taken_stops_pushes_and_goes_on_when_it_is_given_
             if !status.connected && status.streams.is_empty() {
                 return;
             }
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(DEADLINE, stopped).await.expect("it says that it is not attached");
-    writer.append("a", &["while the right is gone"]);
+    timeout(DEADLINE, stopped).await.expect("the pusher reports that it is detached");
+    writer.append("a", &["without permission"]);
     let refused = writer.inspect(|state| state.refused_attachments);
-    writer.wait_for("it asks again", |state| state.refused_attachments > refused + 1).await;
+    writer
+        .wait_for("further attach attempts", |state| state.refused_attachments > refused + 1)
+        .await;
     assert_eq!(application.values("a"), before);
     writer.assign("s", &["a"]);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -164,17 +175,157 @@ async fn a_subscription_that_is_taken_stops_pushes_and_goes_on_when_it_is_given_
 }
 
 #[tokio::test]
-async fn a_read_that_is_denied_is_said_and_tried_again_until_it_is_allowed() {
+async fn denied_read_is_reported_and_retried() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     for reason in [Reason::NotFound, Reason::Denied] {
-        let refusal = Refusal::new(reason, "ask for the right to read");
+        let refusal = Refusal::new(reason, "missing read permission");
         writer.change(|state| state.refuse_reads.extend(vec![refusal; 2]));
     }
     let pusher = Pusher::start(&writer, &application).await;
     let message = reported(&writer, "a", PushState::Retrying).await;
-    assert!(message.contains("ask for the right to read"), "{message}");
+    assert!(message.contains("missing read permission"), "{message}");
     application.wait_for_values("a", &writer.values("a")).await;
     assert_eq!(writer.inspect(|state| state.refuse_reads.len()), 0);
+    application.check();
+    pusher.stop().await;
+}
+
+/// A lease duration that outlasts any test.
+const LONG_MS: u32 = 600_000;
+
+/// Grants or revokes the leases for all pushers of `s`.
+fn lease(writer: &FakeWriter, lease_ms: Option<u32>) {
+    writer.change_assignment("s", |assignment| {
+        assignment.set_mode(DeliveryMode::Exclusive);
+        for stream in &mut assignment.streams {
+            stream.leased = lease_ms.is_some();
+            stream.lease_ms = lease_ms.unwrap_or(0);
+        }
+    });
+}
+
+#[tokio::test]
+async fn pusher_without_a_lease_stands_by() {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    lease(&writer, None);
+    let readiness = Readiness::CaughtUp;
+    let config = Config { readiness, ..config(&writer, &[("s", &application)]) };
+    let pusher = Pusher::start_with(&writer, config).await;
+    assert_eq!(reported(&writer, "a", PushState::Standby).await, "");
+    assert_eq!(
+        application.inspect(|state| (state.pushes.len(), state.position_checks.len())),
+        (0, 0)
+    );
+    // Standby is a healthy state and must not block a rollout.
+    wait_for_response(&pusher, "/readyz", (200, "ok\n")).await;
+    lease(&writer, Some(LONG_MS));
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.check();
+    pusher.stop().await;
+}
+
+/// A Writer only grants leases to pushers that reported within the last three seconds.
+#[tokio::test]
+async fn every_exclusive_assignment_triggers_a_report() {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    lease(&writer, None);
+    let pusher = Pusher::start(&writer, &application).await;
+    reported(&writer, "a", PushState::Standby).await;
+    let answered = async {
+        for lease_ms in 1..=20 {
+            let before = writer.inspect(|state| state.report_messages);
+            // The fake Writer only sends assignments that have changed.
+            writer.change_assignment("s", |assignment| {
+                assignment.streams.iter_mut().for_each(|stream| stream.lease_ms = lease_ms);
+            });
+            writer.wait_for("a report", |state| state.report_messages > before).await;
+        }
+    };
+    // Full reports are sent every ten seconds anyway, but 20 of those would exceed this timeout.
+    timeout(Duration::from_secs(150), answered).await.expect("every assignment triggers a report");
+    pusher.stop().await;
+}
+
+#[tokio::test]
+async fn revoked_lease_only_finishes_the_push_in_flight() {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    lease(&writer, Some(LONG_MS));
+    let pusher = Pusher::start(&writer, &application).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+
+    let opened = CancellationToken::new();
+    application.set_fault("a", Some(Fault::Gate(opened.clone())));
+    let pushes = application.inspect(|state| state.pushes["a"]);
+    writer.append("a", &["in flight"]);
+    application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
+    let expected = writer.values("a");
+    writer.append("a", &["for another pusher"]);
+    // Adding a stream in the same assignment reveals when the pusher has received it.
+    writer.create("b");
+    writer.change_assignment("s", |assignment| {
+        assignment.set_mode(DeliveryMode::Exclusive);
+        let unleased = |stream: &str| pb::AssignedStream {
+            stream: stream.to_owned(),
+            ..pb::AssignedStream::default()
+        };
+        assignment.streams = vec![unleased("a"), unleased("b")];
+    });
+    reported(&writer, "b", PushState::Standby).await;
+    opened.cancel();
+    application.wait_for_values("a", &expected).await;
+    reported(&writer, "a", PushState::Standby).await;
+    let key = ("s".to_owned(), "a".to_owned());
+    let report = pb::StreamReport {
+        stream: "a".to_owned(),
+        accepted: None,
+        state: PushState::Standby.into(),
+        ..pb::StreamReport::default()
+    };
+    assert_eq!(writer.inspect(|state| state.reports[&key].clone()), report);
+    assert_eq!(application.values("a"), expected);
+
+    application.set_fault("a", None);
+    lease(&writer, Some(LONG_MS));
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.check();
+    pusher.stop().await;
+}
+
+#[tokio::test]
+async fn unrenewed_lease_expires() {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    lease(&writer, Some(LONG_MS));
+    let pusher = Pusher::start(&writer, &application).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    lease(&writer, Some(1_000));
+    reported(&writer, "a", PushState::Standby).await;
+    let before = writer.values("a");
+    writer.append("a", &["without a lease"]);
+    // The fake Writer does not resend an identical assignment, so use a longer lease.
+    lease(&writer, Some(LONG_MS));
+    application.wait_for_values("a", &writer.values("a")).await;
+    assert_eq!(before.len() + 1, writer.values("a").len());
+    application.check();
+    pusher.stop().await;
+}
+
+#[tokio::test]
+async fn lease_renewal_needs_no_position_check() {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    lease(&writer, Some(LONG_MS));
+    let mut config = config(&writer, &[("s", &application)]);
+    config.timing.idle_check = LONG;
+    let pusher = Pusher::start_with(&writer, config).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    let position_checks = application.inspect(|state| state.position_checks["a"]);
+    for renewal in 1..=20 {
+        let answers = writer.inspect(|state| state.report_messages);
+        lease(&writer, Some(LONG_MS + renewal));
+        writer.wait_for("a report", |state| state.report_messages > answers).await;
+        writer.append("a", &[renewal.to_string()]);
+        application.wait_for_values("a", &writer.values("a")).await;
+    }
+    assert_eq!(application.inspect(|state| state.position_checks["a"]), position_checks);
     application.check();
     pusher.stop().await;
 }

@@ -1,40 +1,37 @@
-//! Each record takes effect once and in order, whatever is killed.
+//! Tests that each record takes effect exactly once and in order, despite crashes.
 
 use std::time::Duration;
 
-use crate::fake_application::{Database, FakeApplication, Mood};
-use crate::{LONG, Pusher, config, reported, set_push_timeout, writer_with_a};
+use crate::fake_application::{Database, FakeApplication, Fault};
+use crate::{LONG, Pusher, config, reported, set_push_timeout, start_all, writer_with_a};
 use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
 
 #[tokio::test]
 async fn all_records_come_in_order_from_chunks_and_live() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     writer.append("a", &["new"]);
     application.wait_for_values("a", &writer.values("a")).await;
     reported(&writer, "a", PushState::Waiting).await;
-    assert!(writer.inspect(|writer| writer.locations) >= 2, "chunks were read by the pusher");
+    assert!(writer.inspect(|writer| writer.locations) >= 2, "the pusher must fetch chunks itself");
     application.check();
 }
 
 #[tokio::test]
 async fn an_application_that_lost_its_database_gets_everything_again() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let (writer, mut application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.stop().await;
     application.change(|state| state.database = Database::default());
     application.restart().await;
-    // Nothing is appended: the loss shows on an idle stream too.
+    // Nothing is appended, so the loss must be detected on an idle stream.
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
 
 #[tokio::test]
-async fn an_application_that_loses_its_database_while_it_runs_is_found_by_a_question() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    let _pusher = Pusher::start(&writer, &application).await;
+async fn position_check_detects_a_lost_database() {
+    let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.change(|state| state.database = Database::default());
     application.wait_for_values("a", &writer.values("a")).await;
@@ -44,11 +41,11 @@ async fn an_application_that_loses_its_database_while_it_runs_is_found_by_a_ques
 #[tokio::test]
 async fn a_restored_database_is_continued() {
     let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
-    application.mood("a", Some(Mood::Partial(4)));
+    application.set_fault("a", Some(Fault::Partial(4)));
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for("8 records", |state| state.values("a").len() >= 8).await;
-    let old = application.look(|state| state.database.clone());
-    application.mood("a", None);
+    let old = application.inspect(|state| state.database.clone());
+    application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")).await;
     application.stop().await;
     application.change(|state| state.database = old);
@@ -58,45 +55,45 @@ async fn a_restored_database_is_continued() {
 }
 
 #[tokio::test]
-async fn a_pusher_needs_no_memory_of_its_own() {
+async fn pusher_is_stateless_across_restarts() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.mood("a", Some(Mood::Partial(1)));
+    application.set_fault("a", Some(Fault::Partial(1)));
     for taken in [5, 12, 33] {
         let pusher = Pusher::start(&writer, &application).await;
         application.wait_for("some records", |state| state.values("a").len() >= taken).await;
         pusher.stop().await;
     }
-    application.mood("a", None);
+    application.set_fault("a", None);
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
 
 #[tokio::test]
-async fn a_push_that_was_accepted_in_part_is_continued_in_the_middle_of_a_batch() {
+async fn partial_accept_resumes_inside_a_batch() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.mood("a", Some(Mood::Partial(2)));
+    application.set_fault("a", Some(Fault::Partial(2)));
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_after_the_effect_repeats_nothing() {
+async fn lost_response_causes_no_duplicates() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
-    // A question would find out before the push is repeated.
-    config.timing.idle_ask = LONG;
+    // A position check would detect the progress before the push is retried.
+    config.timing.idle_check = LONG;
     let _pusher = Pusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.mood("a", Some(Mood::HangAfterwards));
+    application.set_fault("a", Some(Fault::HangAfterwards));
     set_push_timeout(&writer, 300).await;
-    let pushes = application.look(|state| state.pushes["a"]);
-    writer.append("a", &["answer lost"]);
+    let pushes = application.inspect(|state| state.pushes["a"]);
+    writer.append("a", &["response lost"]);
     application.wait_for_values("a", &writer.values("a")).await;
     reported(&writer, "a", PushState::Retrying).await;
     application.wait_for("the same push again", |state| state.pushes["a"] >= pushes + 2).await;
-    application.mood("a", None);
+    application.set_fault("a", None);
     set_push_timeout(&writer, 0).await;
     writer.append("a", &["after it"]);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -105,8 +102,7 @@ async fn an_answer_that_is_lost_after_the_effect_repeats_nothing() {
 
 #[tokio::test]
 async fn breaking_connections_on_both_sides_loses_and_repeats_nothing() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let (writer, mut application, _pusher) = start_all().await;
     for n in 0..12 {
         for part in 0..20 {
             writer.append("a", &[format!("{n}.{part}")]);
@@ -127,7 +123,7 @@ async fn breaking_connections_on_both_sides_loses_and_repeats_nothing() {
 }
 
 #[tokio::test]
-async fn large_batches_go_in_pushes_that_every_server_takes() {
+async fn pushes_fit_the_default_grpc_message_limit() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     let large = "x".repeat(1_000_000);
     for _ in 0..4 {
@@ -135,7 +131,7 @@ async fn large_batches_go_in_pushes_that_every_server_takes() {
         writer.append("a", &[&large, &large[..1_000_000]]);
         writer.append("a", &["small"]);
     }
-    // A message of several such batches would be over the limit of the fake Writer, as of a real one.
+    // A message with several such batches would exceed the Writer's message size limit.
     writer.ship("a").await;
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -143,7 +139,7 @@ async fn large_batches_go_in_pushes_that_every_server_takes() {
 }
 
 #[tokio::test]
-async fn a_subscription_may_begin_with_the_latest_record() {
+async fn subscription_can_start_at_the_latest_record() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
     let _pusher = Pusher::start(&writer, &application).await;
@@ -154,7 +150,7 @@ async fn a_subscription_may_begin_with_the_latest_record() {
 }
 
 #[tokio::test]
-async fn where_to_begin_counts_only_for_an_application_without_a_position() {
+async fn stored_position_overrides_start_from() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
@@ -166,12 +162,13 @@ async fn where_to_begin_counts_only_for_an_application_without_a_position() {
 }
 
 #[tokio::test]
-async fn an_idle_application_is_asked_where_it_is() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    let _pusher = Pusher::start(&writer, &application).await;
+async fn idle_application_gets_position_checks() {
+    let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    let asked = application.look(|state| state.questions["a"]);
-    application.wait_for("two questions", |state| state.questions["a"] >= asked + 2).await;
+    let checks = application.inspect(|state| state.position_checks["a"]);
+    application
+        .wait_for("two position checks", |state| state.position_checks["a"] >= checks + 2)
+        .await;
     assert_eq!(application.values("a"), writer.values("a"));
     application.check();
 }
@@ -179,16 +176,16 @@ async fn an_idle_application_is_asked_where_it_is() {
 #[tokio::test]
 async fn a_new_epoch_below_the_safe_offset_is_entered_without_a_halt() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.mood("a", Some(Mood::NotReady(1)));
+    application.set_fault("a", Some(Fault::NotReady(1)));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 36 };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
     let _pusher = Pusher::start(&writer, &application).await;
     writer.lose("a", 38);
     writer.append("a", &["another 38"]);
-    application.mood("a", None);
+    application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")[36..]).await;
-    let stored = application.look(|state| state.database.positions["a"]);
+    let stored = application.inspect(|state| state.database.positions["a"]);
     assert_eq!(stored, pb::Position { stream_id, epoch: 2, offset: 39 });
     application.check();
 }
@@ -197,7 +194,7 @@ async fn a_new_epoch_below_the_safe_offset_is_entered_without_a_halt() {
 async fn two_pushers_on_one_database_repeat_nothing() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     let mut second = config(&writer, &[("s", &application)]);
-    second.timing.idle_ask = Duration::from_secs(5);
+    second.timing.idle_check = Duration::from_secs(5);
     let _first = Pusher::start(&writer, &application).await;
     let _second = Pusher::start_with(&writer, second).await;
     for n in 0..50 {

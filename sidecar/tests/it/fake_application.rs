@@ -1,7 +1,7 @@
-//! An application with a transactional database in memory, served over real sockets.
+//! An application with an in-memory transactional database, served over real sockets.
 //!
-//! It does what `docs/push-protocol.md` asks for, unless a test gives it a bad mood. It also watches
-//! its pusher: [`FakeApplication::check`] fails if a rule of the protocol was broken.
+//! It follows `docs/push-protocol.md` unless a test injects a [`Fault`]. It also validates the
+//! pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,8 +19,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::fake_writer::value;
-use crate::fake_writer::{DEADLINE, KillableAccept, Network};
+use crate::fake_writer::{DEADLINE, KillableAccept, Network, value};
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,
@@ -38,17 +37,17 @@ struct Shared {
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) database: Database,
-    /// How pushes of a stream are answered; missing: well.
-    pub(crate) moods: BTreeMap<String, Mood>,
-    /// Pushes without records, by stream.
-    pub(crate) questions: BTreeMap<String, usize>,
-    /// Pushes with records, by stream.
+    /// The injected fault for each stream. Streams without one behave correctly.
+    pub(crate) faults: BTreeMap<String, Fault>,
+    /// The number of empty pushes per stream.
+    pub(crate) position_checks: BTreeMap<String, usize>,
+    /// The number of non-empty pushes per stream.
     pub(crate) pushes: BTreeMap<String, usize>,
     in_flight: BTreeMap<String, usize>,
-    broken_rules: Vec<String>,
+    violations: Vec<String>,
 }
 
-/// What a real one keeps in one database: positions and effects.
+/// The positions and effects, which a real application stores in one database.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Database {
     pub(crate) positions: BTreeMap<String, pb::Position>,
@@ -56,25 +55,25 @@ pub(crate) struct Database {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Mood {
-    /// Takes this many records of each push.
+pub(crate) enum Fault {
+    /// Accepts only this many records of each push.
     Partial(u64),
     NotReady(u32),
-    /// Never answers a push with records, and does nothing.
+    /// Hangs on every push with records, without applying it.
     Hang,
-    /// Never answers a push with more records than this, and does nothing: it would take too long.
+    /// Hangs on pushes with more than this many records, without applying them.
     HangsAbove(u32),
-    /// Does a push with records once this is cancelled.
+    /// Blocks pushes with records until the token is cancelled.
     Gate(CancellationToken),
-    /// Does a push with records, but never answers.
+    /// Applies pushes with records, but never responds.
     HangAfterwards,
-    /// Names this record in its answer to each push that has it.
+    /// Rejects the record at this offset in every push that contains it.
     Rejects(u64),
-    /// Answers each push that has this record with a status, and does nothing.
+    /// Returns an error status for every push that contains this offset.
     FailsAt(u64),
-    /// Answers so, whatever was pushed.
-    Says(Box<Option<Answer>>),
-    /// Answers with a status.
+    /// Returns this response to every push.
+    Responds(Box<Option<Answer>>),
+    /// Returns an error status for every push.
     Fails,
 }
 
@@ -95,7 +94,7 @@ impl FakeApplication {
         let accept = TcpAccept::bind(self.address).await.unwrap();
         self.address = accept.local_address().unwrap();
         let accept = KillableAccept { inner: accept, network: self.network.clone() };
-        // The limits of a server that nobody has set up.
+        // Use the default server limits, as an unconfigured application would.
         let service = ConsumerServer::new(self.shared.clone());
         self.server.spawn(async move {
             let serving = tonic::transport::Server::builder().add_service(service);
@@ -103,14 +102,14 @@ impl FakeApplication {
         });
     }
 
-    /// Ends like a killed process: connections break, the database stays.
+    /// Simulates a crash: connections break, but the database survives.
     pub(crate) async fn stop(&mut self) {
         self.network.break_connections();
         self.server.shutdown().await;
         self.change(|state| state.in_flight.clear());
     }
 
-    /// Starts again at the old address.
+    /// Restarts at the same address.
     pub(crate) async fn restart(&mut self) {
         self.serve().await;
     }
@@ -119,46 +118,46 @@ impl FakeApplication {
         self.shared.change(change)
     }
 
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.shared.state.lock().unwrap())
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+        inspect(&self.shared.state.lock().unwrap())
     }
 
-    pub(crate) fn mood(&self, stream: &str, mood: Option<Mood>) {
-        self.change(|state| match mood {
-            Some(mood) => state.moods.insert(stream.to_owned(), mood),
-            None => state.moods.remove(stream),
+    pub(crate) fn set_fault(&self, stream: &str, fault: Option<Fault>) {
+        self.change(|state| match fault {
+            Some(fault) => state.faults.insert(stream.to_owned(), fault),
+            None => state.faults.remove(stream),
         });
     }
 
-    /// Values in the order in which they took effect.
+    /// Returns the values in the order in which they were applied.
     pub(crate) fn values(&self, stream: &str) -> Vec<String> {
-        self.look(|state| state.values(stream))
+        self.inspect(|state| state.values(stream))
     }
 
-    pub(crate) async fn wait_for(&self, what: &str, is: impl Fn(&State) -> bool) {
+    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&State) -> bool) {
         let mut changed = self.shared.changed.subscribe();
         let waited = timeout(DEADLINE, async {
             loop {
                 changed.mark_unchanged();
-                if is(&self.shared.state.lock().unwrap()) {
+                if predicate(&self.shared.state.lock().unwrap()) {
                     return;
                 }
                 changed.changed().await.unwrap();
             }
         });
-        assert!(waited.await.is_ok(), "the application did not see in time: {what}");
+        assert!(waited.await.is_ok(), "timed out waiting for the application: {what}");
     }
 
-    /// Waits until the stream has had the effect of exactly these values, in their order.
+    /// Waits until exactly these values have been applied, in order.
     pub(crate) async fn wait_for_values(&self, stream: &str, values: &[String]) {
         let what = format!("{} records of {stream}", values.len());
         self.wait_for(&what, |state| state.values(stream).len() >= values.len()).await;
         assert_eq!(self.values(stream), values);
     }
 
-    /// Every rule of the protocol was kept.
+    /// Asserts that the pusher never violated the protocol.
     pub(crate) fn check(&self) {
-        self.look(|state| assert_eq!(state.broken_rules, Vec::<String>::new()));
+        self.inspect(|state| assert_eq!(state.violations, Vec::<String>::new()));
     }
 }
 
@@ -172,7 +171,7 @@ impl State {
         self.database.positions.get(stream).map(|position| position.offset)
     }
 
-    /// The transaction: position and effects, or nothing.
+    /// Applies the position and the effects atomically, or not at all.
     fn transact(&mut self, request: &pb::PushRequest, batches: &[Batch], up_to: u64) -> Answer {
         let stored = self.database.positions.get(&request.stream).copied();
         if stored != request.base {
@@ -181,7 +180,6 @@ impl State {
         for record in batches.iter().flat_map(Batch::iter) {
             let (offset, record) = record.unwrap();
             if offset.get() < up_to {
-                // A question has no records, and changes nothing.
                 let table = self.database.tables.entry(request.stream.clone()).or_default();
                 table.push((offset.get(), value(&record)));
             }
@@ -191,12 +189,12 @@ impl State {
         Answer::Accepted(pb::Accepted { next })
     }
 
-    fn watch_rules(&mut self, request: &pb::PushRequest, batches: &[Batch]) {
+    fn check_rules(&mut self, request: &pb::PushRequest, batches: &[Batch]) {
         let mut broken = Vec::new();
         let in_flight = self.in_flight.entry(request.stream.clone()).or_default();
         *in_flight += 1;
         if *in_flight > 1 {
-            broken.push("two pushes of a stream at once".to_owned());
+            broken.push("concurrent pushes of one stream".to_owned());
         }
         let bytes: usize = batches.iter().map(Batch::encoded_len).sum();
         if bytes > PUSH_BYTES_MAX && batches.len() > 1 {
@@ -211,13 +209,13 @@ impl State {
             at = batch.next_offset().get();
         }
         if at != next || request.stream_next_offset < next {
-            broken.push(format!("a push to {at} that says {next}"));
+            broken.push(format!("a push that ends at {at} but has next = {next}"));
         }
         if request.base.is_none() && !batches.is_empty() {
             broken.push("a first push with records".to_owned());
         }
-        self.broken_rules.extend(broken);
-        let counts = if batches.is_empty() { &mut self.questions } else { &mut self.pushes };
+        self.violations.extend(broken);
+        let counts = if batches.is_empty() { &mut self.position_checks } else { &mut self.pushes };
         *counts.entry(request.stream.clone()).or_default() += 1;
     }
 }
@@ -230,7 +228,7 @@ impl Shared {
     }
 }
 
-/// The push has left the application, also if its caller went away.
+/// Counts a push as finished when dropped, even if the caller disconnected.
 struct InFlight(Shared, String);
 
 impl Drop for InFlight {
@@ -254,60 +252,60 @@ impl Consumer for Shared {
             request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();
         let stream = request.stream.clone();
         let _in_flight = InFlight(self.clone(), stream.clone());
-        let mood = self.change(|state| {
-            state.watch_rules(&request, &batches);
-            state.moods.get(&stream).cloned()
+        let fault = self.change(|state| {
+            state.check_rules(&request, &batches);
+            state.faults.get(&stream).cloned()
         });
         let all = |state: &mut State| state.transact(&request, &batches, u64::MAX);
         let begin = request.base.map_or(0, |base| base.offset);
-        let answer = match mood {
+        let answer = match fault {
             None => Some(self.change(all)),
-            Some(Mood::Partial(records)) => Some(self.change(|state| {
+            Some(Fault::Hang | Fault::Gate(_) | Fault::HangAfterwards) if batches.is_empty() => {
+                Some(self.change(all))
+            }
+            Some(Fault::Partial(records)) => Some(self.change(|state| {
                 let up_to = if batches.is_empty() { u64::MAX } else { begin + records };
                 state.transact(&request, &batches, up_to)
             })),
-            Some(Mood::NotReady(retry_after_ms)) => {
+            Some(Fault::NotReady(retry_after_ms)) => {
                 Some(Answer::NotReady(pb::NotReady { retry_after_ms }))
             }
-            Some(Mood::Hang) if batches.is_empty() => Some(self.change(all)),
-            Some(Mood::Hang) => std::future::pending().await,
-            Some(Mood::HangsAbove(records)) => {
+            Some(Fault::Hang) => std::future::pending().await,
+            Some(Fault::HangsAbove(records)) => {
                 let pushed: u32 = batches.iter().map(|batch| batch.record_count).sum();
                 if pushed > records {
                     std::future::pending::<()>().await;
                 }
                 Some(self.change(all))
             }
-            Some(Mood::Gate(_)) if batches.is_empty() => Some(self.change(all)),
-            Some(Mood::Gate(opened)) => {
+            Some(Fault::Gate(opened)) => {
                 opened.cancelled().await;
                 Some(self.change(all))
             }
-            Some(Mood::HangAfterwards) if batches.is_empty() => Some(self.change(all)),
-            Some(Mood::HangAfterwards) => {
+            Some(Fault::HangAfterwards) => {
                 self.change(all);
                 std::future::pending().await
             }
-            Some(Mood::Rejects(offset)) => {
+            Some(Fault::Rejects(offset)) => {
                 let pushed = begin..request.next.unwrap().offset;
                 Some(if pushed.contains(&offset) {
-                    Answer::Rejected(pb::Rejected { offset, reason: "ugly".to_owned() })
+                    Answer::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
                 } else {
                     self.change(all)
                 })
             }
-            Some(Mood::FailsAt(offset)) => {
+            Some(Fault::FailsAt(offset)) => {
                 if (begin..request.next.unwrap().offset).contains(&offset) {
-                    return Err(Status::internal("made up"));
+                    return Err(Status::internal("injected"));
                 }
                 Some(self.change(all))
             }
-            Some(Mood::Says(answer)) => *answer,
-            Some(Mood::Fails) => return Err(Status::internal("made up")),
+            Some(Fault::Responds(answer)) => *answer,
+            Some(Fault::Fails) => return Err(Status::internal("injected")),
         };
         Ok(Response::new(pb::PushResponse { answer }))
     }
 }
 
-/// Longest push that a server with default settings takes.
+/// The largest push must fit a server with default settings.
 const _: () = assert!(PUSH_BYTES_MAX < MESSAGE_BYTES_MAX);

@@ -1,9 +1,11 @@
-//! The application's way to its streams through its own pusher.
+//! Tests the `Local` service, including the drain at pod shutdown.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pyramid_protocol::Batch;
 use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -23,10 +25,10 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-use crate::fake_application::{FakeApplication, Mood};
-use crate::fake_writer::DEADLINE;
-use crate::fake_writer::{FakeWriter, records, value};
-use crate::{Pusher, config, reported, writer_with_a};
+use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_writer::{DEADLINE, FakeWriter, records, value};
+use crate::ops::wait_for_response;
+use crate::{Pusher, config, reported, start_all, writer_with_a};
 
 pub(crate) async fn local(pusher: &Pusher) -> LocalClient<Channel> {
     LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()
@@ -47,25 +49,18 @@ pub(crate) async fn append(
     all
 }
 
-fn request(value: &str, producer: Option<pb::Producer>) -> pb::AppendRequest {
+/// Returns a request that appends one record without a producer.
+pub(crate) fn request(stream: &str, value: &str) -> pb::AppendRequest {
     pb::AppendRequest {
-        stream: "a".to_owned(),
+        stream: stream.to_owned(),
         records: records(&[value]).bytes().clone(),
-        producer,
         ..pb::AppendRequest::default()
     }
 }
 
-async fn pusher_of(writer: &FakeWriter) -> (FakeApplication, Pusher) {
-    let application = FakeApplication::start().await;
-    let pusher = Pusher::start(writer, &application).await;
-    (application, pusher)
-}
-
 #[tokio::test]
-async fn an_append_with_a_producer_is_written_once_though_its_answer_is_lost() {
-    let writer = writer_with_a().await;
-    let (application, pusher) = pusher_of(&writer).await;
+async fn producer_append_survives_a_lost_response() {
+    let (writer, application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let producer = pb::InitProducerRequest {
         stream: "a".to_owned(),
@@ -75,34 +70,33 @@ async fn an_append_with_a_producer_is_written_once_though_its_answer_is_lost() {
     let pb::InitProducerResponse { id, epoch, next_sequence: 0, .. } =
         local.init_producer(producer).await.unwrap().into_inner()
     else {
-        panic!("a new producer does not begin at 0");
+        panic!("a new producer must start at sequence 0");
     };
     let mut expected = writer.values("a");
     expected.push("once".to_owned());
     writer.change(|state| state.lose_response_after = Some(1));
     let producer = pb::Producer { id, epoch, sequence: 0 };
-    assert_eq!(append(&mut local, vec![request("once", Some(producer))]).await, [Ok(40)]);
+    let request = pb::AppendRequest { producer: Some(producer), ..request("a", "once") };
+    assert_eq!(append(&mut local, vec![request]).await, [Ok(40)]);
     assert_eq!(writer.values("a"), expected);
     application.wait_for_values("a", &expected).await;
 }
 
 #[tokio::test]
 async fn an_interrupted_append_without_a_producer_is_unknown() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+    let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     writer.change(|state| state.lose_response_after = Some(1));
-    let answers = append(&mut local, vec![request("once", None)]).await;
+    let answers = append(&mut local, vec![request("a", "once")]).await;
     assert_eq!(answers[0].as_ref().unwrap_err().effect(), Effect::Unknown);
     let written = writer.values("a").into_iter().filter(|value| value == "once").count();
     assert_eq!(written, 1);
-    assert_eq!(append(&mut local, vec![request("next", None)]).await, [Ok(41)]);
+    assert_eq!(append(&mut local, vec![request("a", "next")]).await, [Ok(41)]);
 }
 
 #[tokio::test]
 async fn a_stream_is_described() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+    let (_writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let get =
         |stream: &str| pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
@@ -114,9 +108,8 @@ async fn a_stream_is_described() {
 }
 
 #[tokio::test]
-async fn clients_without_our_files_find_services_and_their_health() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+async fn reflection_and_health_are_served() {
+    let (_writer, _application, pusher) = start_all().await;
     let channel = channel(Arc::new(TcpConnect), &pusher.local.to_string()).unwrap();
     let mut health = HealthClient::new(channel.clone());
     for service in ["", "pyramid.v1.Local", "pyramid.v1.Writer"] {
@@ -146,8 +139,7 @@ async fn clients_without_our_files_find_services_and_their_health() {
 
 #[tokio::test]
 async fn chunks_are_opened_for_a_local_reader() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+    let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
@@ -167,19 +159,19 @@ async fn chunks_are_opened_for_a_local_reader() {
             }
             Item::CaughtUp(caught_up) => end = Some(caught_up.next_offset),
             Item::Start(start) => assert_eq!(start.position.unwrap().offset, 4),
-            Item::Chunk(_) | Item::Moved(_) | Item::Refused(_) => panic!("not for applications"),
+            Item::Chunk(_) | Item::Moved(_) | Item::Refused(_) => panic!("unexpected item"),
         }
     }
     assert_eq!((values, end), (writer.values("a")[4..].to_vec(), Some(40)));
 }
 
-/// The next item of a read, which is there.
+/// Returns the next item of a read, which must exist.
 async fn next(items: &mut Streaming<pb::ReadResponse>) -> Item {
-    let next = timeout(DEADLINE, items.message()).await.expect("an item comes");
+    let next = timeout(DEADLINE, items.message()).await.expect("an item arrives");
     next.unwrap().unwrap().item.unwrap()
 }
 
-/// A read of stream `a` from offset 38 on that has come to its end and stays.
+/// Starts a following read of stream `a` at offset 38, and consumes it until it has caught up.
 async fn follow(local: &mut LocalClient<Channel>) -> Streaming<pb::ReadResponse> {
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
@@ -196,8 +188,7 @@ async fn follow(local: &mut LocalClient<Channel>) -> Streaming<pb::ReadResponse>
 
 #[tokio::test]
 async fn a_local_read_starts_once_although_the_pusher_reconnects() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+    let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let mut items = follow(&mut local).await;
     writer.network.break_connections();
@@ -207,9 +198,8 @@ async fn a_local_read_starts_once_although_the_pusher_reconnects() {
 }
 
 #[tokio::test]
-async fn a_local_read_ends_when_the_epoch_of_its_start_is_over() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+async fn local_read_ends_when_the_epoch_changes() {
+    let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let mut items = follow(&mut local).await;
     writer.lose("a", 40);
@@ -220,9 +210,8 @@ async fn a_local_read_ends_when_the_epoch_of_its_start_is_over() {
 }
 
 #[tokio::test]
-async fn a_local_reader_is_told_why_it_cannot_go_on() {
-    let writer = writer_with_a().await;
-    let (_application, pusher) = pusher_of(&writer).await;
+async fn local_read_validates_its_start() {
+    let (_writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
@@ -239,7 +228,7 @@ async fn a_local_reader_is_told_why_it_cannot_go_on() {
     let nameless = pb::ReadRequest { stream: String::new(), ..read.clone() };
     assert_eq!(local.read(nameless).await.unwrap_err().code(), Code::InvalidArgument);
 
-    // Without a start it begins at the first record, as at the Writer.
+    // Without a start, the read begins at the first record, as it does on the Writer.
     let unset = pb::ReadRequest { start: None, ..read };
     let mut items = local.read(unset).await.unwrap().into_inner();
     let Some(pb::ReadResponse { item: Some(Item::Start(start)) }) = items.message().await.unwrap()
@@ -255,9 +244,8 @@ fn wait(offset: u64, timeout_ms: u32) -> pb::WaitAppliedRequest {
 }
 
 #[tokio::test]
-async fn a_wait_ends_when_the_application_has_accepted_the_position() {
-    let writer = writer_with_a().await;
-    let (application, pusher) = pusher_of(&writer).await;
+async fn wait_applied_returns_once_accepted() {
+    let (writer, application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let answer = local.wait_applied(wait(40, 60_000)).await.unwrap().into_inner();
     assert_eq!(answer.accepted.unwrap().offset, 40);
@@ -266,13 +254,12 @@ async fn a_wait_ends_when_the_application_has_accepted_the_position() {
         writer.append("a", &["41"]);
     });
     assert_eq!(later.0.unwrap().into_inner().accepted.unwrap().offset, 41);
-    assert_eq!(application.look(|state| state.offset("a")), Some(41));
+    assert_eq!(application.inspect(|state| state.offset("a")), Some(41));
 }
 
 #[tokio::test]
-async fn a_wait_ends_at_its_deadline_and_says_where_the_application_is() {
-    let writer = writer_with_a().await;
-    let (application, pusher) = pusher_of(&writer).await;
+async fn wait_applied_timeout_reports_the_position() {
+    let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     reported(&writer, "a", PushState::Waiting).await;
     let mut local = local(&pusher).await;
@@ -286,9 +273,8 @@ async fn a_wait_ends_at_its_deadline_and_says_where_the_application_is() {
 }
 
 #[tokio::test]
-async fn the_status_tells_what_each_stream_is_doing() {
-    let writer = writer_with_a().await;
-    let (application, pusher) = pusher_of(&writer).await;
+async fn status_reports_each_stream() {
+    let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     reported(&writer, "a", PushState::Waiting).await;
     let mut local = local(&pusher).await;
@@ -308,17 +294,17 @@ async fn the_status_tells_what_each_stream_is_doing() {
         }],
     };
     assert_eq!(status, expected);
-    application.mood("a", Some(Mood::Rejects(40)));
-    writer.append("a", &["ugly"]);
+    application.set_fault("a", Some(Fault::Rejects(40)));
+    writer.append("a", &["poison"]);
     reported(&writer, "a", PushState::HaltedRejected).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = status.streams[0].report.clone().unwrap();
-    assert!(report.message.contains("offset 40: ugly"), "{report:?}");
+    assert!(report.message.contains("offset 40: poison"), "{report:?}");
     assert_eq!(status.streams[0].stream_next_offset, 41);
 }
 
 #[tokio::test]
-async fn other_addresses_than_loopback_are_refused() {
+async fn non_loopback_addresses_are_refused() {
     let writer = FakeWriter::start().await;
     let application = FakeApplication::start().await;
     for (address, is_refused) in [
@@ -333,14 +319,65 @@ async fn other_addresses_than_loopback_are_refused() {
         let (sender, ready) = oneshot::channel();
         let stop = CancellationToken::new();
         let running = pyramid_sidecar::run(config, sender, stop.clone());
-        let told = async {
-            let told = ready.await.is_ok();
+        let started = async {
+            let started = ready.await.is_ok();
             stop.cancel();
-            told
+            started
         };
-        let both = async { tokio::join!(running, told) };
-        let (ended, told) = timeout(DEADLINE, both).await.unwrap();
-        assert_eq!(told, !is_refused, "{address}");
+        let both = async { tokio::join!(running, started) };
+        let (ended, started) = timeout(DEADLINE, both).await.unwrap();
+        assert_eq!(started, !is_refused, "{address}");
         assert_eq!(matches!(ended, Err(Error::NotLoopback { .. })), is_refused, "{address}");
     }
+}
+
+#[tokio::test]
+async fn drain_waits_for_the_push_and_keeps_appends_open() {
+    let (writer, application, pusher) = start_all().await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    let opened = CancellationToken::new();
+    application.set_fault("a", Some(Fault::Gate(opened.clone())));
+    let pushes = application.inspect(|state| state.pushes["a"]);
+    writer.append("a", &["in flight"]);
+    application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
+    let expected = writer.values("a");
+
+    let (mut draining, mut local) = (local(&pusher).await, local(&pusher).await);
+    let drain = draining.drain(pb::DrainRequest {});
+    let during_drain = async {
+        wait_for_response(&pusher, "/readyz", (503, "no: shutting down\n")).await;
+        assert_eq!(append(&mut local, vec![request("a", "during the drain")]).await, [Ok(41)]);
+        assert_eq!(application.values("a").len(), 40, "the push is still in flight");
+        opened.cancel();
+    };
+    let (drained, ()) = tokio::join!(timeout(DEADLINE, drain), during_drain);
+    drained.unwrap().unwrap();
+    assert_eq!(application.values("a"), expected);
+    writer.wait_for("the pusher to release its leases", |state| state.attached == 0).await;
+
+    assert_eq!(append(&mut local, vec![request("a", "after the drain")]).await, [Ok(42)]);
+    let again = local.drain(pb::DrainRequest {}).await;
+    assert!(again.is_ok(), "a second drain succeeds");
+    assert_eq!(application.values("a"), expected);
+    application.check();
+    drop((draining, local));
+    pusher.stop().await;
+}
+
+#[tokio::test]
+async fn drain_is_bounded_by_the_grace_period() {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let mut config = config(&writer, &[("s", &application)]);
+    config.timing.drain = Duration::from_millis(100);
+    let pusher = Pusher::start_with(&writer, config).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.set_fault("a", Some(Fault::Hang));
+    let pushes = application.inspect(|state| state.pushes["a"]);
+    writer.append("a", &["never accepted"]);
+    application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
+    let mut local = local(&pusher).await;
+    timeout(DEADLINE, local.drain(pb::DrainRequest {})).await.unwrap().unwrap();
+    application.check();
+    drop(local);
+    pusher.stop().await;
 }

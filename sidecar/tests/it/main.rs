@@ -1,12 +1,10 @@
-//! The pusher between a fake Writer and a fake application, over loopback sockets.
+//! Tests the pusher between a fake Writer and a fake application, over loopback sockets.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
 mod application;
 mod assignment;
 mod delivery;
-mod drain;
-mod exclusive;
 mod fake_application;
 #[path = "../../../dataplane/client/tests/it/fake_writer.rs"]
 mod fake_writer;
@@ -31,23 +29,22 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::FakeApplication;
-use crate::fake_writer::DEADLINE;
-use crate::fake_writer::FakeWriter;
+use crate::fake_writer::{DEADLINE, FakeWriter};
 
-/// A free port.
+/// A loopback address that binds to a free port.
 const FREE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Longer than any test.
+/// A duration that outlasts any test.
 const LONG: Duration = Duration::from_secs(3600);
 
-/// Between two looks at something that a test waits for.
-const LOOK_PERIOD: Duration = Duration::from_millis(10);
+/// The polling interval for conditions that a test waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Applications are asked often, and no limit ends a call only because the machine is busy.
+/// Position checks are frequent, and no timeout can expire just because the machine is busy.
 const TIMING: Timing = Timing {
     push_timeout: LONG,
-    idle_ask: Duration::from_millis(200),
-    halt_ask: Duration::from_millis(50),
+    idle_check: Duration::from_millis(200),
+    halt_check: Duration::from_millis(50),
     call_timeout: DEADLINE,
     drain: LONG,
 };
@@ -55,7 +52,7 @@ const TIMING: Timing = Timing {
 /// A running pusher.
 struct Pusher {
     local: SocketAddr,
-    /// Where health and metrics are.
+    /// The address for health checks and metrics.
     ops: SocketAddr,
     stop: CancellationToken,
     task: JoinSet<Result<(), Error>>,
@@ -86,7 +83,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
 }
 
 impl Pusher {
-    /// A pusher of subscription `s`.
+    /// Starts a pusher for subscription `s`.
     async fn start(writer: &FakeWriter, application: &FakeApplication) -> Self {
         Self::start_with(writer, config(writer, &[("s", application)])).await
     }
@@ -115,20 +112,20 @@ impl Pusher {
     }
 }
 
-/// Waits until the Writer was told this state of a stream of subscription `s`; returns the message.
+/// Waits until a stream of subscription `s` is reported in this state, and returns the message.
 async fn reported(writer: &FakeWriter, stream: &str, state: PushState) -> String {
-    let place = ("s".to_owned(), stream.to_owned());
+    let key = ("s".to_owned(), stream.to_owned());
     let what = format!("{stream} is {}", state.as_str_name());
     writer
         .wait_for(&what, |writer| {
-            writer.reports.get(&place).is_some_and(|report| report.state() == state)
+            writer.reports.get(&key).is_some_and(|report| report.state() == state)
         })
         .await;
-    writer.inspect(|writer| writer.reports[&place].message.clone())
+    writer.inspect(|writer| writer.reports[&key].message.clone())
 }
 
-/// Sets how long the application of `s` may take for its next answers; 0 is the default of the pusher.
-/// Pushes of stream `a` are paused while it changes, so that none is left with the old limit.
+/// Sets the push timeout of `s`, where 0 is the pusher's default. Stream `a` is paused during the
+/// change, so that no push with the old timeout remains.
 async fn set_push_timeout(writer: &FakeWriter, timeout_ms: u32) {
     writer.change_assignment("s", |assignment| assignment.paused = true);
     reported(writer, "a", PushState::Paused).await;
@@ -138,7 +135,7 @@ async fn set_push_timeout(writer: &FakeWriter, timeout_ms: u32) {
     });
 }
 
-/// A stream `a` with two chunks and some live batches, assigned to `s`.
+/// Starts a Writer whose stream `a` has two chunks and some live batches, and is assigned to `s`.
 async fn writer_with_a() -> FakeWriter {
     let writer = FakeWriter::start().await;
     writer.create("a");
@@ -154,4 +151,11 @@ async fn writer_with_a() -> FakeWriter {
         writer.append("a", &[format!("live {n}"), format!("more {n}")]);
     }
     writer
+}
+
+/// Starts [`writer_with_a`], an application, and a pusher between them.
+async fn start_all() -> (FakeWriter, FakeApplication, Pusher) {
+    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let pusher = Pusher::start(&writer, &application).await;
+    (writer, application, pusher)
 }

@@ -1,4 +1,4 @@
-//! A pusher in a pod, which finds out everything while it runs.
+//! Tests a pusher in a pod, which discovers its configuration at runtime.
 
 mod world;
 
@@ -15,17 +15,16 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use self::world::{FakeIssuer, TOKEN, TRUST_DOMAIN, World, authority};
-use crate::LOOK_PERIOD;
+use crate::POLL_INTERVAL;
 use crate::fake_application::FakeApplication;
-use crate::fake_writer::DEADLINE;
-use crate::fake_writer::{FakeWriter, records};
-use crate::local::{append, local};
-use crate::ops::answers;
+use crate::fake_writer::{DEADLINE, FakeWriter};
+use crate::local::{append, local, request};
+use crate::ops::wait_for_response;
 
 const OK: (u16, &str) = (200, "ok\n");
 const ORDERS: &str = "shop/orders";
 
-/// A Writer with the stream `shop/orders` and a subscription to it.
+/// Starts a Writer with the stream `shop/orders` and a subscription to it.
 async fn writer_with_orders(world: &mut World, application: &FakeApplication) -> FakeWriter {
     let writer = world.writer("default", &[ORDERS]).await;
     writer.assign("shop/projector", &[ORDERS]);
@@ -39,29 +38,29 @@ async fn a_pod_may_start_before_anything_else() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let config = world.config(&["projector"]);
     let pusher = world.pusher(config).await;
-    answers(&pusher, "/startupz", OK).await;
-    answers(&pusher, "/healthz", OK).await;
-    let lost = |why: &str| format!("no: 1 of 1 subscriptions are not attached: {why}\n");
-    let absent = lost("the bootstrap configuration is not there yet");
-    answers(&pusher, "/readyz", (503, &absent)).await;
+    wait_for_response(&pusher, "/startupz", OK).await;
+    wait_for_response(&pusher, "/healthz", OK).await;
+    let lost = |reason: &str| format!("no: 1 of 1 subscriptions are not attached: {reason}\n");
+    let absent = lost("the bootstrap configuration is not available yet");
+    wait_for_response(&pusher, "/readyz", (503, &absent)).await;
     let mut local = local(&pusher).await;
     let status = local.get_stream(get("orders")).await.unwrap_err();
-    let message = "this pod has no Writer yet: the bootstrap configuration is not there yet; try \
-                   again";
+    let message = "this pod has no Writer yet: the bootstrap configuration is not available yet; retry \
+     later";
     assert_eq!((status.code(), status.message()), (Code::Unavailable, message));
 
-    // The issuer is away.
+    // The configuration appears, but the issuer is down.
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
     let address = issuer.address;
     issuer.stop().await;
     world.publish();
-    answers(&pusher, "/readyz", (503, &lost("the issuer has given no certificate yet"))).await;
+    wait_for_response(&pusher, "/readyz", (503, &lost("no certificate has been issued yet"))).await;
 
     let operator = SpiffeId::operator(TRUST_DOMAIN).unwrap();
     let _issuer = FakeIssuer::start_as(&world, operator, address).await;
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
-    answers(&pusher, "/readyz", OK).await;
+    wait_for_response(&pusher, "/readyz", OK).await;
     let mode = fs::metadata(world.path("identity").join("tls.key")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     application.check();
@@ -74,7 +73,7 @@ fn get(stream: &str) -> pb::GetStreamRequest {
 }
 
 #[tokio::test]
-async fn a_container_that_starts_again_needs_no_issuer() {
+async fn restarted_container_needs_no_issuer() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
@@ -82,14 +81,14 @@ async fn a_container_that_starts_again_needs_no_issuer() {
     let pusher = world.pusher(world.config(&["projector"])).await;
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
     pusher.stop().await;
-    assert_eq!(issuer.asked(TOKEN), 1);
+    assert_eq!(issuer.requests_with(TOKEN), 1);
     issuer.stop().await;
-    let before = world.kept();
+    let before = world.stored();
 
     writer.append(ORDERS, &["4"]);
     let pusher = world.pusher(world.config(&["projector"])).await;
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
-    assert_eq!(world.kept(), before);
+    assert_eq!(world.stored(), before);
     pusher.stop().await;
 }
 
@@ -101,17 +100,17 @@ async fn a_certificate_is_renewed_after_half_of_its_life() {
     world.publish();
     let pusher = world.pusher(world.config(&["projector"])).await;
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
-    let first = world.kept().unwrap();
+    let first = world.stored().unwrap();
     world.clock.forward(Duration::from_secs(11 * 3600));
     writer.append(ORDERS, &["4"]);
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
-    assert_eq!((issuer.asked(TOKEN), world.kept().unwrap()), (1, first.clone()));
+    assert_eq!((issuer.requests_with(TOKEN), world.stored().unwrap()), (1, first.clone()));
 
-    // A tenth of the life is for chance.
+    // Jitter delays the renewal by up to a tenth of the lifetime.
     world.clock.forward(Duration::from_secs(4 * 3600));
-    issuer.wait_until_asked(TOKEN, 2).await;
-    world.wait_for_kept("another certificate", |leaf, _| leaf != first.0).await;
-    // Past the end of the first one: new connections need the second.
+    issuer.wait_for_requests(TOKEN, 2).await;
+    world.wait_for_stored("another certificate", |leaf, _| leaf != first.0).await;
+    // The first certificate has now expired, so new connections need the second.
     world.clock.forward(Duration::from_secs(10 * 3600));
     writer.network.break_connections();
     writer.append(ORDERS, &["5"]);
@@ -120,35 +119,35 @@ async fn a_certificate_is_renewed_after_half_of_its_life() {
 }
 
 #[tokio::test]
-async fn whom_to_believe_follows_the_configuration() {
+async fn trust_bundle_follows_the_configuration() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
     let (old, new) = (world.authority.bundle_pem().to_owned(), authority());
     world.publish();
     let pusher = world.pusher(world.config(&["projector"])).await;
-    let (first, bundle) = world.wait_for_kept("a certificate", |_, _| true).await;
+    let (first, bundle) = world.wait_for_stored("a certificate", |_, _| true).await;
     assert_eq!(bundle, old);
-    says_hello(&writer, &old).await;
+    wait_for_hello(&writer, &old).await;
 
-    // Both are believed: a new certificate comes soon.
+    // While both CAs are trusted, a new certificate is requested promptly.
     let both = bundle::join(&[&old, new.bundle_pem()]).unwrap();
     issuer.change(|state| state.authority = new.clone());
     world.publish_with(&both);
     let is_second = |leaf: &str, bundle: &str| leaf != first && bundle == both;
-    let (second, _) = world.wait_for_kept("a certificate of the new authority", is_second).await;
-    // An operator that exchanges the authority hears of it from the Writer.
-    says_hello(&writer, &both).await;
+    let (second, _) = world.wait_for_stored("a certificate from the new CA", is_second).await;
+    // An operator that rotates the CA learns about the new bundle from the Writer.
+    wait_for_hello(&writer, &both).await;
 
-    // The old one is taken out: the certificate stays good.
+    // The certificate stays valid when the old CA is removed.
     world.publish_with(new.bundle_pem());
-    world.wait_for_kept("the new bundle", |_, bundle| bundle == new.bundle_pem()).await;
+    world.wait_for_stored("the new bundle", |_, bundle| bundle == new.bundle_pem()).await;
     assert_ne!(first, second);
     pusher.stop().await;
 }
 
-/// Waits until the Writer was told this bundle.
-async fn says_hello(writer: &FakeWriter, bundle_pem: &str) {
+/// Waits until the pusher has reported this bundle to the Writer.
+async fn wait_for_hello(writer: &FakeWriter, bundle_pem: &str) {
     let expected = pb::AttachHello {
         subscription: "shop/projector".to_owned(),
         pod: "projector-0".to_owned(),
@@ -159,22 +158,22 @@ async fn says_hello(writer: &FakeWriter, bundle_pem: &str) {
 }
 
 #[tokio::test]
-async fn a_certificate_that_a_new_bundle_does_not_vouch_for_is_replaced() {
+async fn certificate_untrusted_by_a_new_bundle_is_replaced() {
     let mut world = World::new();
     let issuer = FakeIssuer::start(&mut world).await;
     let new = authority();
     world.publish();
-    // Nothing but the need for another certificate can be why there is one.
+    // Use a long spread, so that only an untrusted certificate can trigger a renewal.
     let mut config = world.config(&[]);
     config.pod_timing.spread = Duration::from_secs(3600);
     let pusher = world.pusher(config).await;
-    let (first, _) = world.wait_for_kept("a certificate", |_, _| true).await;
+    let (first, _) = world.wait_for_stored("a certificate", |_, _| true).await;
     issuer.stop().await;
     world.authority = new;
     let _issuer = FakeIssuer::start(&mut world).await;
     world.publish();
     let bundle = world.authority.bundle_pem().to_owned();
-    world.wait_for_kept("another", |leaf, kept| leaf != first && kept == bundle).await;
+    world.wait_for_stored("another", |leaf, stored| leaf != first && stored == bundle).await;
     pusher.stop().await;
 }
 
@@ -186,15 +185,15 @@ async fn a_token_that_is_refused_is_read_again() {
     world.publish();
     fs::write(world.path("token"), "of another cluster\n").unwrap();
     let pusher = world.pusher(world.config(&["projector"])).await;
-    issuer.wait_until_asked("of another cluster", 2).await;
-    assert_eq!(world.kept(), None);
+    issuer.wait_for_requests("of another cluster", 2).await;
+    assert_eq!(world.stored(), None);
     fs::write(world.path("token"), format!("{TOKEN}\n")).unwrap();
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
     pusher.stop().await;
 }
 
 #[tokio::test]
-async fn a_token_is_shown_to_the_operator_only() {
+async fn token_is_only_sent_to_the_operator() {
     let mut world = World::new();
     let operator = FakeIssuer::start(&mut world).await;
     let writer = SpiffeId::writer(TRUST_DOMAIN, "system", "default").unwrap();
@@ -204,20 +203,20 @@ async fn a_token_is_shown_to_the_operator_only() {
     world.publish();
     let pusher = world.pusher(world.config(&[])).await;
     let mut local = local(&pusher).await;
-    let told = async {
+    let refused = async {
         loop {
             let status = local.get_stream(get("orders")).await.unwrap_err();
             if status.message().contains("no certificate") {
                 return;
             }
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(DEADLINE, told).await.unwrap();
+    timeout(DEADLINE, refused).await.unwrap();
     world.bootstrap.issuer = good;
     world.publish();
-    operator.wait_until_asked(TOKEN, 1).await;
-    assert_eq!(another.asked(TOKEN), 0);
+    operator.wait_for_requests(TOKEN, 1).await;
+    assert_eq!(another.requests_with(TOKEN), 0);
     drop(local);
     pusher.stop().await;
 }
@@ -227,7 +226,7 @@ async fn appends_go_to_the_writer_of_their_stream() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let default = writer_with_orders(&mut world, &application).await;
     let other = world.writer("other", &["stock/items"]).await;
-    // One entry stands for all streams of a namespace.
+    // A wildcard entry covers all streams of a namespace.
     let name = world.bootstrap.streams.remove("stock/items").unwrap();
     world.bootstrap.streams.insert("stock/*".to_owned(), name);
     let _issuer = FakeIssuer::start(&mut world).await;
@@ -235,11 +234,6 @@ async fn appends_go_to_the_writer_of_their_stream() {
     let pusher = world.pusher(world.config(&["projector"])).await;
     application.wait_for_values(ORDERS, &default.values(ORDERS)).await;
     let mut local = local(&pusher).await;
-    let request = |stream: &str, value: &str| pb::AppendRequest {
-        stream: stream.to_owned(),
-        records: records(&[value]).bytes().clone(),
-        ..pb::AppendRequest::default()
-    };
     let requests = vec![
         request("orders", "4"),
         request("stock/items", "a"),
@@ -247,8 +241,8 @@ async fn appends_go_to_the_writer_of_their_stream() {
         request("shop/orders", "5"),
         request("stock/items", "b"),
     ];
-    let unknown = "the stream shop/returns is not known in the namespace shop, at least not yet; \
-                   see `kubectl get streams`, and who may append to it";
+    let unknown = "stream shop/returns is not known in namespace shop (yet); check `kubectl get streams` \
+     and the stream's append permissions";
     let refusal = Refusal::new(Reason::NotFound, unknown);
     let answers = append(&mut local, requests).await;
     assert_eq!(answers, [Ok(3), Ok(0), Err(refusal), Ok(4), Ok(1)]);
@@ -256,7 +250,7 @@ async fn appends_go_to_the_writer_of_their_stream() {
     assert_eq!(other.values("stock/items"), ["a", "b"]);
     application.wait_for_values(ORDERS, &default.values(ORDERS)).await;
 
-    // What the Writer says is passed on.
+    // The Writer's refusal is passed through.
     default.change(|state| {
         state.refuse_appends.push_back(Refusal::new(Reason::Denied, "shop/projector may not"));
     });
@@ -273,17 +267,13 @@ async fn appends_go_to_the_writer_of_their_stream() {
 }
 
 #[tokio::test]
-async fn what_is_refused_once_stays_refused_until_a_new_session() {
+async fn unknown_stream_stays_refused_until_a_new_session() {
     let mut world = World::new();
     let _issuer = FakeIssuer::start(&mut world).await;
     world.publish();
     let pusher = world.pusher(world.config(&[])).await;
     let mut local = local(&pusher).await;
-    let request = |value: &str| pb::AppendRequest {
-        stream: "orders".to_owned(),
-        records: records(&[value]).bytes().clone(),
-        ..pb::AppendRequest::default()
-    };
+    let request = |value: &str| request("orders", value);
     let (sender, requests) = tokio::sync::mpsc::channel(1);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
     sender.send(request("0")).await.unwrap();
@@ -299,7 +289,7 @@ async fn what_is_refused_once_stays_refused_until_a_new_session() {
     world.publish();
     let known = async {
         while local.get_stream(get("orders")).await.is_err() {
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout(DEADLINE, known).await.unwrap();
@@ -322,33 +312,34 @@ async fn changes_of_the_configuration_need_no_restart() {
         pod::Config { readiness: Readiness::Connected, ..world.config(&["projector", "later"]) };
     let pusher = world.pusher(config).await;
     first.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
-    answers(&pusher, "/readyz", (503, "no: 1 of 2 subscriptions are not attached\n")).await;
+    wait_for_response(&pusher, "/readyz", (503, "no: 1 of 2 subscriptions are not attached\n"))
+        .await;
 
-    // A subscription comes, of another Writer.
+    // A subscription on another Writer is added.
     let other = world.writer("other", &["shop/items"]).await;
     other.assign("shop/later", &["shop/items"]);
     other.append("shop/items", &["a"]);
     world.subscription("later", "other", second.address);
     world.publish();
     second.wait_for_values("shop/items", &other.values("shop/items")).await;
-    answers(&pusher, "/readyz", OK).await;
+    wait_for_response(&pusher, "/readyz", OK).await;
 
-    // The application has another port.
+    // The application's port changes.
     world.subscription("projector", "default", second.address);
     world.publish();
     second.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
 
-    // The first Writer has moved: what it has now comes from the new address.
+    // The first Writer moves, and new records come from its new address.
     let moved = writer_with_orders(&mut world, &second).await;
     moved.append(ORDERS, &["4", "5"]);
     world.publish();
     writer.stop().await;
     second.wait_for_values(ORDERS, &moved.values(ORDERS)).await;
 
-    // A subscription goes.
+    // A subscription is removed.
     world.bootstrap.subscriptions.remove("later");
     world.publish();
-    other.wait_for("the pusher has left", |state| state.attached == 0).await;
+    other.wait_for("the pusher to detach", |state| state.attached == 0).await;
     first.check();
     second.check();
     pusher.stop().await;
@@ -362,15 +353,15 @@ async fn a_configuration_that_cannot_be_read_changes_nothing() {
     world.publish_with("not a bundle");
     let config = pod::Config { readiness: Readiness::Connected, ..world.config(&["projector"]) };
     let pusher = world.pusher(config).await;
-    let why = "no: 1 of 1 subscriptions are not attached: the trust bundle of the bootstrap \
-               configuration\n";
-    answers(&pusher, "/readyz", (503, why)).await;
+    let reason = "no: 1 of 1 subscriptions are not attached: the bootstrap configuration has an invalid \
+     trust bundle\n";
+    wait_for_response(&pusher, "/readyz", (503, reason)).await;
     world.publish();
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
     world.publish_with("not a bundle");
     fs::remove_file(world.path("bootstrap").join("..data")).unwrap();
     writer.append(ORDERS, &["4"]);
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
-    answers(&pusher, "/readyz", OK).await;
+    wait_for_response(&pusher, "/readyz", OK).await;
     pusher.stop().await;
 }

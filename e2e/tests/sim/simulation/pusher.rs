@@ -71,8 +71,8 @@ impl Pusher {
             pushes_max: 4,
             timing: Timing {
                 push_timeout: Duration::from_secs(2),
-                idle_ask: Duration::from_secs(1),
-                halt_ask: Duration::from_millis(500),
+                idle_check: Duration::from_secs(1),
+                halt_check: Duration::from_millis(500),
                 ..Timing::DEFAULT
             },
         };

@@ -1,4 +1,4 @@
-//! A namespace: an authority, an issuer that uses it, Writers with its certificates, and the
+//! A test namespace: a CA, an issuer that uses it, Writers with its certificates, and the
 //! directories of one pod.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Clock, SpiffeId, SystemClock};
 use pyramid_sidecar::health::Readiness;
 use pyramid_sidecar::{Ready, pod};
-use pyramid_tls::authority::{Request as Wanted, Usage};
+use pyramid_tls::authority::{Request as CertificateRequest, Usage};
 use pyramid_tls::{Authority, Tls, write_directory};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -33,15 +33,14 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::fake_writer::DEADLINE;
-use crate::fake_writer::FakeWriter;
-use crate::{FREE, LOOK_PERIOD, Pusher, TIMING};
+use crate::fake_writer::{DEADLINE, FakeWriter};
+use crate::{FREE, POLL_INTERVAL, Pusher, TIMING};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const TOKEN: &str = "the token of shop/projector";
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// The time of this machine, and what a test adds to it.
+/// The system clock plus an offset that tests can advance.
 #[derive(Debug, Default)]
 pub(crate) struct TestClock(AtomicU64);
 
@@ -61,22 +60,22 @@ pub(crate) fn authority() -> Arc<Authority> {
     Arc::new(Authority::generate(TRUST_DOMAIN, 100 * DAY, &SystemClock).unwrap())
 }
 
-/// Who a pod of this service account is.
+/// Returns the identity of the test pod's service account.
 pub(crate) fn projector() -> SpiffeId {
     SpiffeId::service_account(TRUST_DOMAIN, "shop", "projector").unwrap()
 }
 
-fn wanted(identity: SpiffeId, usage: Usage, life: Duration) -> Wanted {
+fn wanted(identity: SpiffeId, usage: Usage, life: Duration) -> CertificateRequest {
     let dns_names = match usage {
         Usage::ServerAndClient => vec!["localhost".to_owned()],
         Usage::Client => vec![],
     };
-    Wanted { identity, usage, dns_names, ip_addresses: vec![], life }
+    CertificateRequest { identity, usage, dns_names, ip_addresses: vec![], life }
 }
 
 /// The namespace `shop`.
 pub(crate) struct World {
-    pub(crate) folder: TempDir,
+    pub(crate) directory: TempDir,
     pub(crate) clock: Arc<TestClock>,
     pub(crate) authority: Arc<Authority>,
     pub(crate) bootstrap: Bootstrap,
@@ -85,13 +84,13 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new() -> Self {
-        let folder = TempDir::new().unwrap();
+        let directory = TempDir::new().unwrap();
         for name in ["bootstrap", "identity"] {
-            fs::create_dir(folder.path().join(name)).unwrap();
+            fs::create_dir(directory.path().join(name)).unwrap();
         }
-        fs::write(folder.path().join("token"), TOKEN).unwrap();
+        fs::write(directory.path().join("token"), TOKEN).unwrap();
         Self {
-            folder,
+            directory,
             clock: Arc::default(),
             authority: authority(),
             bootstrap: Bootstrap { trust_domain: TRUST_DOMAIN.to_owned(), ..Bootstrap::default() },
@@ -100,10 +99,11 @@ impl World {
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
-    /// A Writer of the namespace `system` with these streams, in the bootstrap configuration.
+    /// Starts a Writer with these streams in the namespace `system`, and adds it to the
+    /// configuration.
     pub(crate) async fn writer(&mut self, name: &str, streams: &[&str]) -> FakeWriter {
         let identity = SpiffeId::writer(TRUST_DOMAIN, "system", name).unwrap();
         let wanted = wanted(identity, Usage::ServerAndClient, 10 * DAY);
@@ -127,19 +127,19 @@ impl World {
         writer
     }
 
-    /// A Subscription in the bootstrap configuration.
+    /// Adds a Subscription to the bootstrap configuration.
     pub(crate) fn subscription(&mut self, name: &str, writer: &str, application: SocketAddr) {
         let writer = format!("system/{writer}");
-        let place = SubscriptionRoute { writer, port: application.port() };
-        self.bootstrap.subscriptions.insert(name.to_owned(), place);
+        let key = SubscriptionRoute { writer, port: application.port() };
+        self.bootstrap.subscriptions.insert(name.to_owned(), key);
     }
 
-    /// Gives the configuration to the pod.
+    /// Publishes the configuration to the pod.
     pub(crate) fn publish(&self) {
         self.publish_with(self.authority.bundle_pem());
     }
 
-    /// The way the kubelet does it.
+    /// Publishes the configuration with this bundle by switching a symlink, as the kubelet does.
     pub(crate) fn publish_with(&self, bundle_pem: &str) {
         let directory = self.path("bootstrap");
         let version = format!("..{}", self.versions.fetch_add(1, Ordering::Relaxed));
@@ -192,33 +192,33 @@ impl World {
         Pusher { local: local.unwrap(), ops: ops.unwrap(), stop, task }
     }
 
-    /// The certificate and the bundle in the pod's directory.
-    pub(crate) fn kept(&self) -> Option<(String, String)> {
+    /// Returns the certificate and the bundle in the pod's directory.
+    pub(crate) fn stored(&self) -> Option<(String, String)> {
         let read = |name: &str| fs::read_to_string(self.path("identity").join(name)).ok();
         read("tls.crt").zip(read("ca.crt"))
     }
 
-    /// Waits until the pod's directory is as the test wants it.
-    pub(crate) async fn wait_for_kept(
+    /// Waits until the certificate and the bundle in the pod's directory satisfy the predicate.
+    pub(crate) async fn wait_for_stored(
         &self,
         what: &str,
-        is: impl Fn(&str, &str) -> bool,
+        predicate: impl Fn(&str, &str) -> bool,
     ) -> (String, String) {
         let found = async {
             loop {
-                if let Some((certificate, bundle)) = self.kept()
-                    && is(&certificate, &bundle)
+                if let Some((certificate, bundle)) = self.stored()
+                    && predicate(&certificate, &bundle)
                 {
                     return (certificate, bundle);
                 }
-                sleep(LOOK_PERIOD).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("not in time: {what}"))
+        timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
     }
 }
 
-/// The operator's issuer: real TLS, a real authority, and one token that is good.
+/// A fake issuer with real TLS, a real CA and one valid token.
 pub(crate) struct FakeIssuer {
     pub(crate) address: SocketAddr,
     state: Arc<Mutex<State>>,
@@ -226,19 +226,19 @@ pub(crate) struct FakeIssuer {
 }
 
 pub(crate) struct State {
-    /// Who signs.
+    /// The CA that signs certificates.
     pub(crate) authority: Arc<Authority>,
-    /// How long certificates hold.
+    /// The lifetime of issued certificates.
     pub(crate) life: Duration,
-    /// What each token was answered with.
-    pub(crate) asked: BTreeMap<String, usize>,
+    /// The number of requests per token.
+    pub(crate) requests_with: BTreeMap<String, usize>,
     clock: Arc<TestClock>,
 }
 
 #[derive(Clone)]
 struct Service(Arc<Mutex<State>>);
 
-/// TLS for callers that have no certificate yet.
+/// A TLS listener that does not require client certificates.
 struct OpenAccept {
     tcp: TcpAccept,
     tls: TlsAcceptor,
@@ -253,14 +253,14 @@ impl Accept for OpenAccept {
 }
 
 impl FakeIssuer {
-    /// That of the operator, at an address that the bootstrap configuration names from now on.
+    /// Starts an issuer with the operator's identity and puts its address into the configuration.
     pub(crate) async fn start(world: &mut World) -> Self {
         let issuer = Self::start_as(world, SpiffeId::operator(TRUST_DOMAIN).unwrap(), FREE).await;
         world.bootstrap.issuer = format!("localhost:{}", issuer.address.port());
         issuer
     }
 
-    /// A server with another identity that takes tokens.
+    /// Starts an issuer with the given identity.
     pub(crate) async fn start_as(world: &World, identity: SpiffeId, address: SocketAddr) -> Self {
         let wanted = wanted(identity, Usage::ServerAndClient, 10 * DAY);
         let issued = world.authority.issue(&wanted, &*world.clock).unwrap();
@@ -279,7 +279,7 @@ impl FakeIssuer {
         let state = Arc::new(Mutex::new(State {
             authority: Arc::clone(&world.authority),
             life: DAY,
-            asked: BTreeMap::new(),
+            requests_with: BTreeMap::new(),
             clock: world.clock.clone(),
         }));
         let service = IssuerServer::new(Service(Arc::clone(&state)));
@@ -296,17 +296,20 @@ impl FakeIssuer {
         change(&mut self.state.lock().unwrap());
     }
 
-    pub(crate) fn asked(&self, token: &str) -> usize {
-        self.state.lock().unwrap().asked.get(token).copied().unwrap_or(0)
+    pub(crate) fn requests_with(&self, token: &str) -> usize {
+        self.state.lock().unwrap().requests_with.get(token).copied().unwrap_or(0)
     }
 
-    pub(crate) async fn wait_until_asked(&self, token: &str, times: usize) {
-        let asked = async {
-            while self.asked(token) < times {
-                sleep(LOOK_PERIOD).await;
+    pub(crate) async fn wait_for_requests(&self, token: &str, times: usize) {
+        let requests_with = async {
+            while self.requests_with(token) < times {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        assert!(timeout(DEADLINE, asked).await.is_ok(), "{token} was not shown {times} times");
+        assert!(
+            timeout(DEADLINE, requests_with).await.is_ok(),
+            "{token} was not presented {times} times"
+        );
     }
 
     pub(crate) async fn stop(mut self) {
@@ -322,7 +325,7 @@ impl Issuer for Service {
     ) -> Result<Response<pb::IssueResponse>, Status> {
         let pb::IssueRequest { token, csr_pem } = request.into_inner();
         let mut state = self.0.lock().unwrap();
-        *state.asked.entry(token.clone()).or_default() += 1;
+        *state.requests_with.entry(token.clone()).or_default() += 1;
         if token != TOKEN {
             return Err(Status::unauthenticated("the token is not for this issuer"));
         }

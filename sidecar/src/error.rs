@@ -1,0 +1,62 @@
+//! The fatal errors of a pusher. All other failures are retried.
+
+use std::io;
+use std::net::SocketAddr;
+
+use pyramid_client::connection;
+use pyramid_storage::TrustError;
+use tokio::task::JoinError;
+
+/// A fatal error of the pusher.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The Writer's addresses are invalid.
+    #[error("connect to the Writer")]
+    Writer(#[source] connection::Error),
+    /// The TLS directory is missing or invalid.
+    #[error("--tls")]
+    Tls(#[source] pyramid_tls::Error),
+    /// A remote Writer was configured without TLS.
+    #[error(
+        "{address} is not a loopback address; set --tls to a directory with the key, \
+         certificate and trust bundle"
+    )]
+    NoTls {
+        /// The Writer's address.
+        address: String,
+    },
+    /// The CA file for the object store is invalid.
+    #[error("--object-store-ca")]
+    ObjectStoreCa(#[source] TrustError),
+    /// An application's address is invalid.
+    #[error("invalid application address {address:?}; expected host:port")]
+    Application {
+        /// The invalid address.
+        address: String,
+    },
+    /// The `Local` service has no authentication, so it must not be reachable from other hosts.
+    #[error("the local service must listen on a loopback address, not on {address}")]
+    NotLoopback {
+        /// The configured address.
+        address: SocketAddr,
+    },
+    /// A port could not be bound.
+    #[error("listen on {address}")]
+    Listen {
+        /// The configured address.
+        address: SocketAddr,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The `Local` service failed.
+    #[error("serve on {address}")]
+    Serve {
+        /// The address of the service.
+        address: SocketAddr,
+        /// The transport error.
+        source: tonic::transport::Error,
+    },
+    /// A task panicked, which is a bug. The pusher must be restarted.
+    #[error("a pusher task failed")]
+    Task(#[source] JoinError),
+}
