@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_client::{connection, read};
-use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
 use pyramid_protocol::{Backoff, Entropy, Offset, Position};
@@ -19,7 +18,6 @@ use crate::application::{self, Application};
 use crate::config::Timing;
 use crate::drain::Drain;
 use crate::health::has_caught_up;
-use crate::lease;
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
 use crate::negotiation::{

@@ -13,7 +13,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{FutureExt, Stream};
-use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Backoff, Batch, Offset, Position, StreamId, StreamName, batch};
@@ -510,7 +509,7 @@ fn end_for_chunk_error(error: &ChunkError) -> CallEnd {
              Writer and the object store"
         ));
     }
-    let wait = store.retry_delay().unwrap_or_default().as_millis();
+    let wait = store.wait().unwrap_or_default().as_millis();
     CallEnd::Lost(Refusal {
         retry_after_ms: u32::try_from(wait).unwrap_or(u32::MAX),
         ..Refusal::unknown(Reason::Damaged, store.to_string())

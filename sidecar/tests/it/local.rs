@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pyramid_protocol::Batch;
 use pyramid_protocol::net::{TcpConnect, channel};
-use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;

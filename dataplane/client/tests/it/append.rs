@@ -61,14 +61,14 @@ async fn interrupted_append_without_producer_is_not_resent() {
     writer.create("b");
     writer.change(|state| state.lose_response_after = Some(1));
     let session = session(&writer);
-    let results = append_all(&session, &[("a", "lost answer")]).await;
+    let results = append_all(&session, &[("a", "lost response")]).await;
     assert_eq!(refused(&results[0]), (Reason::Unavailable, Effect::Unknown));
     assert!(!results[0].as_ref().unwrap_err().retry);
     // Sessions have no gaps, so later appends to this stream are refused.
     let results = append_all(&session, &[("a", "after"), ("b", "other stream")]).await;
     assert_eq!(refused(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
     assert_eq!(offsets(&results[1..]), [0]);
-    assert_eq!(writer.values("a"), ["lost answer"]);
+    assert_eq!(writer.values("a"), ["lost response"]);
     assert_eq!(writer.values("b"), ["other stream"]);
 }
 

@@ -106,7 +106,7 @@ pub(crate) async fn a_consumer_of_a_stream_that_was_replaced_is_halted_until_som
     let now = shop.stream_id().await?;
     ensure!(now != before, "the same stream again: {now}");
 
-    let words = format!("the stream of this name is now {now}");
+    let words = format!("the stream was recreated with id {now}");
     for condition in ["Delivering", "Ready"] {
         shop.says(SUBSCRIPTION, condition, "False/StreamReplaced", &words).await?;
     }

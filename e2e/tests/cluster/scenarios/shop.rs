@@ -359,8 +359,8 @@ pub(crate) async fn a_lost_database_is_filled_again_from_the_bucket(
         let pod = shop.kubectl(&["get", "pods", "-l", "app=orders-projector", "-o", POD]).await?;
         let pusher = Numbers::of_pusher(cluster, shop.namespace, &pod);
         let read = "pyramid_pusher_read_bytes_total";
-        let from_chunks = pusher.sum(read, &[r#"from="chunk""#]).await?;
-        let from_writer = pusher.sum(read, &[r#"from="writer""#]).await?;
+        let from_chunks = pusher.sum(read, &[r#"source="chunk""#]).await?;
+        let from_writer = pusher.sum(read, &[r#"source="writer""#]).await?;
         // Two chunks, each by less than one record smaller; the rest is smaller than a chunk.
         ensure!(
             from_chunks > 2 * (CHUNK_BYTES - RECORD_BYTES_MAX) && from_writer < CHUNK_BYTES,

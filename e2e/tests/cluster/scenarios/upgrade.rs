@@ -69,7 +69,7 @@ pub(crate) async fn other_images_come_under_load_without_a_failed_append(
     shop.goes_on(5 * LOAD).await?;
     // Appends wait for the Writer for 30 s; a busy machine may need more to start it.
     let failed: Vec<_> = failed_appends(&shop).await?.into_iter().skip(before).collect();
-    let was_late = failed.first().is_some_and(|first| first.contains("not written in time"));
+    let was_late = failed.first().is_some_and(|first| first.contains("append timed out"));
     ensure!(failed.is_empty() || was_late, "appends failed: {failed:#?}");
     // A Pod that is made now gets the pusher of the other version.
     shop.kubectl(&["rollout", "restart", PROJECTOR]).await?;
