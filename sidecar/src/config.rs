@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_at_most_64_subscriptions() {
+    fn pod_has_at_most_64_subscriptions() {
         let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         assert!(config(&names(SUBSCRIPTIONS_MAX)).is_ok());
         let given = SUBSCRIPTIONS_MAX + 1;

@@ -155,7 +155,7 @@ mod tests {
         let stop = CancellationToken::new();
         let drain = Drain::new(&stop, 2, 25 * SECOND);
         assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);
-        let (one, begun) = (drain.clone(), tokio::time::Instant::now());
+        let (one, start) = (drain.clone(), tokio::time::Instant::now());
         let ends = async {
             one.pushing().cancelled().await;
             for _ in 0..2 {
@@ -164,7 +164,7 @@ mod tests {
             }
         };
         tokio::join!(drain.drain(), ends);
-        assert_eq!(begun.elapsed(), 2 * SECOND);
+        assert_eq!(start.elapsed(), 2 * SECOND);
         assert_eq!(drain.final_push_timeout(), 25 * SECOND);
         assert!(!stop.is_cancelled());
     }

@@ -51,7 +51,7 @@ struct HealthInputs {
     /// The reason why no Writer is known yet.
     waiting_for: Option<String>,
     /// The number of streams that have never caught up.
-    behind: usize,
+    lagging: usize,
     streams: usize,
     /// Whether all streams have been caught up at some point.
     was_caught_up: bool,
@@ -90,14 +90,14 @@ fn caught_up(inputs: &HealthInputs) -> Answer {
         return Ok(());
     }
     match inputs.links.iter().filter(|link| !link.knows_streams).count() {
-        0 => Err(format!("{} of {} streams have not caught up", inputs.behind, inputs.streams)),
+        0 => Err(format!("{} of {} streams have not caught up", inputs.lagging, inputs.streams)),
         unknown => Err(format!("{unknown} subscriptions have not received their assignment yet")),
     }
 }
 
 /// Returns whether all assignments are known and every stream has caught up once.
 fn all_caught_up(inputs: &HealthInputs) -> bool {
-    inputs.behind == 0 && inputs.links.iter().all(|link| link.knows_streams)
+    inputs.lagging == 0 && inputs.links.iter().all(|link| link.knows_streams)
 }
 
 /// Collects the inputs to the health checks.
@@ -149,13 +149,13 @@ impl Vitals {
     }
 
     fn snapshot(&self) -> HealthInputs {
-        let (streams, behind) = self.board.behind();
+        let (streams, lagging) = self.board.lagging();
         let mut inputs = HealthInputs {
             serving: self.serving.load(Ordering::Acquire),
             stopping: self.stop.is_cancelled(),
             links: self.board.links(),
             waiting_for: self.routes.borrow().waiting_for().map(str::to_owned),
-            behind,
+            lagging,
             streams,
             was_caught_up: self.was_caught_up.load(Ordering::Acquire),
         };
@@ -207,7 +207,7 @@ mod tests {
             stopping: false,
             links: vec![ATTACHED, ATTACHED],
             waiting_for: None,
-            behind: 0,
+            lagging: 0,
             streams: 3,
             was_caught_up: false,
         }
@@ -224,7 +224,7 @@ mod tests {
             (HealthInputs { serving: false, ..healthy() }, [false, false, false]),
             (HealthInputs { stopping: true, ..healthy() }, [false, false, false]),
             (HealthInputs { links: vec![ATTACHED, lost(None)], ..healthy() }, [true, false, false]),
-            (HealthInputs { behind: 1, ..healthy() }, [true, true, false]),
+            (HealthInputs { lagging: 1, ..healthy() }, [true, true, false]),
         ];
         for (inputs, expected) in table {
             assert_eq!(ready_by_mode(&inputs), expected, "{inputs:?}");
@@ -233,13 +233,13 @@ mod tests {
 
     #[test]
     fn lost_attachment_is_tolerated_for_ten_seconds() {
-        let answer = |lost_for| {
+        let check = |lost_for| {
             connected(&HealthInputs { links: vec![ATTACHED, lost(lost_for)], ..healthy() })
         };
-        assert_eq!(answer(Some(ATTACH_LOSS_MAX)), Ok(()));
+        assert_eq!(check(Some(ATTACH_LOSS_MAX)), Ok(()));
         let expected = Err("1 of 2 subscriptions are not attached".to_owned());
-        assert_eq!(answer(Some(ATTACH_LOSS_MAX + SECOND)), expected);
-        assert_eq!(answer(None), expected);
+        assert_eq!(check(Some(ATTACH_LOSS_MAX + SECOND)), expected);
+        assert_eq!(check(None), expected);
     }
 
     #[test]
@@ -252,10 +252,10 @@ mod tests {
 
     #[test]
     fn caught_up_is_sticky_while_connected() {
-        let behind = HealthInputs { behind: 2, ..healthy() };
+        let lagging = HealthInputs { lagging: 2, ..healthy() };
         let expected = Err("2 of 3 streams have not caught up".to_owned());
-        assert_eq!(ready(Readiness::CaughtUp, &behind), expected);
-        let was = HealthInputs { was_caught_up: true, ..behind };
+        assert_eq!(ready(Readiness::CaughtUp, &lagging), expected);
+        let was = HealthInputs { was_caught_up: true, ..lagging };
         assert_eq!(ready(Readiness::CaughtUp, &was), Ok(()));
         let lost = HealthInputs { links: vec![ATTACHED, lost(None)], ..was };
         assert_eq!(ready_by_mode(&lost), [true, false, false]);

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_ends_a_quarter_early() {
+    async fn lease_ends_a_quarter_early() {
         let lease =
             Lease::from_assignment(DeliveryMode::Exclusive, &assigned(true), Instant::now());
         advance(3 * SECOND - Duration::from_millis(1)).await;
@@ -113,20 +113,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_that_is_renewed_is_not_lost() {
+    async fn lease_that_is_renewed_is_not_lost() {
         let (sender, mut lease) = watch::channel(Lease::Until(Instant::now() + 3 * SECOND));
         for _ in 0..5 {
             assert!(timeout(SECOND, lost(&mut lease)).await.is_err());
             sender.send_replace(Lease::Until(Instant::now() + 3 * SECOND));
         }
-        let begin = Instant::now();
+        let start = Instant::now();
         lost(&mut lease).await;
-        assert_eq!(begin.elapsed(), 3 * SECOND);
+        assert_eq!(start.elapsed(), 3 * SECOND);
         assert!(timeout(SECOND, gained(&mut lease)).await.is_err());
         sender.send_replace(Lease::Until(Instant::now() + SECOND));
         gained(&mut lease).await;
         sender.send_replace(Lease::Absent);
         lost(&mut lease).await;
-        assert_eq!(begin.elapsed(), 4 * SECOND);
+        assert_eq!(start.elapsed(), 4 * SECOND);
     }
 }

@@ -119,10 +119,10 @@ impl Local for Service {
             };
             Some((pending, (sessions, requests)))
         });
-        let answers = pending
+        let responses = pending
             .map(|pending| async { Ok(pending?.into_response().await) })
             .buffered(append::Options::default().in_flight_max);
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn init_producer(

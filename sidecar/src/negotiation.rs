@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_push_is_accepted_exactly() {
+    fn first_push_is_accepted_exactly() {
         assert_eq!(next_step(&first_push(), accepted(at(10))), Ok(Step::Accepted(at(10))));
         for wrong in [at(9), at(11), in_epoch(2, 10), in_stream(8, 10)] {
             assert_eq!(next_step(&first_push(), accepted(wrong)), outside(&first_push(), wrong));
@@ -657,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_records_that_were_pushed() {
+    fn error_names_the_records_that_were_pushed() {
         assert_eq!(push().describe("slow"), "records at offsets 10 to 13: slow");
         let single = Pushed { next: at(11), records: 1, ..push() };
         assert_eq!(single.describe("slow"), "record at offset 10: slow");
@@ -665,7 +665,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_for_a_rejected_record_skips_only_this_record() {
+    fn advice_for_a_rejected_record_skips_only_this_record() {
         let halt = Halt::Rejected { offset: Offset::new(2), reason: "poison".to_owned() };
         let text = halt.to_string();
         assert!(text.ends_with("store offset 3 to skip only this record"), "{text}");

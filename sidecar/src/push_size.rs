@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_records_before_one_that_always_fails_are_accepted() {
+    fn records_before_a_poison_record_are_accepted() {
         for poison in [0, 1, 12_345, 19_999] {
             let fails = |first: u64, records: u64| {
                 (Duration::ZERO, !(first..first + records).contains(&poison))
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_timed_out_is_tried_again_after_16_slow_pushes() {
+    fn size_that_timed_out_is_tried_again_after_16_slow_pushes() {
         let mut size = PushSize::new();
         size.failed(8, true);
         let mut sizes = Vec::new();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_doubles_with_accepted_pushes_that_are_quick() {
+    fn size_doubles_after_quick_pushes() {
         let mut size = PushSize::new();
         size.failed(9, true);
         let mut sizes = Vec::new();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_record_gets_more_time_after_each_timeout() {
+    fn single_record_gets_more_time_after_each_timeout() {
         let mut size = PushSize::new();
         size.failed(1, false);
         let mut seconds = Vec::new();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_record_is_pushed_alone_after_those_before_it() {
+    fn rejected_record_is_pushed_alone_after_those_before_it() {
         let mut size = PushSize::new();
         size.rejected(40, Offset::new(17));
         let records_max = |first| size.records_max(Offset::new(first));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_many_bad_records_is_found_in_few_pushes() {
+    fn first_of_many_bad_records_is_found_in_few_pushes() {
         for first_bad in [0, 1, 12_345, 19_999] {
             let (mut size, mut at, mut pushes) = (PushSize::new(), 0, 0);
             loop {

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_push_holds_whole_batches_up_to_its_size_and_at_least_one() {
+    async fn push_has_whole_batches_up_to_the_byte_limit() {
         let batches = [batch(10, 2, 100), batch(12, 2, 100), batch(14, 2, 100)];
         let two = batches[0].encoded_len() + batches[1].encoded_len() + 2 * FIELD_LEN_MAX;
         let (source, _budget) = source(batches.to_vec()).await;
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_push_of_few_records_has_a_part_of_the_last_batch() {
+    async fn record_limit_splits_the_last_batch() {
         let (source, _budget) = source(vec![batch(10, 2, 100), batch(12, 3, 100)]).await;
         for (records_max, counts) in
             [(1, vec![1]), (2, vec![2]), (3, vec![2, 1]), (5, vec![2, 3]), (6, vec![2, 3])]

@@ -220,14 +220,14 @@ impl Board {
 
     /// Returns the number of streams, and the number that have never caught up. A stream on standby
     /// counts as caught up, because standing by is a healthy state.
-    pub(crate) fn behind(&self) -> (usize, usize) {
+    pub(crate) fn lagging(&self) -> (usize, usize) {
         let statuses = self.0.statuses.lock();
         let caught_up = self.0.caught_up.lock();
-        let is_behind = |(key, status): &(&StreamKey, &Status)| {
+        let is_lagging = |(key, status): &(&StreamKey, &Status)| {
             status.state != PushState::Standby && !caught_up.contains(*key)
         };
-        let behind = statuses.iter().filter(is_behind).count();
-        (statuses.len(), behind)
+        let lagging = statuses.iter().filter(is_lagging).count();
+        (statuses.len(), lagging)
     }
 
     /// Records that a subscription has applied an assignment. Only the first call has an effect.

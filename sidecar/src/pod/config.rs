@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_needs_only_its_name() {
+    fn pod_needs_only_its_name() {
         let expected = Config {
             pod_name: "p-0".to_owned(),
             namespace: "shop".to_owned(),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_at_most_64_subscriptions_and_streams() {
+    fn pod_has_at_most_64_subscriptions_and_streams() {
         let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         for (flag, max) in [("--subscriptions", SUBSCRIPTIONS_MAX), ("--append", APPEND_MAX)] {
             assert!(config(&[flag, &names(max)]).is_ok());

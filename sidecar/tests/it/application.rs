@@ -66,7 +66,7 @@ async fn slow_application_gets_smaller_pushes() {
 }
 
 #[tokio::test]
-async fn a_single_record_gets_more_time_after_a_timeout() {
+async fn single_record_gets_more_time_after_a_timeout() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.create("a");
     writer.append("a", &["large"]);
@@ -212,7 +212,7 @@ async fn unstored_first_position_is_reported() {
 }
 
 #[tokio::test]
-async fn a_slow_stream_does_not_hold_up_others() {
+async fn slow_stream_does_not_hold_up_others() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     writer.create("b");
     writer.assign("s", &["a", "b"]);

@@ -48,7 +48,7 @@ async fn streams_are_added_and_removed_without_a_restart() {
 }
 
 #[tokio::test]
-async fn a_stream_that_does_not_exist_yet_is_waited_for() {
+async fn missing_stream_is_pushed_once_it_exists() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.assign("s", &["a"]);
     let _pusher = Pusher::start(&writer, &application).await;
@@ -80,7 +80,7 @@ async fn unassigned_missing_stream_loses_its_status() {
 }
 
 #[tokio::test]
-async fn a_paused_subscription_pushes_nothing() {
+async fn paused_subscription_pushes_nothing() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.paused = true);
     let _pusher = Pusher::start(&writer, &application).await;
@@ -114,7 +114,7 @@ async fn each_subscription_has_its_own_application() {
 }
 
 #[tokio::test]
-async fn an_unknown_subscription_is_waited_for() {
+async fn unknown_subscription_is_retried() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.create("a");
     writer.append("a", &["1"]);
@@ -126,7 +126,7 @@ async fn an_unknown_subscription_is_waited_for() {
 }
 
 #[tokio::test]
-async fn the_leader_is_followed() {
+async fn leader_is_followed() {
     let (leader, application) = (writer_with_a().await, FakeApplication::start().await);
     let follower = FakeWriter::start().await;
     follower.change(|state| state.leader = Some(leader.address.to_string()));
@@ -231,7 +231,7 @@ async fn every_exclusive_assignment_triggers_a_report() {
     lease(&writer, None);
     let pusher = Pusher::start(&writer, &application).await;
     reported(&writer, "a", PushState::Standby).await;
-    let answered = async {
+    let reports = async {
         for lease_ms in 1..=20 {
             let before = writer.inspect(|state| state.report_messages);
             // The fake Writer only sends assignments that have changed.
@@ -242,7 +242,7 @@ async fn every_exclusive_assignment_triggers_a_report() {
         }
     };
     // Full reports are sent every ten seconds anyway, but 20 of those would exceed this timeout.
-    timeout(Duration::from_secs(150), answered).await.expect("every assignment triggers a report");
+    timeout(Duration::from_secs(150), reports).await.expect("every assignment triggers a report");
     pusher.stop().await;
 }
 
@@ -319,9 +319,9 @@ async fn lease_renewal_needs_no_position_check() {
     application.wait_for_values("a", &writer.values("a")).await;
     let position_checks = application.inspect(|state| state.position_checks["a"]);
     for renewal in 1..=20 {
-        let answers = writer.inspect(|state| state.report_messages);
+        let responses = writer.inspect(|state| state.report_messages);
         lease(&writer, Some(LONG_MS + renewal));
-        writer.wait_for("a report", |state| state.report_messages > answers).await;
+        writer.wait_for("a report", |state| state.report_messages > responses).await;
         writer.append("a", &[renewal.to_string()]);
         application.wait_for_values("a", &writer.values("a")).await;
     }

@@ -18,7 +18,7 @@ async fn all_records_come_in_order_from_chunks_and_live() {
 }
 
 #[tokio::test]
-async fn an_application_that_lost_its_database_gets_everything_again() {
+async fn lost_database_is_replayed_from_the_start() {
     let (writer, mut application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.stop().await;
@@ -39,7 +39,7 @@ async fn position_check_detects_a_lost_database() {
 }
 
 #[tokio::test]
-async fn a_restored_database_is_continued() {
+async fn restored_database_resumes_from_its_position() {
     let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::Partial(4)));
     let _pusher = Pusher::start(&writer, &application).await;
@@ -101,7 +101,7 @@ async fn lost_response_causes_no_duplicates() {
 }
 
 #[tokio::test]
-async fn breaking_connections_on_both_sides_loses_and_repeats_nothing() {
+async fn broken_connections_lose_and_repeat_nothing() {
     let (writer, mut application, _pusher) = start_all().await;
     for n in 0..12 {
         for part in 0..20 {
@@ -174,7 +174,7 @@ async fn idle_application_gets_position_checks() {
 }
 
 #[tokio::test]
-async fn a_new_epoch_below_the_safe_offset_is_entered_without_a_halt() {
+async fn new_epoch_below_the_safe_offset_does_not_halt() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::NotReady(1)));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);

@@ -257,14 +257,14 @@ impl Consumer for Shared {
             state.faults.get(&stream).cloned()
         });
         let all = |state: &mut State| state.transact(&request, &batches, u64::MAX);
-        let begin = request.base.map_or(0, |base| base.offset);
+        let start = request.base.map_or(0, |base| base.offset);
         let answer = match fault {
             None => Some(self.change(all)),
             Some(Fault::Hang | Fault::Gate(_) | Fault::HangAfterwards) if batches.is_empty() => {
                 Some(self.change(all))
             }
             Some(Fault::Partial(records)) => Some(self.change(|state| {
-                let up_to = if batches.is_empty() { u64::MAX } else { begin + records };
+                let up_to = if batches.is_empty() { u64::MAX } else { start + records };
                 state.transact(&request, &batches, up_to)
             })),
             Some(Fault::NotReady(retry_after_ms)) => {
@@ -287,7 +287,7 @@ impl Consumer for Shared {
                 std::future::pending().await
             }
             Some(Fault::Rejects(offset)) => {
-                let pushed = begin..request.next.unwrap().offset;
+                let pushed = start..request.next.unwrap().offset;
                 Some(if pushed.contains(&offset) {
                     Answer::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
                 } else {
@@ -295,7 +295,7 @@ impl Consumer for Shared {
                 })
             }
             Some(Fault::FailsAt(offset)) => {
-                if (begin..request.next.unwrap().offset).contains(&offset) {
+                if (start..request.next.unwrap().offset).contains(&offset) {
                     return Err(Status::internal("injected"));
                 }
                 Some(self.change(all))

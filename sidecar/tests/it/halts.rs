@@ -29,7 +29,7 @@ async fn assert_halted(writer: &FakeWriter, application: &FakeApplication) {
 }
 
 #[tokio::test]
-async fn a_replaced_stream_halts_until_a_new_position_is_stored() {
+async fn replaced_stream_halts_until_a_new_position_is_stored() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     writer.create("a");

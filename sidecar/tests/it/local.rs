@@ -37,9 +37,9 @@ pub(crate) async fn append(
     local: &mut LocalClient<Channel>,
     requests: Vec<pb::AppendRequest>,
 ) -> Vec<Result<u64, Refusal>> {
-    let mut answers = local.append(futures::stream::iter(requests)).await.unwrap().into_inner();
+    let mut responses = local.append(futures::stream::iter(requests)).await.unwrap().into_inner();
     let mut all = Vec::new();
-    while let Some(pb::AppendResponse { answer }) = answers.message().await.unwrap() {
+    while let Some(pb::AppendResponse { answer }) = responses.message().await.unwrap() {
         all.push(match answer.unwrap() {
             Answer::Appended(appended) => Ok(appended.first_offset.unwrap()),
             Answer::Refused(refusal) => Err(refusal),
@@ -82,19 +82,19 @@ async fn producer_append_survives_a_lost_response() {
 }
 
 #[tokio::test]
-async fn an_interrupted_append_without_a_producer_is_unknown() {
+async fn interrupted_append_without_a_producer_is_unknown() {
     let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     writer.change(|state| state.lose_response_after = Some(1));
-    let answers = append(&mut local, vec![request("a", "once")]).await;
-    assert_eq!(answers[0].as_ref().unwrap_err().effect(), Effect::Unknown);
+    let responses = append(&mut local, vec![request("a", "once")]).await;
+    assert_eq!(responses[0].as_ref().unwrap_err().effect(), Effect::Unknown);
     let written = writer.values("a").into_iter().filter(|value| value == "once").count();
     assert_eq!(written, 1);
     assert_eq!(append(&mut local, vec![request("a", "next")]).await, [Ok(41)]);
 }
 
 #[tokio::test]
-async fn a_stream_is_described() {
+async fn get_stream_is_forwarded() {
     let (_writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let get =
@@ -113,18 +113,21 @@ async fn reflection_and_health_are_served() {
     let mut health = HealthClient::new(channel.clone());
     for service in ["", "pyramid.v1.Local", "pyramid.v1.Writer"] {
         let request = HealthCheckRequest { service: service.to_owned() };
-        let answer = health.check(request).await.unwrap().into_inner();
-        assert_eq!(answer.status(), ServingStatus::Serving, "{service}");
+        let response = health.check(request).await.unwrap().into_inner();
+        assert_eq!(response.status(), ServingStatus::Serving, "{service}");
     }
     let request = ServerReflectionRequest {
         message_request: Some(MessageRequest::ListServices(String::new())),
         ..ServerReflectionRequest::default()
     };
-    let answers = ServerReflectionClient::new(channel)
+    let responses = ServerReflectionClient::new(channel)
         .server_reflection_info(futures::stream::iter([request]))
         .await;
-    let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap().message_response;
-    let Some(MessageResponse::ListServicesResponse(list)) = answer else { panic!("{answer:?}") };
+    let response =
+        responses.unwrap().into_inner().message().await.unwrap().unwrap().message_response;
+    let Some(MessageResponse::ListServicesResponse(list)) = response else {
+        panic!("{response:?}")
+    };
     let mut names: Vec<&str> = list.service.iter().map(|service| &*service.name).collect();
     names.sort_unstable();
     let expected = [
@@ -186,7 +189,7 @@ async fn follow(local: &mut LocalClient<Channel>) -> Streaming<pb::ReadResponse>
 }
 
 #[tokio::test]
-async fn a_local_read_starts_once_although_the_pusher_reconnects() {
+async fn local_read_starts_once_although_the_pusher_reconnects() {
     let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let mut items = follow(&mut local).await;
@@ -246,8 +249,8 @@ fn wait(offset: u64, timeout_ms: u32) -> pb::WaitAppliedRequest {
 async fn wait_applied_returns_once_accepted() {
     let (writer, application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
-    let answer = local.wait_applied(wait(40, 60_000)).await.unwrap().into_inner();
-    assert_eq!(answer.accepted.unwrap().offset, 40);
+    let response = local.wait_applied(wait(40, 60_000)).await.unwrap().into_inner();
+    assert_eq!(response.accepted.unwrap().offset, 40);
     let mut waiting = local.clone();
     let later = tokio::join!(waiting.wait_applied(wait(41, 60_000)), async {
         writer.append("a", &["41"]);

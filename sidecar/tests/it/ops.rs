@@ -14,7 +14,7 @@ use crate::fake_writer::{DEADLINE, FakeWriter};
 use crate::{POLL_INTERVAL, Pusher, config, reported, start_all, writer_with_a};
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
-    let asked = async {
+    let polled = async {
         let mut connection = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n");
         connection.write_all(request.as_bytes()).await.unwrap();
@@ -23,19 +23,19 @@ pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head[9..12].parse().unwrap(), body.to_owned())
     };
-    timeout(DEADLINE, asked).await.expect("a response arrives")
+    timeout(DEADLINE, polled).await.expect("a response arrives")
 }
 
 /// Polls a path until it returns the expected response.
 pub(crate) async fn wait_for_response(pusher: &Pusher, path: &str, expected: (u16, &str)) {
     let mut last = (0, String::new());
-    let asked = async {
+    let polled = async {
         while (last.0, last.1.as_str()) != expected {
             sleep(POLL_INTERVAL).await;
             last = get(pusher.ops, path).await;
         }
     };
-    let in_time = timeout(DEADLINE, asked).await.is_ok();
+    let in_time = timeout(DEADLINE, polled).await.is_ok();
     assert!(in_time, "{path} returned {last:?}, expected {expected:?}");
 }
 
@@ -83,7 +83,7 @@ async fn start(readiness: Readiness, writer: &FakeWriter, application: &FakeAppl
 }
 
 const NOT_ATTACHED: (u16, &str) = (503, "no: 1 of 1 subscriptions are not attached\n");
-const BEHIND: (u16, &str) = (503, "no: 1 of 1 streams have not caught up\n");
+const LAGGING: (u16, &str) = (503, "no: 1 of 1 streams have not caught up\n");
 const OK: (u16, &str) = (200, "ok\n");
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn connected_mode_ignores_an_unreachable_application() {
     assert_started(&pusher).await;
     wait_for_response(&pusher, "/readyz", OK).await;
     let caught_up = start(Readiness::CaughtUp, &writer, &application).await;
-    wait_for_response(&caught_up, "/readyz", BEHIND).await;
+    wait_for_response(&caught_up, "/readyz", LAGGING).await;
     application.restart().await;
     wait_for_response(&caught_up, "/readyz", OK).await;
     caught_up.stop().await;
@@ -126,7 +126,7 @@ async fn caught_up_pusher_stays_ready_after_a_halt() {
     application.set_fault("a", Some(Fault::Rejects(last)));
     let pusher = start(Readiness::CaughtUp, &writer, &application).await;
     reported(&writer, "a", PushState::HaltedRejected).await;
-    wait_for_response(&pusher, "/readyz", BEHIND).await;
+    wait_for_response(&pusher, "/readyz", LAGGING).await;
     wait_for_value(&pusher, "streams{state=\"HALTED_REJECTED\"}", 1.0).await;
 
     application.set_fault("a", None);
@@ -178,7 +178,7 @@ async fn pushes_and_reads_are_counted() {
 }
 
 #[tokio::test]
-async fn a_record_that_fails_is_shown_with_its_offset_and_a_reason() {
+async fn failing_record_is_exported_with_offset_and_reason() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::FailsAt(17)));
     let pusher = Pusher::start(&writer, &application).await;
@@ -192,8 +192,8 @@ async fn a_record_that_fails_is_shown_with_its_offset_and_a_reason() {
 }
 
 #[tokio::test]
-async fn the_reference_of_metrics_is_current() {
-    let (writer, application, pusher) = start_all().await;
+async fn metrics_reference_is_up_to_date() {
+    let (_writer, _application, pusher) = start_all().await;
     let (_, text) = get(pusher.ops, "/metrics").await;
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
     let written = std::fs::read_to_string(path).unwrap();

@@ -34,7 +34,7 @@ async fn writer_with_orders(world: &mut World, application: &FakeApplication) ->
 }
 
 #[tokio::test]
-async fn a_pod_may_start_before_anything_else() {
+async fn pod_may_start_before_anything_else() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let config = world.config(&["projector"]);
     let pusher = world.pusher(config).await;
@@ -93,7 +93,7 @@ async fn restarted_container_needs_no_issuer() {
 }
 
 #[tokio::test]
-async fn a_certificate_is_renewed_after_half_of_its_life() {
+async fn certificate_is_renewed_at_half_its_lifetime() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
@@ -178,7 +178,7 @@ async fn certificate_untrusted_by_a_new_bundle_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_token_that_is_refused_is_read_again() {
+async fn token_that_is_refused_is_read_again() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
@@ -244,8 +244,8 @@ async fn appends_go_to_the_writer_of_their_stream() {
     let unknown = "stream shop/returns is not known in namespace shop (yet); check `kubectl get streams` \
      and the stream's append permissions";
     let refusal = Refusal::new(Reason::NotFound, unknown);
-    let answers = append(&mut local, requests).await;
-    assert_eq!(answers, [Ok(3), Ok(0), Err(refusal), Ok(4), Ok(1)]);
+    let responses = append(&mut local, requests).await;
+    assert_eq!(responses, [Ok(3), Ok(0), Err(refusal), Ok(4), Ok(1)]);
     assert_eq!(default.values(ORDERS), ["1", "2", "3", "4", "5"]);
     assert_eq!(other.values("stock/items"), ["a", "b"]);
     application.wait_for_values(ORDERS, &default.values(ORDERS)).await;
@@ -254,8 +254,8 @@ async fn appends_go_to_the_writer_of_their_stream() {
     default.change(|state| {
         state.refuse_appends.push_back(Refusal::new(Reason::Denied, "shop/projector may not"));
     });
-    let answers = append(&mut local, vec![request("orders", "6")]).await;
-    assert_eq!(answers, [Err(Refusal::new(Reason::Denied, "shop/projector may not"))]);
+    let responses = append(&mut local, vec![request("orders", "6")]).await;
+    assert_eq!(responses, [Err(Refusal::new(Reason::Denied, "shop/projector may not"))]);
 
     let info = local.get_stream(get("orders")).await.unwrap().into_inner();
     assert_eq!((info.name.as_str(), info.next_offset), (ORDERS, 5));
@@ -346,7 +346,7 @@ async fn changes_of_the_configuration_need_no_restart() {
 }
 
 #[tokio::test]
-async fn a_configuration_that_cannot_be_read_changes_nothing() {
+async fn invalid_configuration_is_ignored() {
     let (mut world, application) = (World::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let _issuer = FakeIssuer::start(&mut world).await;

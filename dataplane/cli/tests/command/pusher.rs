@@ -43,8 +43,7 @@ fn appends_and_reads_go_through_the_pusher() {
     let create = through(&["stream", "create", "other"]).failed(1);
     assert!(create.contains("kubectl get streams"), "{create}");
     let list = through(&["stream", "ls"]).failed(1);
-    let words =
-        "a pusher only forwards appends and reads (CLI: append, read, tail, info)";
+    let words = "a pusher only forwards appends and reads (CLI: append, read, tail, info)";
     assert!(list.contains(words), "{list}");
     let unknown = through(&["stream", "append", "other", "tea"]).failed(1);
     assert!(!unknown.contains("pyramid stream"), "{unknown}");

@@ -138,7 +138,7 @@ async fn refusal_blocks_later_appends_to_the_stream() {
 }
 
 #[tokio::test]
-async fn a_session_finds_the_leader() {
+async fn session_finds_the_leader() {
     let leader = FakeWriter::start().await;
     let follower = FakeWriter::start().await;
     leader.create("a");

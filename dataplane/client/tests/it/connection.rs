@@ -15,7 +15,7 @@ fn get(name: &str) -> pb::GetStreamRequest {
 }
 
 #[tokio::test]
-async fn the_leader_is_followed() {
+async fn leader_is_followed() {
     let leader = FakeWriter::start().await;
     let follower = FakeWriter::start().await;
     let id = leader.create("a");
@@ -38,7 +38,7 @@ async fn replicas_are_tried_in_turn() {
 }
 
 #[tokio::test]
-async fn a_call_outlives_a_broken_connection() {
+async fn call_outlives_a_broken_connection() {
     let writer = FakeWriter::start().await;
     let id = writer.create("a");
     let client = client(&writer);

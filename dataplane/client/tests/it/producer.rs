@@ -40,7 +40,7 @@ async fn each_append_is_written_once_while_connections_break() {
 }
 
 #[tokio::test]
-async fn a_producer_that_was_taken_over_is_fenced() {
+async fn producer_that_was_taken_over_is_fenced() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     let mut old = open(&writer, Resume::New).await.unwrap();

@@ -120,7 +120,7 @@ async fn read_can_start_inside_a_batch() {
 }
 
 #[tokio::test]
-async fn the_writer_reads_chunks_for_a_reader_without_a_fetcher() {
+async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
     let writer = filled(2).await;
     let mut reader = reader(&writer, Options { fetcher: None, ..options(&writer) });
     let all = numbered(&writer, 0);
@@ -147,7 +147,7 @@ async fn reader_falls_back_to_the_writer_for_chunks() {
 }
 
 #[tokio::test]
-async fn a_reader_that_can_open_chunks_does_not_fall_back() {
+async fn reader_that_can_open_chunks_does_not_fall_back() {
     let writer = filled(3).await;
     let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });
     let all = numbered(&writer, 0);
@@ -156,7 +156,7 @@ async fn a_reader_that_can_open_chunks_does_not_fall_back() {
 }
 
 #[tokio::test]
-async fn a_broken_connection_leaves_no_gap_and_repeats_nothing() {
+async fn broken_connection_leaves_no_gap_and_repeats_nothing() {
     let writer = filled(3).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
     let mut taken = Vec::new();
@@ -191,7 +191,7 @@ async fn read_can_start_at_a_time_or_near_the_end() {
 }
 
 #[tokio::test]
-async fn a_read_with_limits_ends_between_two_batches() {
+async fn read_with_limits_ends_between_two_batches() {
     let writer = filled(2).await;
     // A limited read returns at least one batch, then only whole batches.
     for (max_records, taken) in [(1, 3), (3, 3), (5, 3), (6, 6), (23, 21), (24, 24), (27, 27)] {
@@ -230,7 +230,7 @@ async fn refused_read_ends_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_reader_above_the_safe_offset_of_its_epoch_stops() {
+async fn reader_above_the_safe_offset_of_its_epoch_stops() {
     let writer = FakeWriter::start().await;
     writer.create("a");
     for n in 0..4 {

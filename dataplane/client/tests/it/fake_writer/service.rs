@@ -488,8 +488,8 @@ impl Attached {
                     self.shared.change(|state| {
                         state.report_messages += 1;
                         for report in report.streams {
-                            let place = (self.subscription.clone(), report.stream.clone());
-                            state.reports.insert(place, report);
+                            let key = (self.subscription.clone(), report.stream.clone());
+                            state.reports.insert(key, report);
                         }
                     });
                 }
