@@ -1,5 +1,5 @@
-//! Has the linker pack what a static program relocates when it starts: unpacked, that takes more than
-//! a megabyte of the image. Linkers that cannot do it leave it as it is.
+//! Enables packed relative relocations for the static musl build. Unpacked relocations add more
+//! than a megabyte to the image. Linkers without support ignore the flag.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

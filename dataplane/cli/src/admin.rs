@@ -1,4 +1,4 @@
-//! The Admin service of one Writer.
+//! A client for the Writer's Admin service, and builders for its requests.
 
 use std::sync::Arc;
 
@@ -11,88 +11,74 @@ use pyramid_protocol::{SpiffeId, StreamName};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::dev_dir::certificates::{self, Named};
+use crate::dev_dir::certificates::{self, IdentityArg};
 
-/// As whom the command works with records.
+/// The identity with which the CLI appends and reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// Nobody: without TLS all rights are there.
-    Plain,
-    /// The user of a `pyramid dev`.
-    Dev {
-        /// Whose name is in the certificate.
-        user: SpiffeId,
-    },
-    /// Somebody else.
-    Named {
-        /// Whose name is in the certificate.
-        user: SpiffeId,
-    },
+    /// The connection has no TLS, so the Writer checks no permissions.
+    Anonymous,
+    /// The default user of `pyramid dev`.
+    Dev { user: SpiffeId },
+    /// The identity in the certificate from `--tls`.
+    Certificate { user: SpiffeId },
 }
 
-/// The Admin service of one cluster.
+/// A connection to the Admin service of one Writer.
 pub(crate) struct Admin {
-    pub(crate) calls: AdminClient<Channel>,
-    /// 16 bytes; empty as long as the replica is not founded.
+    pub(crate) rpc: AdminClient<Channel>,
+    /// The 16-byte cluster id, which is empty until the replica is bootstrapped.
     pub(crate) cluster_id: Bytes,
     caller: Caller,
 }
 
-/// What became of a declared stream.
-pub(crate) enum Put {
-    /// It is as declared.
-    Done {
-        info: pb::StreamInfo,
-        created: bool,
-    },
+/// The result of creating or updating a stream.
+pub(crate) enum PutOutcome {
+    Applied { info: pb::StreamInfo, created: bool },
     Refused(Refusal),
 }
 
 impl Admin {
-    /// Asks whose it is.
+    /// Connects and fetches the cluster id.
     pub(crate) async fn open(
         connect: Arc<dyn Connect>,
         address: &str,
         caller: Caller,
     ) -> anyhow::Result<Self> {
         let channel = net::channel(connect, address)
-            .with_context(|| format!("{address:?} is not host:port"))?;
-        let mut calls = AdminClient::new(channel);
-        let info = calls.get_info(pb::GetInfoRequest {}).await.map_err(refused)?.into_inner();
-        Ok(Self { calls, cluster_id: info.cluster_id, caller })
+            .with_context(|| format!("invalid address {address:?}; expected host:port"))?;
+        let mut rpc = AdminClient::new(channel);
+        let info = rpc.get_info(pb::GetInfoRequest {}).await.map_err(status_error)?.into_inner();
+        Ok(Self { rpc, cluster_id: info.cluster_id, caller })
     }
 
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// The identity that is meant.
-    ///
-    /// # Errors
-    ///
-    /// It is none.
-    pub(crate) fn identity_of(&self, name: &Named) -> anyhow::Result<SpiffeId> {
+    /// Resolves an identity argument. Short names are only valid with `pyramid dev`.
+    pub(crate) fn resolve_identity(&self, name: &IdentityArg) -> anyhow::Result<SpiffeId> {
         match &self.caller {
             Caller::Dev { user } => name.resolve(Some(user.trust_domain())),
-            Caller::Named { .. } | Caller::Plain => name.resolve(None),
+            Caller::Certificate { .. } | Caller::Anonymous => name.resolve(None),
         }
     }
 
-    /// A stream as it is declared, if there is one of this name.
+    /// Returns the configuration of a stream, or `None` if it does not exist.
     pub(crate) async fn stream_config(
         &mut self,
         name: &StreamName,
     ) -> anyhow::Result<Option<pb::GetStreamConfigResponse>> {
         let request = pb::GetStreamConfigRequest { name: name.to_string() };
-        match self.calls.get_stream_config(request).await {
+        match self.rpc.get_stream_config(request).await {
             Ok(found) => Ok(Some(found.into_inner())),
             Err(status) if Refusal::from_status(&status).reason() == Reason::NotFound => Ok(None),
-            Err(status) => Err(refused(status)),
+            Err(status) => Err(status_error(status)),
         }
     }
 
-    /// All objects of a kind that are declared, in the order of their names.
-    pub(crate) async fn configured(
+    /// Returns all configured objects of a kind, sorted by name.
+    pub(crate) async fn list_config(
         &mut self,
         kind: &str,
     ) -> anyhow::Result<Vec<pb::ConfiguredObject>> {
@@ -100,7 +86,7 @@ impl Admin {
         let mut after = String::new();
         loop {
             let request = pb::ListConfigRequest { after, limit: 0 };
-            let page = self.calls.list_config(request).await.map_err(refused)?.into_inner();
+            let page = self.rpc.list_config(request).await.map_err(status_error)?.into_inner();
             found.extend(page.objects.into_iter().filter(|object| object.kind == kind));
             if page.next.is_empty() {
                 return Ok(found);
@@ -109,31 +95,38 @@ impl Admin {
         }
     }
 
-    /// Declares a stream.
-    pub(crate) async fn put_stream(&mut self, put: pb::PutStream) -> anyhow::Result<Put> {
-        self.put_streams(vec![put]).await?.pop().context("the Writer gave no answer")
+    /// Creates or updates one stream.
+    pub(crate) async fn put_stream(&mut self, put: pb::PutStream) -> anyhow::Result<PutOutcome> {
+        self.put_streams(vec![put]).await?.pop().context("the Writer returned no result")
     }
 
-    /// Declares streams. What became of each is in the same order.
+    /// Creates or updates streams. The outcomes are in request order.
     pub(crate) async fn put_streams(
         &mut self,
         streams: Vec<pb::PutStream>,
-    ) -> anyhow::Result<Vec<Put>> {
-        let (cluster_id, asked) = (self.cluster_id.clone(), streams.len());
+    ) -> anyhow::Result<Vec<PutOutcome>> {
+        let (cluster_id, expected) = (self.cluster_id.clone(), streams.len());
         let request = pb::PutStreamsRequest { cluster_id, streams };
-        let results = self.calls.put_streams(request).await.map_err(refused)?.into_inner().results;
-        ensure!(results.len() == asked, "the Writer gave {} of {asked} answers", results.len());
+        let results =
+            self.rpc.put_streams(request).await.map_err(status_error)?.into_inner().results;
+        ensure!(
+            results.len() == expected,
+            "the Writer returned {} of {expected} results",
+            results.len()
+        );
         let put = |put: pb::PutStreamResult| match put.result {
             Some(pb::put_stream_result::Result::Stream(info)) => {
-                Ok(Put::Done { info, created: put.created })
+                Ok(PutOutcome::Applied { info, created: put.created })
             }
-            Some(pb::put_stream_result::Result::Refused(refusal)) => Ok(Put::Refused(refusal)),
-            None => bail!("the Writer gave an empty answer"),
+            Some(pb::put_stream_result::Result::Refused(refusal)) => {
+                Ok(PutOutcome::Refused(refusal))
+            }
+            None => bail!("the Writer returned an empty result"),
         };
         results.into_iter().map(put).collect()
     }
 
-    /// Removes a stream. Returns how many objects of it are still in the object store.
+    /// Deletes a stream and returns the number of its objects that remain in the object store.
     pub(crate) async fn delete_stream(
         &mut self,
         name: &StreamName,
@@ -141,23 +134,23 @@ impl Admin {
     ) -> anyhow::Result<u64> {
         let cluster_id = self.cluster_id.clone();
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_string(), stream_id };
-        let removed = self.calls.delete_stream(request).await.map_err(refused);
+        let removed = self.rpc.delete_stream(request).await.map_err(status_error);
         Ok(removed.with_context(|| format!("remove stream {name}"))?.into_inner().objects_left)
     }
 }
 
-/// A status as what the Writer says in it.
-#[expect(clippy::needless_pass_by_value, reason = "the form that `map_err` takes")]
-pub(crate) fn refused(status: Status) -> anyhow::Error {
+/// Converts the status of a failed Admin call into an error with the Writer's message.
+#[expect(clippy::needless_pass_by_value, reason = "the signature suits `map_err`")]
+pub(crate) fn status_error(status: Status) -> anyhow::Error {
     let refusal = Refusal::from_status(&status);
     if refusal.reason() == Reason::Denied {
-        return anyhow!("{}; give --tls with the directory of an operator", refusal.message);
+        return anyhow!("{}; pass --tls with an operator certificate", refusal.message);
     }
     anyhow!(refusal.message)
 }
 
-/// The declaration of a stream that must not exist yet.
-pub(crate) fn new(
+/// Builds a request that creates a stream and fails if it already exists.
+pub(crate) fn create_request(
     uid: String,
     name: &StreamName,
     settings: pb::StreamSettings,
@@ -172,15 +165,18 @@ pub(crate) fn new(
     }
 }
 
-/// The rights of whoever creates a stream; with a `pyramid dev` also those of its applications,
-/// which are one with its pusher.
-pub(crate) fn own_rights(rights: &mut pb::StreamRights, caller: &Caller) -> anyhow::Result<()> {
+/// Grants all permissions to the creator of a stream. With `pyramid dev`, also grants append and
+/// read to the pusher, whose identity its applications share.
+pub(crate) fn grant_to_creator(
+    rights: &mut pb::StreamRights,
+    caller: &Caller,
+) -> anyhow::Result<()> {
     match caller {
-        // Without TLS there is nobody to give a right to, and all have them.
-        Caller::Plain => {}
-        Caller::Named { user } => give_all(rights, user),
+        // Without TLS there are no identities, and everything is allowed.
+        Caller::Anonymous => {}
+        Caller::Certificate { user } => grant_all(rights, user),
         Caller::Dev { user } => {
-            give_all(rights, user);
+            grant_all(rights, user);
             let pusher = [certificates::pusher(user.trust_domain())?.as_str().to_owned()];
             add(&mut rights.appenders, &pusher);
             add(&mut rights.readers, &pusher);
@@ -189,24 +185,24 @@ pub(crate) fn own_rights(rights: &mut pb::StreamRights, caller: &Caller) -> anyh
     Ok(())
 }
 
-/// Gives an identity all rights.
-pub(crate) fn give_all(rights: &mut pb::StreamRights, identity: &SpiffeId) {
+/// Grants all permissions to an identity.
+pub(crate) fn grant_all(rights: &mut pb::StreamRights, identity: &SpiffeId) {
     let all = [identity.as_str().to_owned()];
     let pb::StreamRights { appenders, readers, managers } = rights;
     [appenders, readers, managers].into_iter().for_each(|list| add(list, &all));
 }
 
-/// Adds those that are missing.
-pub(crate) fn add(list: &mut Vec<String>, more: &[String]) {
-    for identity in more {
+/// Adds the identities that are not in the list yet.
+pub(crate) fn add(list: &mut Vec<String>, identities: &[String]) {
+    for identity in identities {
         if !list.contains(identity) {
             list.push(identity.clone());
         }
     }
 }
 
-/// The declaration of a stream that has these settings and rights from now on.
-pub(crate) fn again(
+/// Builds a request that updates a stream, provided that it is still at `object`'s generation.
+pub(crate) fn update_request(
     name: &StreamName,
     settings: Option<pb::StreamSettings>,
     object: pb::ObjectRef,

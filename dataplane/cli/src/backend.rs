@@ -1,110 +1,94 @@
-//! [`Places`]: where streams are that a command is about: at a Writer, or on a cluster of
-//! Kubernetes.
+//! Decides whether a command works on a single Writer or on a Kubernetes cluster.
 //!
-//! A cluster is meant if a flag names one. It is also meant if nothing says which Writer is, no
-//! `pyramid dev` belongs to this folder, and this is no pod, but there is a kubeconfig: what
-//! `kubectl` talks to. As `kubectl pyramid` the command leaves a `pyramid dev` of this folder
-//! alone, too.
+//! A cluster is used if a flag selects one. It is also used if there is a kubeconfig, no flag
+//! selects a Writer, the working directory has no `pyramid dev`, and the CLI is not running in a
+//! pod. When invoked as `kubectl pyramid`, the CLI also ignores a local `pyramid dev`.
 
 use anyhow::bail;
 use pyramid_protocol::StreamName;
 
 use crate::admin::Admin;
 use crate::cluster;
-use crate::connection::{Args, Target, objects_say};
+use crate::connection::{Args, Target, managed_by_operator};
 
-/// Which streams are meant.
+/// The flags that select a Writer or a cluster.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
-pub(crate) struct Places {
+pub(crate) struct BackendArgs {
     #[command(flatten)]
     writer: Args,
 
     #[command(flatten)]
     cluster: cluster::Args,
 
-    /// Whether `kubectl` has called.
+    /// Whether the CLI was invoked as a `kubectl` plugin.
     #[arg(skip = is_called_by_kubectl())]
     is_plugin: bool,
 }
 
-/// What has the streams.
-pub(crate) enum Place {
-    /// One Writer, with all that it has.
+/// The system that hosts the streams.
+pub(crate) enum Backend {
     Writer(Box<Target>),
-    /// The namespaces of a cluster.
     Cluster(cluster::Args),
 }
 
-impl Places {
-    /// Decides what is meant.
-    ///
-    /// # Errors
-    ///
-    /// Flags name two of them, or one that is not there.
-    pub(crate) fn place(self) -> anyhow::Result<Place> {
-        if self.means_a_cluster()? {
-            return Ok(Place::Cluster(self.cluster));
+impl BackendArgs {
+    /// Resolves the flags. Fails if they conflict, or if the selected `pyramid dev` is not running.
+    pub(crate) fn resolve(self) -> anyhow::Result<Backend> {
+        if self.selects_cluster()? {
+            return Ok(Backend::Cluster(self.cluster));
         }
-        Ok(Place::Writer(Box::new(self.writer.target()?)))
+        Ok(Backend::Writer(Box::new(self.writer.target()?)))
     }
 
-    fn means_a_cluster(&self) -> anyhow::Result<bool> {
+    fn selects_cluster(&self) -> anyhow::Result<bool> {
         let Self { writer, cluster, is_plugin } = self;
-        let names_a_writer = writer.names_a_writer() || writer.data_dir.is_some();
-        if cluster.is_named() && names_a_writer {
+        let has_writer_flag = writer.has_writer_flag() || writer.data_dir.is_some();
+        if cluster.has_flags() && has_writer_flag {
             bail!(
-                "--writer and --data-dir name one Writer; leave them and PYRAMID_WRITER and \
-                 PYRAMID_DATA_DIR out for a stream of a cluster, or --kubeconfig, --context, \
-                 --namespace and --service-account for one of that Writer"
+                "--writer and --data-dir (or PYRAMID_WRITER and PYRAMID_DATA_DIR) cannot be \
+                 combined with --kubeconfig, --context, --namespace or --service-account"
             );
         }
-        let is_asked = cluster.is_named() || (*is_plugin && !names_a_writer);
-        Ok(is_asked || (writer.pusher().is_none() && writer.is_bare() && cluster.finds_one()))
+        let is_explicit = cluster.has_flags() || (*is_plugin && !has_writer_flag);
+        Ok(is_explicit
+            || (writer.pusher().is_none() && writer.has_no_target() && cluster.has_kubeconfig()))
     }
 
-    /// The Writer of a stream, and the name that the stream has there.
-    ///
-    /// # Errors
-    ///
-    /// There is none, or it cannot be reached.
+    /// Returns the Writer of a stream and the name of the stream on that Writer.
     pub(crate) async fn target_of(self, name: StreamName) -> anyhow::Result<(Target, StreamName)> {
-        match self.place()? {
-            Place::Writer(target) => Ok((*target, name)),
-            Place::Cluster(cluster) => cluster.open().await?.target_of(&name).await,
+        match self.resolve()? {
+            Backend::Writer(target) => Ok((*target, name)),
+            Backend::Cluster(cluster) => cluster.open().await?.target_of(&name).await,
         }
     }
 
-    /// The Admin service of the Writer.
-    ///
-    /// # Errors
-    ///
-    /// As [`Target::admin`]; that of a cluster is the operator's alone.
+    /// Connects to the Admin service. This fails on a cluster, where only the operator may use it.
     pub(crate) async fn admin(self) -> anyhow::Result<Admin> {
-        match self.place()? {
-            Place::Writer(target) => target.admin().await,
-            Place::Cluster(_) => Err(objects_say()),
+        match self.resolve()? {
+            Backend::Writer(target) => target.admin().await,
+            Backend::Cluster(_) => Err(managed_by_operator()),
         }
     }
 }
 
 impl Args {
-    /// The same, for a command that is about one Writer and does nothing on a cluster.
-    ///
-    /// # Errors
-    ///
-    /// A cluster is meant. `instead` reads on behind "on a cluster" and says what to do there.
-    pub(crate) fn of_a_writer(self, instead: &str) -> anyhow::Result<Self> {
+    /// Fails if the flags select a cluster, for commands that need direct access to a Writer.
+    /// `alternative` explains what to do on a cluster instead.
+    pub(crate) fn require_writer(self, alternative: &str) -> anyhow::Result<Self> {
         let cluster = cluster::Args::default();
-        let places = Places { writer: self, cluster, is_plugin: is_called_by_kubectl() };
-        if places.means_a_cluster()? {
-            bail!("on a cluster {instead}; for another Writer give --writer or --data-dir");
+        let backend = BackendArgs { writer: self, cluster, is_plugin: is_called_by_kubectl() };
+        if backend.selects_cluster()? {
+            bail!(
+                "not supported on a Kubernetes cluster: {alternative}; to use another Writer, pass \
+                 --writer or --data-dir"
+            );
         }
-        Ok(places.writer)
+        Ok(backend.writer)
     }
 }
 
-/// `kubectl pyramid` runs the program of the name `kubectl-pyramid`.
+/// `kubectl pyramid` runs an executable named `kubectl-pyramid`.
 fn is_called_by_kubectl() -> bool {
     let name = std::env::args_os().next().map(std::path::PathBuf::from);
     let name = name.as_deref().and_then(std::path::Path::file_name);

@@ -1,9 +1,4 @@
-//! `pyramid bench`: how fast a Writer is, measured on a stream that is made for it and removed again,
-//! and how fast its machine.
-//!
-//! `pyramid bench append`.
-//!
-//! `pyramid bench read`.
+//! `pyramid bench`: benchmarks a Writer on a temporary stream, or the machine it runs on.
 
 mod harness;
 mod machine;
@@ -23,11 +18,11 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::harness::{End, Latency, Load, Measured, Rate, Scratch};
-use crate::connection::{self, ChunkArgs, Remedy, Target};
-use crate::output::{Output, Progress, counted, remark};
+use self::harness::{BenchResult, Latency, Rate, StopCondition, TempStream, Workload};
+use crate::connection::{self, Access, ChunkArgs, Target};
+use crate::output::{Output, Progress, pluralize, print_notice};
 use crate::signals::{Interrupt, Interrupted};
-use crate::stream::control::cut;
+use crate::stream::control::seal_stream;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -41,115 +36,111 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 enum Command {
     #[command(flatten)]
-    Writer(OfWriter),
-    /// Take what bounds all others: synced writes, loopback, and the making of chunks.
+    Writer(WriterBenchmark),
+    /// Measure the machine's limits: synced writes, loopback round trips and chunk encoding.
     Machine(machine::Args),
 }
 
-/// Measured on a stream of its own.
+/// The benchmarks that run against a temporary stream.
 #[derive(Debug, Subcommand)]
-enum OfWriter {
-    /// Append as fast as the Writer takes it.
+enum WriterBenchmark {
+    /// Measure append throughput and latency.
     Append(AppendArgs),
-    /// Read a history as fast as it comes: from the Writer, then from chunks.
+    /// Measure read throughput, first from the Writer and then from the object store.
     Read(ReadArgs),
-    /// Append at a steady rate, and take the time until an application has each record.
+    /// Measure the latency from append to delivery at a fixed rate.
     Push(push::Args),
 }
 
-/// Measures, and removes what it was measured on, also after Ctrl-C.
-///
-/// # Errors
-///
-/// The Writer cannot be reached or refuses, or something is left behind.
+/// Runs the benchmark and deletes its temporary stream, even after Ctrl-C.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { connection, command } = args;
     let command = match command {
         Command::Writer(command) => command,
         Command::Machine(args) => {
-            let Measured { text, json } = machine::run(&args)?;
-            return output.say(&text, &json);
+            let BenchResult { text, json } = machine::run(&args)?;
+            return output.print(&text, &json);
         }
     };
-    let connection = connection.of_a_writer(
-        "it would be the API server that is measured, and kept busy: all that the command sends goes \
-         through it",
+    let connection = connection.require_writer(
+        "all traffic goes through the API server, so a benchmark would measure and overload the \
+         API server",
     )?;
     let target = connection.target()?;
     let interrupt = Interrupt::listen()?;
-    let is_cut_when_asked = matches!(command, OfWriter::Read(_));
-    let mut scratch = Scratch::create(&target, is_cut_when_asked).await?;
-    let measured = tokio::select! {
+    let seal_manually = matches!(command, WriterBenchmark::Read(_));
+    let mut temp = TempStream::create(&target, seal_manually).await?;
+    let result = tokio::select! {
         biased;
-        () = interrupt.asked() => Err(Interrupted.into()),
-        measured = measure(command, &target, &mut scratch) => measured,
+        () = interrupt.requested() => Err(Interrupted.into()),
+        result = measure(command, &target, &mut temp) => result,
     };
-    let removed = scratch.remove().await;
-    if let (Err(_), Err(left)) = (&measured, &removed) {
-        remark(&format!("{left:#}"));
+    let removed = temp.remove().await;
+    if let (Err(_), Err(error)) = (&result, &removed) {
+        print_notice(&format!("{error:#}"));
     }
-    let Measured { text, json } = measured?;
-    let said = output.say(&text, &json);
+    let BenchResult { text, json } = result?;
+    let printed = output.print(&text, &json);
     removed?;
-    said
+    printed
 }
 
 async fn measure(
-    command: OfWriter,
+    command: WriterBenchmark,
     target: &Target,
-    scratch: &mut Scratch,
-) -> anyhow::Result<Measured> {
+    temp: &mut TempStream,
+) -> anyhow::Result<BenchResult> {
     match command {
-        OfWriter::Append(args) => run_append(args, target, scratch).await,
-        OfWriter::Read(args) => run_read(args, target, scratch).await,
-        OfWriter::Push(args) => push::run(args, target, scratch).await,
+        WriterBenchmark::Append(args) => run_append(args, target, temp).await,
+        WriterBenchmark::Read(args) => run_read(args, target, temp).await,
+        WriterBenchmark::Push(args) => push::run(args, target, temp).await,
     }
 }
 
-/// The value of the longest record there may be, which has a tag and a length before it.
+/// The largest value that fits into a record, after its tag and length prefix.
 const RECORD_BYTES_MAX: i64 = (1 << 20) - 4;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid bench append --seconds 2             1 KiB records, 100 in each append
+  pyramid bench append --seconds 2             # 100 records of 1 KiB per append
   pyramid bench append --records 1 --in-flight 1 --appends 500
-                                               what one append after the other takes
+                                               # Latency of sequential appends
   pyramid bench append --producers 16 --in-flight 64 --seconds 2 --output json
-  pyramid bench append --seconds 2 --shipped   what the object store keeps up with
+  pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
-A latency is the time from the moment when an append may be sent to its answer: then it is flushed.")]
+Latency is measured from when an append can be sent until it is flushed and acknowledged.")]
 struct AppendArgs {
-    /// Producers at once, each with a session of its own.
+    /// Number of concurrent producers, each with its own session.
     #[arg(long, default_value_t = 1, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     producers: u32,
 
-    /// Records of one append.
+    /// Number of records per append.
     #[arg(long, default_value_t = 100, value_name = "N",
         value_parser = clap::value_parser!(u16).range(1..=i64::from(APPEND_RECORDS_MAX)))]
     records: u16,
 
-    /// Length of a record's value.
+    /// Size of each record value.
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
         value_parser = clap::value_parser!(u32).range(1..=RECORD_BYTES_MAX))]
     record_bytes: u32,
 
-    /// Appends of one producer that are on their way at once.
+    /// Maximum number of unacknowledged appends per producer.
     #[arg(long, default_value_t = 16, value_name = "N",
         value_parser = clap::value_parser!(u16).range(1..))]
     in_flight: u16,
 
-    /// How long.
+    /// Duration of the benchmark in seconds.
     #[arg(long, default_value_t = 10, value_name = "N", conflicts_with = "appends",
         value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
 
-    /// End after so many appends instead.
+    /// Stop after this many appends instead of after a fixed duration.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     appends: Option<u64>,
 
-    /// Stop the clock when all of it is in the object store.
+    /// Include the time it takes to upload all records to the object store.
     #[arg(long)]
     shipped: bool,
 }
@@ -157,20 +148,21 @@ struct AppendArgs {
 async fn run_append(
     args: AppendArgs,
     target: &Target,
-    scratch: &Scratch,
-) -> anyhow::Result<Measured> {
+    temp: &TempStream,
+) -> anyhow::Result<BenchResult> {
     let AppendArgs { producers, records, record_bytes, in_flight, seconds, appends, shipped } =
         args;
     let (end, progress) = match appends {
-        Some(appends) => {
-            (End::Appends(appends), Progress::records(appends.saturating_mul(records.into())))
-        }
+        Some(appends) => (
+            StopCondition::Appends(appends),
+            Progress::records(appends.saturating_mul(records.into())),
+        ),
         None => {
             let time = Duration::from_secs(seconds.into());
-            (End::After(time), Progress::records_for(time))
+            (StopCondition::After(time), Progress::records_for(time))
         }
     };
-    let load = Load {
+    let load = Workload {
         producers,
         records_per_append: records.into(),
         record_bytes: usize::try_from(record_bytes)?,
@@ -178,42 +170,42 @@ async fn run_append(
         end,
     };
     let client = target.client().await?;
-    let begin = Instant::now();
-    let mut appended = load.run(&client, &scratch.stream, &progress).await?;
+    let start = Instant::now();
+    let mut appended = load.run(&client, &temp.stream, &progress).await?;
     drop(progress);
     if shipped {
-        cut(&client, &scratch.stream, target.remedy(), true).await?;
-        appended.took = begin.elapsed();
+        seal_stream(&client, &temp.stream, target.access(), true).await?;
+        appended.elapsed = start.elapsed();
     }
 
     let written = u64::try_from(appended.latencies.len())?;
-    let rate = Rate::new(written * u64::from(records), load.record_bytes, appended.took);
+    let rate = Rate::new(written * u64::from(records), load.record_bytes, appended.elapsed);
     let latency = Latency::of(appended.latencies);
-    let mut text = format!("{}: {rate}", counted(written, "append"));
+    let mut text = format!("{}: {rate}", pluralize(written, "append"));
     if let Some(latency) = latency {
         text.push_str(&format!("\nlatency: {latency}"));
     }
     for (reason, count) in &appended.refusals {
-        text.push_str(&format!("\nrefused: {} with {reason}", counted(*count, "append")));
+        text.push_str(&format!("\nrefused: {} with {reason}", pluralize(*count, "append")));
     }
     let json = json!({
         "producers": producers,
         "records_per_append": records,
         "record_bytes": record_bytes,
         "in_flight": in_flight,
-        "seconds": appended.took.as_secs_f64(),
+        "seconds": appended.elapsed.as_secs_f64(),
         "appends": written,
         "rate": rate.to_json(),
         "latency_ms": latency.map(Latency::to_json),
         "refusals": appended.refusals,
     });
-    Ok(Measured { text, json })
+    Ok(BenchResult { text, json })
 }
 
-/// Each way is read again and again for so long.
-const TIME: Duration = Duration::from_secs(1);
+/// How long the stream is read repeatedly from each source.
+const READ_DURATION: Duration = Duration::from_secs(1);
 const RECORDS_PER_APPEND: u16 = 100;
-/// So that all of them fit into one append.
+/// [`RECORDS_PER_APPEND`] records of this size still fit into one append.
 const READ_RECORD_BYTES_MAX: i64 = 16 << 10;
 
 #[derive(Debug, clap::Args)]
@@ -221,22 +213,22 @@ const READ_RECORD_BYTES_MAX: i64 = 16 << 10;
 Examples:
   pyramid bench read
   pyramid bench read --megabytes 10 --record-bytes 100 --output json
-  pyramid bench read --megabytes 10 --readers 4  what several readers get together
+  pyramid bench read --megabytes 10 --readers 4  # Combined throughput of four readers
 
-The history is read from the Writer's log; then it is cut into a chunk, shipped, and read from the
-object store: fetched, verified, decrypted and decompressed here.")]
+The records are first read from the Writer's log. They are then sealed, uploaded and read from the
+object store, which includes fetching, verifying, decrypting and decompressing them locally.")]
 struct ReadArgs {
-    /// How much is appended and then read. Unit: 1,000,000 bytes.
+    /// Amount of data to append and then read, in MB (1,000,000 bytes).
     #[arg(long, default_value_t = 60, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=60))]
     megabytes: u32,
 
-    /// Length of a record's value.
+    /// Size of each record value.
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
         value_parser = clap::value_parser!(u32).range(1..=READ_RECORD_BYTES_MAX))]
     record_bytes: u32,
 
-    /// Readers at once. Each reads all of it.
+    /// Number of concurrent readers. Each one reads the whole stream.
     #[arg(long, default_value_t = 1, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     readers: u32,
@@ -245,33 +237,37 @@ struct ReadArgs {
     chunks: ChunkArgs,
 }
 
-async fn run_read(args: ReadArgs, target: &Target, scratch: &Scratch) -> anyhow::Result<Measured> {
+async fn run_read(
+    args: ReadArgs,
+    target: &Target,
+    temp: &TempStream,
+) -> anyhow::Result<BenchResult> {
     let ReadArgs { megabytes, record_bytes, readers, chunks } = args;
     let append_bytes = u64::from(record_bytes) * u64::from(RECORDS_PER_APPEND);
     let appends = (u64::from(megabytes) * 1_000_000).div_ceil(append_bytes);
     let records = appends * u64::from(RECORDS_PER_APPEND);
-    let load = Load {
+    let load = Workload {
         producers: 1,
         records_per_append: RECORDS_PER_APPEND.into(),
         record_bytes: usize::try_from(record_bytes)?,
         in_flight: 16,
-        end: End::Appends(appends),
+        end: StopCondition::Appends(appends),
     };
     let client = target.client().await?;
-    let (stream, fetcher) = (&scratch.stream, target.fetcher(chunks)?);
+    let (stream, fetcher) = (&temp.stream, target.fetcher(chunks)?);
     let appended = load.run(&client, stream, &Progress::records(records)).await?;
     ensure!(appended.refusals.is_empty(), "appends were refused: {:?}", appended.refusals);
 
-    let rate = |(count, took)| Rate::new(count, load.record_bytes, took);
+    let rate = |(count, elapsed)| Rate::new(count, load.record_bytes, elapsed);
     let source =
-        |fetcher| Source { client: client.clone(), stream: stream.clone(), fetcher, records };
-    let live = rate(together(readers, source(None)).await?);
-    cut(&client, stream, Remedy::Command, true).await?;
-    let chunks = together(readers, source(Some(fetcher))).await;
+        |fetcher| ReadTask { client: client.clone(), stream: stream.clone(), fetcher, records };
+    let live = rate(read_concurrently(readers, source(None)).await?);
+    seal_stream(&client, stream, Access::Direct, true).await?;
+    let chunks = read_concurrently(readers, source(Some(fetcher))).await;
     let chunks = rate(chunks.context("read from the object store")?);
     let text = format!(
         "{} of {record_bytes} B\nfrom the Writer: {live}\nfrom chunks:     {chunks}",
-        counted(records, "record")
+        pluralize(records, "record")
     );
     let json = json!({
         "records": records,
@@ -280,40 +276,39 @@ async fn run_read(args: ReadArgs, target: &Target, scratch: &Scratch) -> anyhow:
         "from_writer": live.to_json(),
         "from_chunks": chunks.to_json(),
     });
-    Ok(Measured { text, json })
+    Ok(BenchResult { text, json })
 }
 
-/// What is read.
 #[derive(Clone)]
-struct Source {
+struct ReadTask {
     client: Client,
     stream: StreamName,
-    /// Chunks are read with it; without one the Writer sends all.
+    /// Fetches chunks from the object store. If it is `None`, the Writer sends all records.
     fetcher: Option<Fetcher>,
     records: u64,
 }
 
-/// Several readers at once. Returns how many records came to all of them in what time.
-async fn together(readers: u32, source: Source) -> anyhow::Result<(u64, Duration)> {
-    let (progress, begin) = (Progress::records_for(TIME), Instant::now());
+/// Runs concurrent readers. Returns the total number of records read and the elapsed time.
+async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u64, Duration)> {
+    let (progress, start) = (Progress::records_for(READ_DURATION), Instant::now());
     let mut reading = JoinSet::new();
     for _ in 0..readers {
-        reading.spawn(source.clone().again_and_again(progress.clone()));
+        reading.spawn(source.clone().read_repeatedly(progress.clone()));
     }
     let mut all = 0;
     while let Some(read) = reading.join_next().await {
-        all += read.context("a reader has ended")??;
+        all += read.context("reader task failed")??;
     }
-    Ok((all, begin.elapsed()))
+    Ok((all, start.elapsed()))
 }
 
-impl Source {
-    /// Reads all of the stream several times. Returns how many records came.
-    async fn again_and_again(self, progress: Progress) -> anyhow::Result<u64> {
+impl ReadTask {
+    /// Reads the whole stream repeatedly and returns the number of records read.
+    async fn read_repeatedly(self, progress: Progress) -> anyhow::Result<u64> {
         let Self { client, stream, fetcher, records } = self;
-        let begin = Instant::now();
+        let start = Instant::now();
         let mut all = 0;
-        while begin.elapsed() < TIME {
+        while start.elapsed() < READ_DURATION {
             let options = Options {
                 fetcher: fetcher.clone(),
                 ..Options::new(stream.clone(), Start::Offset(Offset::START))
@@ -323,13 +318,15 @@ impl Source {
             while let Some(item) = reader.next().await {
                 let Item::Batches(batches) = item? else { continue };
                 let is_expected = fetcher.is_none() || batches.origin == Origin::Chunk;
-                ensure!(is_expected, "the Writer sent records that are in chunks");
+                ensure!(is_expected, "expected chunks, but the Writer sent the records itself");
                 let count = batches.batches.iter().map(|batch| u64::from(batch.record_count)).sum();
                 read += count;
                 progress.add(count);
             }
-            let why = "the Writer's log may say why";
-            ensure!(read == records, "{read} of {records} records came; {why}");
+            ensure!(
+                read == records,
+                "received {read} of {records} records; check the Writer's log"
+            );
             all += read;
         }
         Ok(all)

@@ -1,4 +1,4 @@
-//! `pyramid chunk inspect`: what a file of the object store is.
+//! `pyramid chunk inspect`: describes and verifies a chunk file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,34 +11,34 @@ use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
-use crate::output::{Format, Output, bytes, counted, format_time};
+use crate::output::{Format, Output, bytes, format_time, pluralize};
 use crate::stream::read::print_record;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show what a chunk says of itself and, with the keys, prove and print what it holds.
+    /// Show the header of a chunk. With the key file, verify the chunk or print its records.
     Inspect(InspectArgs),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  find .pyramid/objects -name '*.pyc'          the chunks of a `pyramid dev`
-  pyramid chunk inspect CHUNK.pyc              header and frames; needs no key
+  find .pyramid/objects -name '*.pyc'          # List the chunks of `pyramid dev`
+  pyramid chunk inspect CHUNK.pyc              # Show header and frames; needs no key
   pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek
-                                               every byte is verified
+                                               # Verify every byte
   pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek --records")]
 pub(crate) struct InspectArgs {
-    /// A chunk: a file with the suffix .pyc.
+    /// Path of the chunk file (.pyc).
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// The key file of the Writer. With it everything is verified.
+    /// Key file of the Writer. If set, the whole chunk is verified.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
-    /// The stream's key object, a file with the suffix .pyk. Default: it is looked for where the
-    /// directory of the chunk keeps it.
+    /// Key object of the stream (.pyk). Default: looked up in the object directory that contains
+    /// the chunk.
     #[arg(long, value_name = "FILE", requires = "kek_file")]
     key_object: Option<PathBuf>,
 
@@ -47,33 +47,29 @@ pub(crate) struct InspectArgs {
     records: bool,
 }
 
-/// Does what was asked.
-///
-/// # Errors
-///
-/// The file is no chunk, is damaged, or its keys are missing.
+/// Inspects the chunk. Fails if it is invalid or damaged, or if its keys are missing.
 pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
     let Command::Inspect(args) = command;
     let InspectArgs { file, kek_file, key_object, records } = args;
     let bytes = fs::read(&file).with_context(|| format!("read {}", file.display()))?;
     let name = file.display().to_string();
     let outline = outline(&name, &bytes).ok().with_context(|| {
-        format!("{name} is no chunk that this version knows, or its begin is damaged")
+        format!("{name} is not a chunk in a supported format, or its header is damaged")
     })?;
     let stored = u64::try_from(bytes.len())?;
     if outline.header.total_len != stored {
         bail!(
-            "{name} is damaged: its header says {} bytes, the file has {stored}{}",
+            "{name} is damaged: the header specifies {} bytes, but the file has {stored}{}",
             outline.header.total_len,
-            if stored < outline.header.total_len { "; its end is cut off" } else { "" }
+            if stored < outline.header.total_len { "; the file is truncated" } else { "" }
         );
     }
     let Some(kek_file) = kek_file else {
         let text = format!(
-            "{}\n\nNothing of this is verified; give --kek-file with the Writer's key file.",
+            "{}\n\nNot verified. To verify the chunk, pass the Writer's key file with --kek-file.",
             to_text(&outline)
         );
-        return output.say(&text, &to_json(&outline, None));
+        return output.print(&text, &to_json(&outline, None));
     };
     let keks = Keks::load(&kek_file)?;
     let candidates = match key_object {
@@ -96,17 +92,17 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
     } else {
         output.line(to_text(&outline))?;
         output.line(format!(
-            "\nVerified: {} in {} of the stream {:?}; every byte is what the Writer stored.",
-            counted(verified.records, "record"),
-            counted(u64::try_from(verified.batches.len())?, "batch"),
+            "\nVerified: {} in {} of stream {:?}; the chunk is intact.",
+            pluralize(verified.records, "record"),
+            pluralize(u64::try_from(verified.batches.len())?, "batch"),
             verified.stream
         ))?;
     }
     output.flush()
 }
 
-/// A chunk that was opened from its first byte to its last.
-struct Verified {
+/// A chunk that was fully decrypted and verified.
+struct VerifiedChunk {
     stream: String,
     records: u64,
     batches: Vec<Batch>,
@@ -117,27 +113,27 @@ fn verify(
     bytes: &[u8],
     outline: &Outline,
     stream: &KeyObject,
-) -> anyhow::Result<Verified> {
+) -> anyhow::Result<VerifiedChunk> {
     let chunk = Chunk::open(name, &stream.key, bytes).context(
-        "the stream's key does not open the chunk; if the chunk is not damaged, the key object is \
-         that of another stream",
+        "cannot decrypt the chunk with the stream key; either the chunk is damaged or the key \
+         object belongs to another stream",
     )?;
     let batches = chunk.open_all(bytes)?;
     let mut digest = DigestChain::new(&stream.key, outline.header.digest_before);
     batches.iter().for_each(|batch| digest.push(batch));
     if digest.digest() != outline.header.digest_after {
-        bail!("{name} is damaged: its records are not those of its digest");
+        bail!("{name} is damaged: its records do not match its digest");
     }
     let records = batches.iter().map(|batch| u64::from(batch.record_count)).sum();
-    Ok(Verified { stream: stream.name.clone(), records, batches })
+    Ok(VerifiedChunk { stream: stream.name.clone(), records, batches })
 }
 
-/// Where the directory that keeps the chunk keeps the key objects of its stream:
-/// `<cluster>/c/<hh>/<stream>/<chunk>` beside `<cluster>/k/<stream>-<r>`.
+/// Finds the key objects of the chunk's stream, assuming the bucket layout:
+/// `<cluster>/c/<hh>/<stream>/<chunk>` and `<cluster>/k/<stream>-<r>`.
 fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>> {
     let chunk = chunk.canonicalize()?;
-    let folder = chunk.ancestors().nth(4).map(|cluster| cluster.join("k"));
-    let listed = folder.as_ref().and_then(|folder| fs::read_dir(folder).ok());
+    let dir = chunk.ancestors().nth(4).map(|cluster| cluster.join("k"));
+    let listed = dir.as_ref().and_then(|dir| fs::read_dir(dir).ok());
     let prefix = format!("{:016}-", stream_id.get());
     let paths = listed.into_iter().flatten().filter_map(|entry| entry.ok().map(|e| e.path()));
     let mut found: Vec<_> = paths
@@ -149,30 +145,30 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
     found.sort();
     if found.is_empty() {
         bail!(
-            "the key object of stream {stream_id} is not beside the chunk; give --key-object with \
-             the file k/{prefix}*.pyk of the object store"
+            "no key object found for stream {stream_id}; pass --key-object with the file \
+             k/{prefix}*.pyk from the object store"
         );
     }
     Ok(found)
 }
 
-/// The first key object that opens.
+/// Returns the first candidate that can be decrypted.
 fn open_key(candidates: &[PathBuf], header: &Header, keks: &Keks) -> anyhow::Result<KeyObject> {
-    let mut last = None;
+    let mut last_error = None;
     for path in candidates {
         let name = path.display().to_string();
         let bytes = fs::read(path).with_context(|| format!("read {name}"))?;
         match KeyObject::open(&name, &bytes, header.cluster_id, header.stream_id, keks) {
             Ok(key) => return Ok(key),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    match last {
+    match last_error {
         Some(error) => Err(error).context(
-            "the key file does not open the stream's key; if the key object is not damaged, the key \
-             file is that of another Writer, or the key object that of another stream",
+            "cannot decrypt the stream key with the key file; the key object is damaged or \
+             belongs to another stream, or the key file belongs to another Writer",
         ),
-        None => bail!("there is no key object"),
+        None => bail!("no key object found"),
     }
 }
 
@@ -182,21 +178,21 @@ fn to_text(outline: &Outline) -> String {
         ("cluster", header.cluster_id.to_string()),
         ("stream id", header.stream_id.to_string()),
         ("epoch", header.epoch.to_string()),
-        ("offsets", format!("{} to below {}", header.base_offset, header.next_offset)),
+        ("offsets", format!("{} to {} (exclusive)", header.base_offset, header.next_offset)),
         ("appended", span(header.first_time_ms, header.last_time_ms)),
         ("batches", header.batch_count.to_string()),
         ("intent", format!("{}, generation {}", header.intent, header.generation)),
-        ("content", format!("zstd, {} unpacked", bytes(header.plain_bytes))),
+        ("content", format!("zstd, {} uncompressed", bytes(header.plain_bytes))),
         ("cipher", "AES-256-CBC with keyed BLAKE3".to_owned()),
-        ("length", format!("{}, of these {head_len} B head", bytes(header.total_len))),
+        ("length", format!("{}, including a {head_len} B head", bytes(header.total_len))),
         ("frames", frames.len().to_string()),
     ];
     let mut lines: Vec<_> = rows.iter().map(|(name, value)| format!("{name:<11}{value}")).collect();
     lines.extend(frames.iter().map(|frame| {
         format!(
-            "  from offset {}: {}, {} unpacked, bytes {} to {}",
+            "  from offset {}: {}, {} uncompressed, bytes {} to {}",
             frame.first_offset,
-            counted(frame.batch_count.into(), "batch"),
+            pluralize(frame.batch_count.into(), "batch"),
             bytes(frame.plain_len.into()),
             frame.range.start,
             frame.range.end
@@ -209,7 +205,7 @@ fn span(first_ms: u64, last_ms: u64) -> String {
     format!("{} to {}", format_time(first_ms), format_time(last_ms))
 }
 
-fn to_json(outline: &Outline, verified: Option<&Verified>) -> Value {
+fn to_json(outline: &Outline, verified: Option<&VerifiedChunk>) -> Value {
     let Outline { header, head_len, frames } = outline;
     let frames = frames.iter().map(|frame| {
         json!({

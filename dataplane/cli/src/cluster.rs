@@ -1,17 +1,9 @@
-//! A cluster of Kubernetes, as the caller's kubeconfig leads to it: what `kubectl` talks to.
+//! Access to a Kubernetes cluster through the caller's kubeconfig.
 //!
-//! The Writer of a stream is found in the ConfigMap that the operator writes for pushers
-//! ([`Cluster::target_of`]), and reached through the API server ([`forward`]). The command is there
-//! one of the service accounts of its namespace, with a certificate for a token of it
-//! ([`account`]). Which streams there are, their objects say ([`streams`]). What the API server
-//! refuses is told with the command that gives the [`right`](Right).
-//!
-//! Which API servers are reached without the proxy that the environment names.
-//!
-//! `kubectl` passes by it for what `NO_PROXY` says and for this machine. `kube` looks in `NO_PROXY` for
-//! the proxy itself.
-//!
-//! [`Right`]: what the API server must let the caller do, and the command that lets it.
+//! The CLI looks up the Writer of a stream in the bootstrap ConfigMap that the operator writes for
+//! pushers. It connects through the API server and authenticates as a service account of the
+//! namespace ([`connect`]). Streams are managed as Stream objects ([`streams`]). If the API server
+//! denies a request, the error includes the command that grants the missing [`Role`].
 
 pub(crate) mod connect;
 pub(crate) mod streams;
@@ -36,76 +28,77 @@ use kube::core::Status;
 use kube::{Api, Client, Config, Resource};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
+use pyramid_protocol::text::error_chain;
 
-/// Where the chart is installed, unless something else is known.
-pub(crate) const SYSTEM: &str = "pyramid-system";
-/// How long the API server may take to take a connection.
+/// The default namespace of the Helm release.
+pub(crate) const SYSTEM_NAMESPACE: &str = "pyramid-system";
+/// The timeout for connecting to the API server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which cluster is meant, and as whom.
+/// The flags that select a cluster, a namespace and a service account.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(crate) struct Args {
-    /// The kubeconfig that leads to the cluster. Default: KUBECONFIG, else ~/.kube/config.
+    /// Path of the kubeconfig file. Default: KUBECONFIG, or ~/.kube/config.
     #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     kubeconfig: Option<PathBuf>,
 
-    /// A context of the kubeconfig. Default: the current one.
+    /// Kubeconfig context to use. Default: the current context.
     #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
     context: Option<String>,
 
-    /// The namespace of streams, and of the service account. Default: that of the context.
+    /// Namespace of the streams and the service account. Default: the context's namespace.
     #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
     namespace: Option<String>,
 
-    /// As which service account the command appends and reads. Default: default.
+    /// Service account to append and read as. Default: default.
     #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
     service_account: Option<String>,
 
-    /// Below it certificates are kept as long as they live. Default: ~/.cache.
-    // An empty one counts as none.
+    /// Directory in which certificates are cached until they expire. Default: ~/.cache.
+    // An empty value is treated as unset.
     #[arg(long, global = true, env = "XDG_CACHE_HOME", hide = true, value_name = "DIR",
         value_parser = OsStringValueParser::new().map(PathBuf::from))]
     cache_home: Option<PathBuf>,
 }
 
-const HEADING: &str = "Streams of a cluster";
-/// The service account that each namespace has. The role `pyramid-use` names no other one.
+const HEADING: &str = "Kubernetes options";
+/// The service account that exists in every namespace. The `pyramid-use` role covers only this one.
 const DEFAULT_ACCOUNT: &str = "default";
 
-/// A cluster, a namespace of it, and a service account there.
+/// A client for one namespace of a cluster, acting as one service account.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) client: Client,
-    /// The address of its API server and the context that names it, for people.
+    /// The API server address and the context name, for error messages.
     server: String,
-    /// Where streams are that are named without one.
+    /// The namespace of streams whose names are not qualified.
     pub(crate) namespace: String,
-    /// The service account as which the command appends and reads.
+    /// The service account that the CLI appends and reads as.
     pub(crate) account: String,
     cache: PathBuf,
 }
 
-/// What the operator tells a namespace.
-pub(crate) struct Known {
+/// The contents of a namespace's bootstrap ConfigMap.
+pub(crate) struct Discovery {
     bundle_pem: String,
     pub(crate) bootstrap: Bootstrap,
 }
 
 impl Args {
-    /// Whether something says that a cluster is meant.
-    pub(crate) fn is_named(&self) -> bool {
+    /// Returns whether any flag selects a cluster.
+    pub(crate) fn has_flags(&self) -> bool {
         let Self { kubeconfig, context, namespace, service_account, cache_home: _ } = self;
         let names = [context, namespace, service_account];
         kubeconfig.is_some() || names.into_iter().any(Option::is_some)
     }
 
-    /// Whether there is a kubeconfig with a current context. One that cannot be read counts:
-    /// whoever has it wants to know.
-    pub(crate) fn finds_one(&self) -> bool {
+    /// Returns whether there is a kubeconfig with a current context. An unreadable kubeconfig
+    /// counts, so that its error is reported.
+    pub(crate) fn has_kubeconfig(&self) -> bool {
         match self.read() {
             Ok(kubeconfig) => kubeconfig.current_context.is_some_and(|name| !name.is_empty()),
-            Err(error) => !is_absent(&error),
+            Err(error) => !is_not_found(&error),
         }
     }
 
@@ -116,7 +109,7 @@ impl Args {
         let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) else {
             return Kubeconfig::read();
         };
-        // As kubectl does: what is missing of several files is left out, and an empty name is none.
+        // Like kubectl, skip missing files and treat an empty context name as unset.
         let files: Vec<PathBuf> =
             std::env::split_paths(&list).filter(|path| path.exists()).collect();
         if files.is_empty() {
@@ -129,63 +122,59 @@ impl Args {
         })
     }
 
-    /// The cluster. Nothing is asked yet.
-    ///
-    /// # Errors
-    ///
-    /// The kubeconfig does not lead to one.
+    /// Builds a client from the kubeconfig, without contacting the cluster.
     pub(crate) async fn open(self) -> anyhow::Result<Cluster> {
         let kubeconfig = self.read().map_err(|error| {
-            if is_absent(&error) {
+            if is_not_found(&error) {
                 return anyhow!(
-                    "there is no kubeconfig: {error}; give --kubeconfig with the file that \
-                     `kubectl` uses"
+                    "no kubeconfig found: {error}; pass --kubeconfig with the file that `kubectl` \
+                     uses"
                 );
             }
             error.into()
         })?;
         let Self { kubeconfig: _, context, namespace, service_account, cache_home } = self;
-        let named = context.clone().or_else(|| kubeconfig.current_context.clone());
+        let context_name = context.clone().or_else(|| kubeconfig.current_context.clone());
         let options = KubeConfigOptions { context, ..KubeConfigOptions::default() };
-        let mut clusters = kubeconfig.clusters.iter().filter_map(|named| named.cluster.as_ref());
-        let names_proxies = clusters.any(|cluster| cluster.proxy_url.is_some());
+        let mut clusters =
+            kubeconfig.clusters.iter().filter_map(|context_name| context_name.cluster.as_ref());
+        let has_proxy = clusters.any(|cluster| cluster.proxy_url.is_some());
         let config = Config::from_custom_kubeconfig(kubeconfig, &options).await;
         let mut config = config.map_err(|error| {
             use KubeconfigError::{CurrentContextNotSet, LoadContext};
             if matches!(error, CurrentContextNotSet | LoadContext(_)) {
                 return anyhow!(
-                    "{error}; give --context with a name of `kubectl config get-contexts`"
+                    "{error}; pass --context with a name from `kubectl config get-contexts`"
                 );
             }
-            anyhow::Error::from(error).context("the kubeconfig")
+            anyhow::Error::from(error).context("load kubeconfig")
         })?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
-        // People see an error and call again; the retries would be silent for minutes.
+        // Fail fast. The default retries would block for minutes without any output.
         config.default_retry = false;
-        if !names_proxies && is_passed_by(&config.cluster_url) {
+        if !has_proxy && bypasses_proxy(&config.cluster_url) {
             config.proxy_url = None;
         }
         let address = config.cluster_url.to_string();
         let server = format!(
-            "{} of the context {}",
+            "{} (context {})",
             address.trim_end_matches('/'),
-            named.unwrap_or_default()
+            context_name.unwrap_or_default()
         );
         let namespace = namespace.unwrap_or_else(|| config.default_namespace.clone());
         let home = || std::env::home_dir().map(|home| home.join(".cache"));
         let cache = cache_home.filter(|path| path.is_absolute()).or_else(home);
         Ok(Cluster {
-            client: Client::try_from(config).context("the kubeconfig")?,
+            client: Client::try_from(config).context("load kubeconfig")?,
             server,
             namespace,
             account: service_account.unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned()),
-            cache: cache.context("there is no home directory; set XDG_CACHE_HOME")?,
+            cache: cache.context("no home directory found; set XDG_CACHE_HOME")?,
         })
     }
 }
 
-/// Nobody has made one.
-fn is_absent(error: &KubeconfigError) -> bool {
+fn is_not_found(error: &KubeconfigError) -> bool {
     if let KubeconfigError::ReadConfig(error, _) = error {
         return error.kind() == ErrorKind::NotFound;
     }
@@ -193,8 +182,8 @@ fn is_absent(error: &KubeconfigError) -> bool {
 }
 
 impl Cluster {
-    /// Objects of a kind with many fields, of which the command reads one or two: code that knows all
-    /// fields of a Pod would be a large part of the program.
+    /// Returns an untyped API for a large kind of which the CLI reads only a field or two. The
+    /// typed deserializer of a Pod would add considerably to the binary size.
     pub(crate) fn untyped<K>(&self, namespace: &str) -> Api<DynamicObject>
     where
         K: Resource<DynamicType = ()>,
@@ -202,53 +191,57 @@ impl Cluster {
         Api::namespaced_with(self.client.clone(), namespace, &ApiResource::erase::<K>(&()))
     }
 
-    /// Namespace and name of a stream: `orders`, or `shop/orders` for one of another namespace.
-    pub(crate) fn place<'a>(&'a self, name: &'a StreamName) -> (&'a str, &'a str) {
+    /// Splits a stream name such as `orders` or `shop/orders` into namespace and object name.
+    pub(crate) fn split_name<'a>(&'a self, name: &'a StreamName) -> (&'a str, &'a str) {
         name.as_str().split_once('/').unwrap_or((&self.namespace, name.as_str()))
     }
 
-    /// What the operator tells this namespace; nothing if it uses no stream.
-    pub(crate) async fn known(&self) -> anyhow::Result<Option<Known>> {
+    /// Reads the bootstrap ConfigMap. Returns `None` if the namespace uses no streams.
+    pub(crate) async fn discovery(&self) -> anyhow::Result<Option<Discovery>> {
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace);
         let map = match maps.get_opt(CONFIG_MAP).await {
             Ok(map) => map,
-            Err(error) => return Err(explain(self, &error, &Right::USE, &self.namespace).await),
+            Err(error) => return Err(explain(self, &error, &Role::USE, &self.namespace).await),
         };
         let Some(mut data) = map.and_then(|map| map.data) else { return Ok(None) };
         let mut take = |key: &str| {
-            let what = || format!("the ConfigMap {CONFIG_MAP} in {} has no {key}", self.namespace);
-            data.remove(key).with_context(what)
+            let missing =
+                || format!("ConfigMap {CONFIG_MAP} in {} has no key {key}", self.namespace);
+            data.remove(key).with_context(missing)
         };
         let (bundle_pem, bootstrap) = (take(TRUST_BUNDLE_KEY)?, take(BOOTSTRAP_KEY)?);
         let bootstrap = Bootstrap::from_json(&bootstrap)
-            .with_context(|| format!("the ConfigMap {CONFIG_MAP} in {}", self.namespace))?;
-        Ok(Some(Known { bundle_pem, bootstrap }))
+            .with_context(|| format!("parse ConfigMap {CONFIG_MAP} in {}", self.namespace))?;
+        Ok(Some(Discovery { bundle_pem, bootstrap }))
     }
 }
 
-/// Whether nothing in the environment leads calls to this server over a proxy.
-fn is_passed_by(server: &Uri) -> bool {
-    is_here(server) || Matcher::from_env().intercept(server).is_none()
+/// Returns whether the API server is reached without the proxy from the environment.
+///
+/// `kubectl` bypasses the proxy for localhost and for hosts in `NO_PROXY`, whereas `kube` looks in
+/// `NO_PROXY` for the proxy itself.
+fn bypasses_proxy(server: &Uri) -> bool {
+    is_localhost(server) || Matcher::from_env().intercept(server).is_none()
 }
 
-fn is_here(server: &Uri) -> bool {
+fn is_localhost(server: &Uri) -> bool {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-/// What some calls need, in one namespace. The chart has a role for each.
+/// A ClusterRole from the Helm chart, which users need to be bound to in a namespace.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Right {
-    /// The role of the chart, for all namespaces.
-    role: &'static str,
-    /// What it lets people do.
+pub(crate) struct Role {
+    /// The name of the ClusterRole.
+    cluster_role: &'static str,
+    /// What the role allows, as a verb phrase for messages.
     pub(crate) purpose: &'static str,
-    calls: &'static [Call],
+    access_rules: &'static [AccessRule],
 }
 
-/// One verb on one resource, `SUBRESOURCE` and name empty if there is none.
+/// One verb on one resource. `subresource` and `name` are empty if they do not apply.
 #[derive(Debug, PartialEq, Eq)]
-struct Call {
+struct AccessRule {
     verb: &'static str,
     group: &'static str,
     resource: &'static str,
@@ -256,81 +249,81 @@ struct Call {
     name: &'static str,
 }
 
-const fn call(verb: &'static str, resource: &'static str) -> Call {
-    Call { verb, group: "", resource, subresource: "", name: "" }
+const fn access_rule(verb: &'static str, resource: &'static str) -> AccessRule {
+    AccessRule { verb, group: "", resource, subresource: "", name: "" }
 }
 
-const fn on_streams(verb: &'static str) -> Call {
-    Call { group: pyramid_crds::GROUP, ..call(verb, "streams") }
+const fn on_streams(verb: &'static str) -> AccessRule {
+    AccessRule { group: pyramid_crds::GROUP, ..access_rule(verb, "streams") }
 }
 
-impl Right {
-    /// To append and read as a service account of the namespace: `default`, as far as the role goes.
+impl Role {
+    /// Allows appending and reading as the `default` service account of the namespace.
     pub(crate) const USE: Self = Self {
-        role: "pyramid-use",
+        cluster_role: "pyramid-use",
         purpose: "append and read as its service accounts",
-        calls: &[
-            Call { name: CONFIG_MAP, ..call("get", "configmaps") },
-            Call {
+        access_rules: &[
+            AccessRule { name: CONFIG_MAP, ..access_rule("get", "configmaps") },
+            AccessRule {
                 subresource: "token",
                 name: DEFAULT_ACCOUNT,
-                ..call("create", "serviceaccounts")
+                ..access_rule("create", "serviceaccounts")
             },
         ],
     };
-    /// To reach Writers, or the operator's issuer, that are in the namespace.
+    /// Allows connecting to the Writers and the issuer in the namespace.
     pub(crate) const CONNECT: Self = Self {
-        role: "pyramid-connect",
-        purpose: "reach Writers and the issuer",
-        calls: &[
-            call("list", "pods"),
-            // A port is forwarded over a WebSocket, which begins as a `get`.
-            Call { subresource: "portforward", ..call("get", "pods") },
-            Call { subresource: "portforward", ..call("create", "pods") },
+        cluster_role: "pyramid-connect",
+        purpose: "connect to Writers and the issuer",
+        access_rules: &[
+            access_rule("list", "pods"),
+            // Port forwarding uses a WebSocket, whose handshake is a `get`.
+            AccessRule { subresource: "portforward", ..access_rule("get", "pods") },
+            AccessRule { subresource: "portforward", ..access_rule("create", "pods") },
         ],
     };
-    /// To see the objects of the namespace.
+    /// Allows reading the Pyramid objects of the namespace.
     pub(crate) const VIEW: Self = Self {
-        role: "pyramid-view",
+        cluster_role: "pyramid-view",
         purpose: "list streams",
-        calls: &[on_streams("get"), on_streams("list")],
+        access_rules: &[on_streams("get"), on_streams("list")],
     };
-    /// To change them.
+    /// Allows changing the Pyramid objects of the namespace.
     pub(crate) const EDIT: Self = Self {
-        role: "pyramid-edit",
-        purpose: "create, change and remove streams",
-        calls: &[on_streams("create"), on_streams("patch"), on_streams("delete")],
+        cluster_role: "pyramid-edit",
+        purpose: "create, update and delete streams",
+        access_rules: &[on_streams("create"), on_streams("patch"), on_streams("delete")],
     };
 
-    /// The command with which an administrator gives it. `account`: the service account as which the
-    /// caller appends and reads.
-    pub(crate) fn grant(&self, namespace: &str, user: &str, account: &str) -> String {
-        let role = self.role;
-        // Names of objects have neither, names of people may.
+    /// Returns the `kubectl` command that grants this role to `user`. `account` is the service
+    /// account that the user appends and reads as.
+    pub(crate) fn grant_command(&self, namespace: &str, user: &str, account: &str) -> String {
+        let cluster_role = self.cluster_role;
+        // User names may contain these characters, but object names must not.
         let name = user.replace(['/', '%'], "-");
         let command = format!(
-            "kubectl create rolebinding '{role}:{name}' --namespace {namespace} \
-             --clusterrole={role} --user='{user}'"
+            "kubectl create rolebinding '{cluster_role}:{name}' --namespace {namespace} \
+             --clusterrole={cluster_role} --user='{user}'"
         );
         if *self != Self::USE || account == DEFAULT_ACCOUNT {
             return command;
         }
         format!(
-            "{command}; kubectl create role {role}-{account} --namespace {namespace} --verb=create \
+            "{command}; kubectl create role {cluster_role}-{account} --namespace {namespace} --verb=create \
              --resource=serviceaccounts/token --resource-name={account}; kubectl create rolebinding \
-             '{role}-{account}:{name}' --namespace {namespace} --role={role}-{account} \
+             '{cluster_role}-{account}:{name}' --namespace {namespace} --role={cluster_role}-{account} \
              --user='{user}'"
         )
     }
 
-    /// Whether the caller has it.
-    ///
-    /// # Errors
-    ///
-    /// The API server does not say.
-    pub(crate) async fn is_given(&self, cluster: &Cluster, namespace: &str) -> kube::Result<bool> {
+    /// Checks with the API server whether the caller has all permissions of this role.
+    pub(crate) async fn is_granted(
+        &self,
+        cluster: &Cluster,
+        namespace: &str,
+    ) -> kube::Result<bool> {
         let reviews = Api::<SelfSubjectAccessReview>::all(cluster.client.clone());
-        for Call { verb, group, resource, subresource, name } in self.calls {
+        for AccessRule { verb, group, resource, subresource, name } in self.access_rules {
             let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
             let name = if *subresource == "token" { &*cluster.account } else { *name };
             let attributes = ResourceAttributes {
@@ -356,46 +349,47 @@ impl Right {
     }
 }
 
-/// Whom the API server takes the caller for.
+/// Returns the caller's user name according to the API server.
 pub(crate) async fn user(cluster: &Cluster) -> Option<String> {
     let reviews = Api::<SelfSubjectReview>::all(cluster.client.clone());
     let review = reviews.create(&PostParams::default(), &SelfSubjectReview::default()).await;
-    // Who may not even ask is told the rest all the same.
+    // Errors are ignored, because the name only improves a hint.
     review.ok()?.status?.user_info?.username
 }
 
-/// What the API server said, and what to do if a right is missing.
+/// Converts an API error into a message that includes a fix, such as the role to grant.
 pub(crate) async fn explain(
     cluster: &Cluster,
     error: &kube::Error,
-    right: &Right,
+    role: &Role,
     namespace: &str,
 ) -> anyhow::Error {
-    if is_unknown_kind(error) {
+    if is_missing_crd(error) {
         return anyhow!(
-            "this cluster has no Pyramid; install it with `{}`, choose another one with --context, or \
-             give --data-dir with the directory of a `pyramid dev`",
-            install(SYSTEM)
+            "Pyramid is not installed in this cluster; install it with `{}`, choose another \
+             cluster with --context, or pass --data-dir to use `pyramid dev`",
+            install(SYSTEM_NAMESPACE)
         );
     }
-    let text = said(cluster, error);
+    let text = api_error_text(cluster, error);
     if !matches!(error, kube::Error::Api(_)) {
         return anyhow!(
-            "{text}; choose another cluster with --context, or for a `pyramid dev` give --data-dir"
+            "{text}; choose another cluster with --context, or pass --data-dir to use `pyramid \
+             dev`"
         );
     }
-    // What a quota or a policy forbids is forbidden as well, and no right helps.
-    let lacks_a_right =
+    // Quotas and admission policies also return Forbidden, but no role would fix those.
+    let is_rbac_denial =
         |status: &Status| status.is_forbidden() && status.message.contains(" cannot ");
-    if !matches!(error, kube::Error::Api(status) if lacks_a_right(status)) {
+    if !matches!(error, kube::Error::Api(status) if is_rbac_denial(status)) {
         return anyhow!("{text}");
     }
     let user = user(cluster).await.unwrap_or_else(|| "USER".to_owned());
-    let command = right.grant(namespace, &user, &cluster.account);
-    anyhow!("{text}; an administrator gives the right with `{command}`")
+    let command = role.grant_command(namespace, &user, &cluster.account);
+    anyhow!("{text}; an administrator can grant access with `{command}`")
 }
 
-/// Installs the chart.
+/// Returns the command that installs the Helm chart.
 pub(crate) fn install(system: &str) -> String {
     format!(
         "helm install pyramid helm/pyramid --namespace {system} --create-namespace --set \
@@ -406,37 +400,29 @@ pub(crate) fn install(system: &str) -> String {
     )
 }
 
-/// Whether the API server knows neither the kind nor its group. It says so in plain text, where it has
-/// more to say of an object that is not there.
-pub(crate) fn is_unknown_kind(error: &kube::Error) -> bool {
+/// Returns whether the API group is not served. The API server reports this in plain text, whereas
+/// it returns a structured status for a missing object.
+pub(crate) fn is_missing_crd(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.message.trim() == "404 page not found")
 }
 
-/// What the API server said, or why it said nothing.
-pub(crate) fn said(cluster: &Cluster, error: &kube::Error) -> String {
+/// Returns the API server's error message, or the reason why it could not be reached.
+pub(crate) fn api_error_text(cluster: &Cluster, error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
         return status.message.clone();
     }
-    unanswered(&cluster.server, error)
+    unreachable_text(&cluster.server, error)
 }
 
-/// Names the server, because people may have forgotten that a kubeconfig leads to it.
-fn unanswered(server: &str, error: &kube::Error) -> String {
-    let mut text = format!("the API server {server} does not answer");
-    let mut cause: Option<&dyn std::error::Error> = Some(error);
-    if let kube::Error::Service(source) = error {
-        // The text of the error itself adds nothing.
-        cause = Some(&**source);
-    }
-    while let Some(error) = cause {
-        let next = error.to_string();
-        // Some say their cause in their own text.
-        if !text.ends_with(&next) {
-            text = format!("{text}: {next}");
-        }
-        cause = error.source();
-    }
-    text
+/// Includes the server address, because users may not realize that a kubeconfig is in use.
+fn unreachable_text(server: &str, error: &kube::Error) -> String {
+    // The text of a `Service` error adds nothing to that of its source.
+    let cause = if let kube::Error::Service(source) = error {
+        error_chain(&**source)
+    } else {
+        error_chain(error)
+    };
+    format!("cannot reach the API server {server}: {cause}")
 }
 
 #[cfg(test)]
@@ -444,38 +430,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_reached_without_a_proxy() {
-        let here = ["https://localhost:6443", "https://127.0.0.1:6443", "https://[::1]:6443"];
-        let elsewhere = ["https://10.0.0.1:6443", "https://localhost.example.com:6443"];
-        for (servers, expected) in [(&here[..], true), (&elsewhere[..], false)] {
+    fn localhost_bypasses_the_proxy() {
+        let local = ["https://localhost:6443", "https://127.0.0.1:6443", "https://[::1]:6443"];
+        let remote = ["https://10.0.0.1:6443", "https://localhost.example.com:6443"];
+        for (servers, expected) in [(&local[..], true), (&remote[..], false)] {
             for server in servers {
-                assert_eq!(is_here(&server.parse().unwrap()), expected, "{server}");
+                assert_eq!(is_localhost(&server.parse().unwrap()), expected, "{server}");
             }
         }
     }
 
     #[test]
-    fn a_server_that_does_not_answer_is_named_with_its_context() {
-        let refused = std::io::Error::from(ErrorKind::ConnectionRefused);
-        let error = kube::Error::Service(Box::new(refused));
-        let expected = "the API server https://10.0.0.1:6443 of the context old does not answer: \
-                        connection refused";
-        assert_eq!(unanswered("https://10.0.0.1:6443 of the context old", &error), expected);
+    fn unreachable_server_is_reported_with_its_context() {
+        let status_error = std::io::Error::from(ErrorKind::ConnectionRefused);
+        let error = kube::Error::Service(Box::new(status_error));
+        let expected =
+            "cannot reach the API server https://10.0.0.1:6443 (context old): connection refused";
+        assert_eq!(unreachable_text("https://10.0.0.1:6443 (context old)", &error), expected);
     }
 
     #[test]
-    fn a_right_is_given_by_one_command() {
+    fn role_is_granted_by_one_command() {
         assert_eq!(
-            Right::CONNECT.grant("pyramid-system", "alice@example.com", "web"),
+            Role::CONNECT.grant_command("pyramid-system", "alice@example.com", "web"),
             "kubectl create rolebinding 'pyramid-connect:alice@example.com' --namespace \
              pyramid-system --clusterrole=pyramid-connect --user='alice@example.com'"
         );
     }
 
     #[test]
-    fn another_service_account_than_default_needs_a_role_of_its_own() {
-        let default = Right::USE.grant("shop", "alice", DEFAULT_ACCOUNT);
-        let web = Right::USE.grant("shop", "alice", "web");
+    fn non_default_service_account_needs_an_extra_role() {
+        let default = Role::USE.grant_command("shop", "alice", DEFAULT_ACCOUNT);
+        let web = Role::USE.grant_command("shop", "alice", "web");
         let more = "; kubectl create role pyramid-use-web --namespace shop --verb=create \
                     --resource=serviceaccounts/token --resource-name=web; kubectl create \
                     rolebinding 'pyramid-use-web:alice' --namespace shop --role=pyramid-use-web \
@@ -484,27 +470,27 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_has_a_name_that_objects_may_have() {
+    fn binding_name_is_a_valid_object_name() {
         let user = "arn:aws:sts::1:assumed-role/dev/alice";
-        let command = Right::VIEW.grant("shop", user, DEFAULT_ACCOUNT);
+        let command = Role::VIEW.grant_command("shop", user, DEFAULT_ACCOUNT);
         assert!(command.contains("'pyramid-view:arn:aws:sts::1:assumed-role-dev-alice'"));
         assert!(command.ends_with(&format!("--user='{user}'")), "{command}");
     }
 
-    /// The rules of the role of this name, as the chart has them.
-    fn rules(role: &str) -> String {
+    /// Returns the rules of a role in the Helm chart.
+    fn rules(cluster_role: &str) -> String {
         let path = "../../helm/pyramid/templates/roles-user.yaml";
         let roles = std::fs::read_to_string(path).unwrap();
-        let name = format!("  name: {role}\n");
+        let name = format!("  name: {cluster_role}\n");
         let found = roles.split("\n---\n").find(|document| document.contains(&name)).unwrap();
         found.split_once("rules:").unwrap().1.to_owned()
     }
 
     #[test]
-    fn the_chart_has_a_role_for_each_right_that_lets_do_it() {
-        for right in [Right::USE, Right::CONNECT, Right::VIEW, Right::EDIT] {
-            let rules = rules(right.role);
-            for Call { verb, group, resource, subresource, name } in right.calls {
+    fn chart_roles_allow_the_required_calls() {
+        for role in [Role::USE, Role::CONNECT, Role::VIEW, Role::EDIT] {
+            let rules = rules(role.cluster_role);
+            for AccessRule { verb, group, resource, subresource, name } in role.access_rules {
                 let slash = if subresource.is_empty() { "" } else { "/" };
                 let words = [
                     format!("[\"{group}\"]"),
@@ -513,8 +499,8 @@ mod tests {
                     (*name).to_owned(),
                 ];
                 let mut rules = rules.split("- apiGroups:");
-                let is_given = rules.any(|rule| words.iter().all(|word| rule.contains(word)));
-                assert!(is_given, "{} does not let {words:?}", right.role);
+                let is_granted = rules.any(|rule| words.iter().all(|word| rule.contains(word)));
+                assert!(is_granted, "{} does not allow {words:?}", role.cluster_role);
             }
         }
     }

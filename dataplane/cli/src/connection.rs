@@ -1,20 +1,12 @@
-//! Which Writer a command means, how to reach it, and as whom.
+//! Selects the Writer that a command talks to, and connects to it.
 //!
-//! In this order: `--writer`; the data directory that was named; the pusher of this pod; the
-//! `pyramid dev` that runs on the default data directory; the default port of this machine, in a pod
-//! that of its pusher, but only if nothing was named: a command never acts on another Writer than the
-//! one that is meant. A `pyramid dev` says where its certificates are, another Writer needs `--tls`;
-//! without it only a Writer of this machine is spoken to, in clear.
+//! The order of precedence is: `--writer`, `--data-dir`, the pusher of the current pod, the
+//! `pyramid dev` in the default data directory, and finally the default port on localhost (the
+//! pusher's port inside a pod). Defaults apply only if nothing was specified, so a command never
+//! acts on a different Writer than the user intended.
 //!
-//! Commands about streams know clusters, too ([`Places`]).
-//!
-//! Why a Writer does not answer a caller, found out before the first call.
-//!
-//! With TLS a connection that is open has been accepted on both sides, and one that is not says why.
-//! Without TLS an open connection says nothing: a probe greets and looks at the first bytes of the
-//! server, which in HTTP/2 are its settings.
-//!
-//! What to do about a refusal.
+//! `pyramid dev` publishes the location of its certificates. Any other Writer needs `--tls`, unless
+//! it is on localhost and serves plaintext.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -36,23 +28,22 @@ use tokio::time::timeout;
 
 use crate::admin::{Admin, Caller};
 use crate::dev_dir::certificates::Directories;
-use crate::dev_dir::{self, DATA_DIR, Running};
-use crate::output::shell_word;
+use crate::dev_dir::{self, DATA_DIR, DevInfo};
+use crate::output::shell_quote;
 
 const WRITER: &str = "127.0.0.1:7400";
 const ADMIN: &str = "127.0.0.1:7402";
 const PUSHER: &str = "http://127.0.0.1:7410";
 
-/// Above these flags in each help text.
-const HEADING: &str = "Which Writer";
+const HEADING: &str = "Connection options";
 
-/// Which Writer is meant.
+/// The flags that select a Writer.
 #[derive(Clone, Debug, clap::Args)]
-// Its name would be that of the group of the command that it is a part of.
+// The implicit group would have the same name as that of the enclosing command.
 #[group(skip)]
 pub(crate) struct Args {
-    /// Replicas of the Writer as host:port, separated by commas. Default: the `pyramid dev` of the
-    /// data directory; where none is named and ./.pyramid has none, 127.0.0.1:7400.
+    /// Comma-separated host:port addresses of the Writer's replicas. Default: the `pyramid dev` of
+    /// the data directory, or 127.0.0.1:7400 if --data-dir is unset and ./.pyramid has none.
     #[arg(
         long,
         global = true,
@@ -63,49 +54,47 @@ pub(crate) struct Args {
     )]
     writer: Vec<String>,
 
-    /// The Admin service of the Writer as host:port; with --writer needed to create and remove
-    /// streams and to change rights.
+    /// Address (host:port) of the Writer's Admin service. Required with --writer to create or
+    /// remove streams and to change permissions.
     #[arg(long, global = true, env = "PYRAMID_ADMIN", value_name = "ADDRESS", help_heading = HEADING)]
     admin: Option<String>,
 
-    /// Who the command is towards the Writer of --writer: a directory with tls.key, tls.crt and
-    /// ca.crt, or the directory tls of a `pyramid dev`. Without it only a Writer of this machine that
-    /// serves without TLS is reached.
+    /// Client certificate for --writer: a directory with tls.key, tls.crt and ca.crt, or the tls
+    /// directory of `pyramid dev`. Without it, only plaintext connections to localhost work.
     #[arg(long, global = true, env = "PYRAMID_TLS", value_name = "DIR", help_heading = HEADING)]
     tls: Option<PathBuf>,
 
-    /// Data directory of the `pyramid dev` that is meant, which must run. Default: .pyramid in the
-    /// current directory.
+    /// Data directory of a running `pyramid dev`. Default: ./.pyramid.
     #[arg(long, global = true, env = "PYRAMID_DATA_DIR", value_name = "DIR", help_heading = HEADING)]
     pub(crate) data_dir: Option<PathBuf>,
 
-    /// In a pod of Kubernetes: where its pusher takes appends and reads.
+    /// URL of the pusher that handles appends and reads inside a Kubernetes pod.
     #[arg(long, global = true, env = "PYRAMID_APPEND_ENDPOINT", value_name = "URL", help_heading = HEADING)]
-    local: Option<String>,
+    pusher: Option<String>,
 
-    /// The API server's address, which every container of Kubernetes has in its environment. An init
-    /// container has nothing else that tells it of its pusher.
+    /// The API server address, which Kubernetes sets in every container. For an init container, it
+    /// is the only sign that a pusher may be present.
     #[arg(long, global = true, env = "KUBERNETES_SERVICE_HOST", hide = true, value_name = "HOST")]
     kubernetes: Option<String>,
 }
 
-/// How chunks are fetched, for commands that read.
+/// The flags for fetching chunks from the object store.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(crate) struct ChunkArgs {
-    /// Authorities that the object store's certificate may come from, as PEM. Default: what the
-    /// `pyramid dev` says, else the machine's.
+    /// PEM file with the CA certificates of the object store. Default: the setting of `pyramid
+    /// dev`, or the system trust store.
     #[arg(long, env = "PYRAMID_OBJECT_STORE_CA", value_name = "FILE")]
     object_store_ca: Option<PathBuf>,
 
-    /// Fetch chunks over plain HTTP too, from an object store without TLS. What it gives is
-    /// encrypted and verified all the same. Default: what the `pyramid dev` says.
+    /// Allow fetching chunks over plain HTTP. Chunks are still encrypted and verified. Default: the
+    /// setting of `pyramid dev`.
     #[arg(long, env = "PYRAMID_OBJECT_STORE_HTTP")]
     object_store_http: bool,
 }
 
 impl ChunkArgs {
-    fn settings(self, dev: Option<&Running>) -> HttpSettings {
+    fn settings(self, dev: Option<&DevInfo>) -> HttpSettings {
         HttpSettings {
             ca_file: self.object_store_ca.or_else(|| dev?.object_store_ca.clone()),
             allows_plain_http: self.object_store_http
@@ -114,39 +103,39 @@ impl ChunkArgs {
     }
 }
 
-/// A Writer, and what named it.
+/// A resolved Writer and the credentials for it.
 pub(crate) struct Target {
     writers: Vec<String>,
-    /// `None`: nobody has named it, and a guess could be another Writer's.
+    /// `None` if no address was specified. A default could belong to a different Writer.
     admin: Option<String>,
     tls: Option<Credentials>,
-    dev: Option<Running>,
-    /// Of a Writer that is reached from outside of its cluster.
-    way: Option<Way>,
-    remedy: Remedy,
+    dev: Option<DevInfo>,
+    /// Set if the Writer is reached from outside its cluster.
+    route: Option<ClusterRoute>,
+    access: Access,
 }
 
-/// The way into a cluster.
-pub(crate) struct Way {
-    /// As one of its service accounts.
+/// The route to a Writer from outside its cluster.
+pub(crate) struct ClusterRoute {
+    /// Connects as a service account of the cluster.
     pub(crate) connect: Arc<dyn Connect>,
-    /// Its object store is reached from here, too, as far as is known.
-    pub(crate) reaches_chunks: bool,
+    /// Whether the object store is expected to be reachable from this machine.
+    pub(crate) can_reach_store: bool,
 }
 
-/// The directories of certificates that a command uses.
+/// The certificate directories that a command uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Credentials {
-    /// For records.
+    /// The certificate for appends and reads.
     user: PathBuf,
-    /// For the Admin service.
+    /// The certificate for the Admin service.
     operator: PathBuf,
 }
 
 impl Credentials {
-    /// One directory for both, or those that a `pyramid dev` has made.
+    /// Detects the layout of `pyramid dev`. Otherwise uses `directory` for both certificates.
     fn find(directory: &Path) -> Self {
-        let Directories { user, operator, .. } = Directories::below(directory);
+        let Directories { user, operator, .. } = Directories::in_dir(directory);
         if !directory.join("tls.crt").exists() && user.is_dir() {
             return Self { user, operator };
         }
@@ -155,31 +144,28 @@ impl Credentials {
 }
 
 impl Args {
-    /// Whether --writer says which Writer is meant.
-    pub(crate) fn names_a_writer(&self) -> bool {
+    pub(crate) fn has_writer_flag(&self) -> bool {
         !self.writer.is_empty()
     }
 
-    /// The data directory that is meant.
     pub(crate) fn data_dir(&self) -> &Path {
         self.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR))
     }
 
-    /// The pusher of this pod, unless something else is named.
+    /// Returns the URL of this pod's pusher, unless a flag selects something else.
     pub(crate) fn pusher(&self) -> Option<&str> {
         if !self.writer.is_empty() || self.data_dir.is_some() {
             return None;
         }
-        self.local.as_deref().or_else(|| self.is_bare_pod().then_some(PUSHER))
+        self.pusher.as_deref().or_else(|| self.is_pod_without_target().then_some(PUSHER))
     }
 
-    /// Whether this is a pod and nothing says which Writer is meant.
-    fn is_bare_pod(&self) -> bool {
-        self.kubernetes.is_some() && self.is_bare()
+    fn is_pod_without_target(&self) -> bool {
+        self.kubernetes.is_some() && self.has_no_target()
     }
 
-    /// Whether no flag says which Writer is meant, and no `pyramid dev` of this folder does.
-    pub(crate) fn is_bare(&self) -> bool {
+    /// Returns whether no flag selects a Writer and the working directory has no `pyramid dev`.
+    pub(crate) fn has_no_target(&self) -> bool {
         self.writer.is_empty()
             && self.data_dir.is_none()
             && self.admin.is_none()
@@ -187,12 +173,12 @@ impl Args {
             && matches!(running(Path::new(DATA_DIR), false), Ok(None))
     }
 
-    /// Decides which Writer is meant.
+    /// Resolves the flags to a Writer.
     pub(crate) fn target(self) -> anyhow::Result<Target> {
         if let Some(url) = self.pusher() {
-            return Target::of_pusher(url);
+            return Target::for_pusher(url);
         }
-        let Self { writer, admin, tls, data_dir, local: _, kubernetes: _ } = self;
+        let Self { writer, admin, tls, data_dir, pusher: _, kubernetes: _ } = self;
         let tls = tls.as_deref().map(Credentials::find);
         if !writer.is_empty() {
             let is_default = writer.iter().all(|address| address == WRITER);
@@ -218,81 +204,63 @@ impl Args {
             },
         })
     }
-
-    /// As [`Target::client`].
-    pub(crate) async fn client(self) -> anyhow::Result<Client> {
-        self.target()?.client().await
-    }
-
-    /// As [`Target::admin`].
-    pub(crate) async fn admin(self) -> anyhow::Result<Admin> {
-        self.target()?.admin().await
-    }
 }
 
 impl Target {
-    /// A Writer of which nothing else is known.
+    /// Returns a target without credentials or an Admin address.
     fn plain(writers: Vec<String>) -> Self {
-        let remedy = Remedy::Command;
-        Self { writers, admin: None, tls: None, dev: None, way: None, remedy }
+        let access = Access::Direct;
+        Self { writers, admin: None, tls: None, dev: None, route: None, access }
     }
 
-    /// A Writer of a cluster.
     #[cfg_attr(
         not(feature = "kubernetes"),
-        expect(dead_code, reason = "this build reaches no cluster")
+        expect(dead_code, reason = "this build has no Kubernetes support")
     )]
-    pub(crate) fn of_cluster(writers: Vec<String>, way: Way) -> Self {
-        Self { way: Some(way), remedy: Remedy::Account, ..Self::plain(writers) }
+    pub(crate) fn for_cluster(writers: Vec<String>, route: ClusterRoute) -> Self {
+        Self { route: Some(route), access: Access::ServiceAccount, ..Self::plain(writers) }
     }
 
-    /// The pusher of this pod.
-    ///
-    /// # Errors
-    ///
-    /// The URL leads elsewhere.
-    fn of_pusher(url: &str) -> anyhow::Result<Self> {
+    /// Returns a target for the pusher of this pod. The URL must point to localhost.
+    fn for_pusher(url: &str) -> anyhow::Result<Self> {
         let address = url.strip_prefix("http://").map(|address| address.trim_end_matches('/'));
         let address = address.filter(|address| net::is_loopback(address)).with_context(|| {
-            format!("--local {url} is no pusher of this pod; give http://127.0.0.1:7410")
+            format!("--pusher {url} is not a local http URL; use http://127.0.0.1:7410")
         })?;
-        Ok(Self { remedy: Remedy::Pod, ..Self::plain(vec![address.to_owned()]) })
+        Ok(Self { access: Access::Pusher, ..Self::plain(vec![address.to_owned()]) })
     }
 
-    /// Who can change what a refusal is about.
-    pub(crate) fn remedy(&self) -> Remedy {
-        self.remedy
+    pub(crate) fn access(&self) -> Access {
+        self.access
     }
 
-    /// Whether its objects are files of this machine, as far as is known.
+    /// Returns whether the object store is known to be a local directory.
     pub(crate) fn has_object_directory(&self) -> bool {
         self.dev.as_ref().is_some_and(|dev| dev.objects.is_some())
     }
 
-    /// A client of a Writer that answers.
-    ///
-    /// # Errors
-    ///
-    /// Nothing answers there, or not to this caller.
+    /// Returns a client after checking that a replica is reachable and accepts the caller.
     pub(crate) async fn client(&self) -> anyhow::Result<Client> {
-        let connect = match (&self.way, &self.tls) {
-            (Some(way), _) => Arc::clone(&way.connect),
-            (None, Some(credentials)) => secure(&credentials.user)?.0,
-            (None, None) => plain(&self.writers)?,
+        let connect = match (&self.route, &self.tls) {
+            (Some(route), _) => Arc::clone(&route.connect),
+            (None, Some(credentials)) => tls_connector(&credentials.user)?.0,
+            (None, None) => plain_connector(&self.writers)?,
         };
-        let is_secure = self.way.is_some() || self.tls.is_some();
-        let mut answers = Err(anyhow!("--writer names no address"));
+        let is_secure = self.route.is_some() || self.tls.is_some();
+        let mut probed = Err(anyhow!("--writer has no address"));
         for address in &self.writers {
-            answers = probe(&*connect, address, is_secure).await;
-            if answers.is_ok() {
+            probed = probe(&*connect, address, is_secure).await;
+            if probed.is_ok() {
                 break;
             }
         }
-        answers.map_err(|error| match self.remedy {
-            Remedy::Command => explain_absent(error, ""),
-            Remedy::Pod => explain_no_pusher(&error),
-            Remedy::Account => {
-                anyhow!("the Writer {error:#}; `pyramid install-check` looks for the cause")
+        probed.map_err(|error| match self.access {
+            Access::Direct => hint_start_dev(error, ""),
+            Access::Pusher => hint_missing_pusher(&error),
+            Access::ServiceAccount => {
+                anyhow!(
+                    "cannot reach the Writer: {error:#}; run `pyramid install-check` to diagnose"
+                )
             }
         })?;
         let options =
@@ -300,11 +268,7 @@ impl Target {
         Ok(Client::new(options)?)
     }
 
-    /// All streams that the caller may see and whose names begin with `prefix`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::client`], or the Writer refuses.
+    /// Returns all streams that are visible to the caller and whose names start with `prefix`.
     pub(crate) async fn list_streams(&self, prefix: &str) -> anyhow::Result<Vec<pb::StreamInfo>> {
         let client = self.client().await?;
         let mut streams: Vec<pb::StreamInfo> = Vec::new();
@@ -320,45 +284,38 @@ impl Target {
         }
     }
 
-    /// The Admin service of a Writer that answers.
-    ///
-    /// # Errors
-    ///
-    /// Nothing answers there, or not to this caller.
+    /// Connects to the Admin service after checking that it accepts the caller.
     pub(crate) async fn admin(&self) -> anyhow::Result<Admin> {
-        if self.remedy != Remedy::Command {
-            return Err(objects_say());
+        if self.access != Access::Direct {
+            return Err(managed_by_operator());
         }
         let admin = self.admin.as_ref().context(
-            "--writer does not say where the Writer's Admin service is; give --admin with its \
-             address",
+            "the address of the Admin service is unknown; pass --admin together with --writer",
         )?;
         let (connect, caller) = match &self.tls {
             Some(Credentials { user, operator }) => {
-                let (connect, operator_identity) = secure(operator)?;
-                let user = if user == operator { operator_identity } else { secure(user)?.1 };
+                let (connect, operator_identity) = tls_connector(operator)?;
+                let user =
+                    if user == operator { operator_identity } else { tls_connector(user)?.1 };
                 (connect, Some(user))
             }
-            None => (plain(std::slice::from_ref(admin))?, None),
+            None => (plain_connector(std::slice::from_ref(admin))?, None),
         };
-        let answers = probe(&*connect, admin, self.tls.is_some()).await;
-        answers.map_err(|error| {
-            let more = ", or give --admin with the address of the Writer's Admin service";
-            explain_absent(error, more)
+        let probed = probe(&*connect, admin, self.tls.is_some()).await;
+        probed.map_err(|error| {
+            let more = ", or pass --admin with the address of the Writer's Admin service";
+            hint_start_dev(error, more)
         })?;
         let caller = match (caller, &self.dev) {
             (Some(user), Some(_)) => Caller::Dev { user },
-            (Some(user), None) => Caller::Named { user },
-            (None, _) => Caller::Plain,
+            (Some(user), None) => Caller::Certificate { user },
+            (None, _) => Caller::Anonymous,
         };
         Admin::open(connect, admin, caller).await
     }
 
-    /// Opens the places of chunks that the Writer tells.
-    ///
-    /// # Errors
-    ///
-    /// The authorities of the object store cannot be used.
+    /// Returns a fetcher for the chunk locations that the Writer sends. Fails if the configured CA
+    /// file cannot be used.
     pub(crate) fn fetcher(&self, chunks: ChunkArgs) -> anyhow::Result<Fetcher> {
         let dev = self.dev.as_ref();
         if let Some(directory) = dev.and_then(|dev| dev.objects.as_ref()) {
@@ -366,19 +323,20 @@ impl Target {
         }
         let settings = chunks.settings(dev);
         let is_named = settings.ca_file.is_some() || dev.is_some();
-        let is_barred = self.way.as_ref().is_some_and(|way| !way.reaches_chunks);
-        if is_barred && !is_named && !settings.allows_plain_http {
-            // The Writer sends what is in them.
+        let is_unreachable = self.route.as_ref().is_some_and(|route| !route.can_reach_store);
+        if is_unreachable && !is_named && !settings.allows_plain_http {
+            // The Writer sends the records instead.
             return Ok(Fetcher::new());
         }
         match Fetcher::new().with_http(settings) {
-            // A machine without authorities leaves the chunks to the Writer.
+            // Without a system trust store, the Writer sends the records instead.
             Err(_) if !is_named => Ok(Fetcher::new()),
             fetcher => fetcher.context("--object-store-ca"),
         }
     }
 
-    /// A pusher of one subscription, as the caller, for an application of this machine.
+    /// Returns the configuration of a pusher that delivers one subscription to a local application,
+    /// using the caller's identity.
     pub(crate) fn pusher(
         &self,
         subscription: String,
@@ -407,145 +365,144 @@ impl Target {
     }
 }
 
-/// Nobody is there: says how to change that.
-fn explain_absent(error: anyhow::Error, more: &str) -> anyhow::Error {
-    if error.is::<Absent>() {
+/// Adds a hint on how to start a Writer if nothing is listening.
+fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
+    if error.is::<failure::NotListening>() {
         return anyhow!("{error}; start it with `pyramid dev`{more}");
     }
     error
 }
 
-/// The pod has no pusher, or not yet.
-fn explain_no_pusher(error: &anyhow::Error) -> anyhow::Error {
-    let remedy = if error.is::<Absent>() {
-        "; a Pod gets a pusher by the annotation pyramid.dev/append or pyramid.dev/subscriptions, \
-         and only init containers behind the pusher can use it"
+/// Adds a hint on how to get a pusher if nothing is listening.
+fn hint_missing_pusher(error: &anyhow::Error) -> anyhow::Error {
+    let hint = if error.is::<failure::NotListening>() {
+        "; add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod; init \
+         containers must run after the pusher to use it"
     } else {
         ""
     };
-    anyhow!("the pusher of this pod: {error}{remedy}")
+    anyhow!("connect to this pod's pusher: {error}{hint}")
 }
 
-/// Connections as whoever the directory says.
-fn secure(directory: &Path) -> anyhow::Result<(Arc<dyn Connect>, SpiffeId)> {
+/// Returns a TLS connector and the identity in its certificate.
+fn tls_connector(directory: &Path) -> anyhow::Result<(Arc<dyn Connect>, SpiffeId)> {
     let tls = Tls::open(directory, Arc::new(SystemClock))?;
     let identity = tls.identity().clone();
     Ok((Arc::new(tls.connect(Arc::new(TcpConnect))), identity))
 }
 
-/// Connections in clear, which do not leave this machine.
-fn plain(addresses: &[String]) -> anyhow::Result<Arc<dyn Connect>> {
+/// Returns a plaintext connector. All addresses must be on localhost.
+fn plain_connector(addresses: &[String]) -> anyhow::Result<Arc<dyn Connect>> {
     let has_port = |address: &String| {
         let port = address.rsplit_once(':').filter(|(host, _)| !host.contains('/'));
         port.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
     };
     if let Some(address) = addresses.iter().find(|address| !has_port(address)) {
-        bail!("{address:?} is not host:port, such as 127.0.0.1:7400");
+        bail!("invalid address {address:?}; expected host:port, such as 127.0.0.1:7400");
     }
     if let Some(address) = addresses.iter().find(|address| !net::is_loopback(address)) {
         bail!(
-            "{address} is not on this machine, and is reached with TLS only; give --tls with a \
-             directory that has tls.key, tls.crt and ca.crt"
+            "{address} is a remote address and requires TLS; pass --tls with a directory that \
+             contains tls.key, tls.crt and ca.crt"
         );
     }
     Ok(Arc::new(TcpConnect))
 }
 
-/// The `pyramid dev` that runs on the directory. `None` if nobody has named the directory, and there
-/// is no trace of one.
+/// Returns the `pyramid dev` that is running in the directory, or `None` if the directory is the
+/// default one and was never used.
 ///
-/// What a killed one left is not believed: its ports may be those of another Writer by now.
-fn running(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<Running>> {
+/// The `dev.json` of a killed process is not trusted, because another Writer may have taken its
+/// ports.
+fn running(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<DevInfo>> {
     let name = data_dir.display();
     if data_dir.is_file() {
-        bail!("--data-dir {name} is a file; give a directory");
+        bail!("--data-dir {name} is not a directory");
     }
-    let running = Running::read(data_dir)?;
-    if running.is_none() && !is_named && !dev_dir::is_ours(data_dir) {
+    let running = DevInfo::read(data_dir)?;
+    if running.is_none() && !is_named && !dev_dir::is_dev_dir(data_dir) {
         return Ok(None);
     }
-    if !dev_dir::is_used(data_dir)? {
+    if !dev_dir::is_locked(data_dir)? {
         bail!(
-            "no `pyramid dev` runs on {name}; start it with `pyramid dev --data-dir {}`, or give \
-             --writer, or --namespace for a stream of a cluster",
-            shell_word(&name.to_string())
+            "`pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir {}`, \
+             pass --writer, or pass --namespace to use a cluster",
+            shell_quote(&name.to_string())
         );
     }
-    // It starts just now, or its disk was full.
+    // The process is still starting, or its disk was full.
     let running = running.with_context(|| {
         format!(
-            "{} does not say yet where its `pyramid dev` listens; try again, or give --writer, \
-             --admin and --tls as that one printed them",
-            Running::path(data_dir).display()
+            "{} has not been written yet; retry, or pass --writer, --admin and --tls as printed \
+             by `pyramid dev`",
+            DevInfo::path(data_dir).display()
         )
     })?;
     Ok(Some(running))
 }
 
-/// How long a program may take to answer a connection; a handshake of TLS gives up before.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a probe. A TLS handshake times out earlier.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a client of HTTP/2 says first: the preface and empty settings (RFC 9113, 3.4 and 6.5).
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// Of a frame of HTTP/2. Unit: bytes.
+/// The HTTP/2 client preface, followed by an empty SETTINGS frame (RFC 9113, 3.4 and 6.5).
+const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// The length of an HTTP/2 frame header in bytes.
 const FRAME_HEAD_LEN: usize = 9;
-/// Where its type is, and that of settings.
-const FRAME_TYPE_AT: usize = 3;
+const FRAME_TYPE_INDEX: usize = 3;
+/// The frame type of SETTINGS.
 const SETTINGS: u8 = 4;
-/// First byte of an alert of TLS (RFC 8446, 5.1).
+/// The first byte of a TLS alert (RFC 8446, 5.1).
 const TLS_ALERT: u8 = 21;
 
-/// Nobody listens there.
 #[derive(Debug, thiserror::Error)]
-#[error("nothing answers at {address}: {source}")]
-struct Absent {
+#[error("cannot connect to {address}: {source}")]
+struct NotListening {
     address: String,
     source: io::Error,
 }
 
-/// Connects, and waits until the server has accepted this caller.
+/// Checks before the first RPC that the server accepts the caller, to produce a helpful error.
 ///
-/// # Errors
-///
-/// [`Absent`], or what is wrong between the two, with what to do.
+/// With TLS, a completed handshake is enough. Without TLS, an open connection proves nothing, so
+/// the probe sends the HTTP/2 preface and expects a SETTINGS frame in return.
 async fn probe(connect: &dyn Connect, address: &str, is_secure: bool) -> anyhow::Result<()> {
     let probing = async {
         let mut io = match connect.connect(address).await {
             Ok(_accepted) if is_secure => return Ok(()),
             Ok(io) => io,
-            Err(source) if is_network(&source) => {
-                return Err(Absent { address: address.to_owned(), source }.into());
+            Err(source) if is_os_error(&source) => {
+                return Err(NotListening { address: address.to_owned(), source }.into());
             }
-            // It shows what is inside of it.
+            // The error already includes its source in its text.
             Err(error) => bail!("{address}: {error}"),
         };
-        match greet(&mut io).await {
-            Ok(head) if head.get(FRAME_TYPE_AT) == Some(&SETTINGS) => Ok(()),
-            Ok([TLS_ALERT, ..]) => Err(speaks_tls(address)),
-            // A server that wants TLS may hang up without a word.
-            Err(error) if is_end(&error) => Err(speaks_tls(address)),
-            Ok(_) => bail!("what answers at {address} is not a Writer; is it the Writer's port?"),
+        match exchange_prefaces(&mut io).await {
+            Ok(head) if head.get(FRAME_TYPE_INDEX) == Some(&SETTINGS) => Ok(()),
+            Ok([TLS_ALERT, ..]) => Err(tls_required(address)),
+            // A TLS server may close the connection without sending an alert.
+            Err(error) if is_disconnect(&error) => Err(tls_required(address)),
+            Ok(_) => bail!("the server at {address} is not a Writer; check the port"),
             Err(error) => bail!("{address}: {error}"),
         }
     };
-    match timeout(ANSWER_TIMEOUT, probing).await {
+    match timeout(PROBE_TIMEOUT, probing).await {
         Ok(probed) => probed,
         Err(_elapsed) => bail!(
-            "{address} does not answer in {} s; is it the Writer's address?",
-            ANSWER_TIMEOUT.as_secs()
+            "no response from {address} within {} s; check the Writer's address",
+            PROBE_TIMEOUT.as_secs()
         ),
     }
 }
 
-/// The first bytes that the server says.
-async fn greet(io: &mut BoxIo) -> io::Result<[u8; FRAME_HEAD_LEN]> {
+/// Sends the preface and returns the first bytes of the response.
+async fn exchange_prefaces(io: &mut BoxIo) -> io::Result<[u8; FRAME_HEAD_LEN]> {
     let mut head = [0; FRAME_HEAD_LEN];
-    io.write_all(GREETING).await?;
+    io.write_all(CLIENT_PREFACE).await?;
     io.flush().await?;
     let mut len = 0;
     while let Some(rest) = head.get_mut(len..).filter(|rest| !rest.is_empty()) {
         match io.read(rest).await? {
-            // An alert is shorter than a frame.
+            // A TLS alert is shorter than a frame header.
             0 if head.first() == Some(&TLS_ALERT) => break,
             0 => return Err(ErrorKind::UnexpectedEof.into()),
             read => len += read,
@@ -554,19 +511,19 @@ async fn greet(io: &mut BoxIo) -> io::Result<[u8; FRAME_HEAD_LEN]> {
     Ok(head)
 }
 
-fn speaks_tls(address: &str) -> anyhow::Error {
+fn tls_required(address: &str) -> anyhow::Error {
     anyhow!(
-        "{address} takes no connection without TLS; give --tls with a directory that has tls.key, \
-         tls.crt and ca.crt, or --data-dir if it is a `pyramid dev`"
+        "{address} requires TLS; pass --tls with a directory that contains tls.key, tls.crt and \
+         ca.crt, or --data-dir for `pyramid dev`"
     )
 }
 
-/// Trouble below TLS: what the operating system says of the network.
-fn is_network(error: &io::Error) -> bool {
+/// Returns whether the error comes from the network stack rather than from TLS.
+fn is_os_error(error: &io::Error) -> bool {
     error.raw_os_error().is_some()
 }
 
-fn is_end(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::UnexpectedEof
@@ -576,86 +533,73 @@ fn is_end(error: &io::Error) -> bool {
     )
 }
 
-/// Who can change what a refusal is about.
+/// How the CLI reaches the Writer, which determines the hints in error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remedy {
-    /// This command.
-    Command,
-    /// The objects of a cluster; the caller is the pusher of a pod.
-    Pod,
-    /// The objects of a cluster; the caller is a service account of its choice.
-    Account,
+pub(crate) enum Access {
+    /// The CLI connects directly and can manage streams itself.
+    Direct,
+    /// The CLI runs in a pod and connects through its pusher.
+    Pusher,
+    /// The CLI connects from outside the cluster as a service account.
+    ServiceAccount,
 }
 
-/// A refused call about a stream, with what to do.
+/// Converts the error of a stream RPC, adding a hint if the Writer refused it.
 pub(crate) fn explain(
     stream: &StreamName,
-    remedy: Remedy,
+    access: Access,
     error: connection::Error,
 ) -> anyhow::Error {
     match error {
-        connection::Error::Refused(refusal) => explain_refusal(stream, remedy, &refusal),
+        connection::Error::Refused(refusal) => explain_refusal(stream, access, &refusal),
         connection::Error::Address { .. } | connection::Error::NoAnswer { .. } => error.into(),
     }
 }
 
-/// A refusal about a stream, with what to do.
+/// Converts a refusal into an error with a hint on how to fix it.
 pub(crate) fn explain_refusal(
     stream: &StreamName,
-    remedy: Remedy,
+    access: Access,
     refusal: &Refusal,
 ) -> anyhow::Error {
     let message = &refusal.message;
-    match (remedy, refusal.reason()) {
-        (Remedy::Pod, Reason::Denied) => {
-            return anyhow!(
-                "{message}; the Stream object names who may, see `kubectl get stream -o yaml`"
-            );
-        }
-        // The operator has told that the stream is there.
-        (Remedy::Account, Reason::Denied | Reason::NotFound) => {
-            return anyhow!(
-                "{message}; the Stream object names the service accounts that may, see `kubectl get \
-                 pstr -o yaml`, and --service-account chooses one"
-            );
-        }
-        (Remedy::Pod | Remedy::Account, _) => return anyhow!("{message}"),
-        (Remedy::Command, _) => {}
+    let quoted = shell_quote(stream.as_str());
+    match (access, refusal.reason()) {
+        (Access::Pusher, Reason::Denied) => anyhow!(
+            "{message}; permissions are set in the Stream object, see `kubectl get stream -o yaml`"
+        ),
+        // The bootstrap ConfigMap lists the stream, so `NotFound` means a missing permission.
+        (Access::ServiceAccount, Reason::Denied | Reason::NotFound) => anyhow!(
+            "{message}; list the allowed service accounts with `kubectl get pstr -o yaml` and \
+             choose one with --service-account"
+        ),
+        // The Writer does not distinguish a missing stream from one the caller cannot access.
+        (Access::Direct, Reason::NotFound) => anyhow!(
+            "{message}; create it with `pyramid stream create {quoted}`, or grant access with \
+             `pyramid stream grant {quoted} --append NAME --read NAME`"
+        ),
+        (Access::Direct, Reason::Denied) => anyhow!(
+            "{message}; an operator can grant it with `pyramid stream grant {quoted}` and --append, \
+             --read or --manage NAME"
+        ),
+        _ => anyhow!("{message}"),
     }
-    let word = shell_word(stream.as_str());
-    // Nothing tells a stream that is not there from one on which the caller has no right.
-    if refusal.reason() == Reason::NotFound {
-        return anyhow!(
-            "{}; create it with `pyramid stream create {word}`, or have the right given with \
-             `pyramid stream grant {word} --append NAME --read NAME`",
-            refusal.message
-        );
-    }
-    if refusal.reason() == Reason::Denied {
-        return anyhow!(
-            "{}; an operator gives it with `pyramid stream grant {word}` and --append, --read or --manage \
-             NAME",
-            refusal.message
-        );
-    }
-    anyhow!(refusal.message.clone())
 }
 
-/// The Admin service, which knows all streams, does not know this one.
+/// Returns the error for a stream that is unknown to the Admin service, which sees all streams.
 pub(crate) fn explain_missing(stream: &StreamName) -> anyhow::Error {
-    let word = shell_word(stream.as_str());
+    let quoted = shell_quote(stream.as_str());
     anyhow!(
-        "there is no stream {stream}; create it with `pyramid stream create {word}`, or see \
-         `pyramid stream ls`"
+        "stream {stream} not found; create it with `pyramid stream create {quoted}`, or list \
+         streams with `pyramid stream ls`"
     )
 }
 
-/// What has no command on a cluster.
-pub(crate) fn objects_say() -> anyhow::Error {
+/// Returns the error for Admin commands on a cluster.
+pub(crate) fn managed_by_operator() -> anyhow::Error {
     anyhow!(
-        "on a cluster objects say which streams and subscriptions there are, who may use them and \
-         how far they are; see `kubectl get streams`, `kubectl get psub -o wide` and `kubectl edit \
-         stream`"
+        "on a Kubernetes cluster, streams, subscriptions and permissions are managed as objects; \
+         use `kubectl get streams`, `kubectl get psub -o wide` or `kubectl edit stream`"
     )
 }
 
@@ -665,58 +609,55 @@ mod tests {
 
     use super::*;
 
-    /// A server of which everything is known.
-    struct Says(&'static [u8]);
+    /// A server that responds with fixed bytes.
+    struct CannedServer(&'static [u8]);
 
     #[tonic::async_trait]
-    impl Connect for Says {
+    impl Connect for CannedServer {
         async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
-            let (mut there, here): (DuplexStream, DuplexStream) = duplex(1024);
-            there.write_all(self.0).await?;
-            let mut greeting = [0; GREETING.len()];
+            let (mut server, client): (DuplexStream, DuplexStream) = duplex(1024);
+            server.write_all(self.0).await?;
+            let mut preface = [0; CLIENT_PREFACE.len()];
             let mut tasks = tokio::task::JoinSet::new();
-            tasks.spawn(async move { there.read_exact(&mut greeting).await.map(|_| ()) });
-            Ok(Box::new(net::Connection::new(Box::new(here), tasks)))
+            tasks.spawn(async move { server.read_exact(&mut preface).await.map(|_| ()) });
+            Ok(Box::new(net::Connection::new(Box::new(client), tasks)))
         }
     }
 
-    async fn answer(says: &'static [u8]) -> String {
-        match probe(&Says(says), "h:1", false).await {
+    async fn probe_result(response: &'static [u8]) -> String {
+        match probe(&CannedServer(response), "h:1", false).await {
             Ok(()) => "accepted".to_owned(),
             Err(error) => error.to_string(),
         }
     }
 
     #[tokio::test]
-    async fn what_answers_in_clear_is_told_by_its_first_bytes() {
-        assert_eq!(answer(b"\0\0\x06\x04\0\0\0\0\0more").await, "accepted");
-        for says in [&b"\x15\x03\x03\0\x02\x02\x28"[..], b"", b"\0\0\x06"] {
-            let error = answer(says).await;
-            assert!(
-                error.starts_with("h:1 takes no connection without TLS; give --tls"),
-                "{error}"
-            );
+    async fn plaintext_probe_classifies_the_first_bytes() {
+        assert_eq!(probe_result(b"\0\0\x06\x04\0\0\0\0\0more").await, "accepted");
+        for response in [&b"\x15\x03\x03\0\x02\x02\x28"[..], b"", b"\0\0\x06"] {
+            let error = probe_result(response).await;
+            assert!(error.starts_with("h:1 requires TLS; pass --tls"), "{error}");
         }
-        let error = answer(b"HTTP/1.1 400 Bad Request\r\n").await;
-        assert!(error.starts_with("what answers at h:1 is not a Writer"), "{error}");
+        let error = probe_result(b"HTTP/1.1 400 Bad Request\r\n").await;
+        assert!(error.starts_with("the server at h:1 is not a Writer"), "{error}");
     }
 
     #[test]
-    fn only_this_machine_is_spoken_to_in_clear() {
+    fn plaintext_is_allowed_only_on_localhost() {
         for address in ["127.0.0.1:7400", "127.9.9.9:1", "[::1]:7400", "localhost:7400"] {
-            assert!(plain(&[address.to_owned()]).is_ok(), "{address}");
+            assert!(plain_connector(&[address.to_owned()]).is_ok(), "{address}");
         }
         for address in ["10.0.0.1:7400", "[::]:7400", "0.0.0.0:1", "writer:7400", "localhost.a:1"] {
             let here = "127.0.0.1:7400".to_owned();
-            let error = plain(&[here, address.to_owned()]).err().unwrap().to_string();
-            assert!(error.starts_with(address) && error.contains("give --tls"), "{error}");
+            let error = plain_connector(&[here, address.to_owned()]).err().unwrap().to_string();
+            assert!(error.starts_with(address) && error.contains("pass --tls"), "{error}");
         }
     }
 
     #[test]
-    fn chunks_are_fetched_as_flags_say_and_else_as_the_dev_does() {
+    fn chunk_flags_override_the_dev_settings() {
         let address = "127.0.0.1:1".parse().unwrap();
-        let dev = |ca: Option<&str>, http| Running {
+        let dev = |ca: Option<&str>, http| DevInfo {
             pid: 1,
             cluster_id: String::new(),
             writer: address,
@@ -735,13 +676,13 @@ mod tests {
             object_store_ca: ca.map(PathBuf::from),
             object_store_http: http,
         };
-        let of_dev = Some(dev(Some("dev.pem"), false));
+        let dev_with_ca = Some(dev(Some("dev.pem"), false));
         for (flags, dev, ca, http) in [
             (flags(None, false), None, None, false),
             (flags(Some("a.pem"), false), None, Some("a.pem"), false),
             (flags(None, true), None, None, true),
-            (flags(None, false), of_dev.clone(), Some("dev.pem"), false),
-            (flags(Some("a.pem"), true), of_dev, Some("a.pem"), true),
+            (flags(None, false), dev_with_ca.clone(), Some("dev.pem"), false),
+            (flags(Some("a.pem"), true), dev_with_ca, Some("a.pem"), true),
             (flags(None, false), Some(dev(None, true)), None, true),
         ] {
             let expected = HttpSettings { ca_file: ca.map(PathBuf::from), allows_plain_http: http };
@@ -750,12 +691,12 @@ mod tests {
     }
 
     #[test]
-    fn authorities_that_were_named_must_be_there() {
+    fn missing_ca_file_is_an_error() {
         let target = Target::plain(Vec::new());
         assert!(target.fetcher(ChunkArgs::default()).is_ok());
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let missing = ChunkArgs {
-            object_store_ca: Some(folder.path().join("ca.pem")),
+            object_store_ca: Some(dir.path().join("ca.pem")),
             object_store_http: false,
         };
         let error = format!("{:#}", target.fetcher(missing).unwrap_err());
@@ -763,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_a_dev_has_one_identity_for_records_and_one_for_admin() {
+    fn dev_tls_directory_has_user_and_operator_certificates() {
         let dev = tempfile::tempdir().unwrap();
         let one = Credentials { user: dev.path().to_owned(), operator: dev.path().to_owned() };
         assert_eq!(Credentials::find(dev.path()), one);
@@ -775,55 +716,55 @@ mod tests {
     }
 
     #[test]
-    fn the_pusher_of_this_pod_is_meant_unless_something_else_is_named() {
+    fn pusher_is_used_unless_a_flag_overrides_it() {
         let args = |writer: &[&str], data_dir: Option<&str>, local: Option<&str>| Args {
             writer: writer.iter().map(|address| (*address).to_owned()).collect(),
             admin: None,
             tls: None,
             data_dir: data_dir.map(PathBuf::from),
-            local: local.map(str::to_owned),
+            pusher: local.map(str::to_owned),
             kubernetes: None,
         };
         let url = Some("http://127.0.0.1:7410");
-        for (args, is_meant) in [
+        for (args, uses_pusher) in [
             (args(&[], None, url), true),
             (args(&[], None, None), false),
             (args(&["127.0.0.1:1"], None, url), false),
             (args(&[], Some("data"), url), false),
         ] {
-            assert_eq!(args.pusher().is_some(), is_meant, "{args:?}");
+            assert_eq!(args.pusher().is_some(), uses_pusher, "{args:?}");
         }
         let target = args(&[], None, Some("http://127.0.0.1:7410/")).target().unwrap();
         assert_eq!(
-            (target.writers, target.remedy),
-            (vec!["127.0.0.1:7410".to_owned()], Remedy::Pod)
+            (target.writers, target.access),
+            (vec!["127.0.0.1:7410".to_owned()], Access::Pusher)
         );
         for url in
             ["127.0.0.1:7410", "https://127.0.0.1:7410", "http://10.0.0.1:7410", "http://", ""]
         {
             let error = args(&[], None, Some(url)).target().err().unwrap().to_string();
             let expected =
-                format!("--local {url} is no pusher of this pod; give http://127.0.0.1:7410");
+                format!("--pusher {url} is not a local http URL; use http://127.0.0.1:7410");
             assert_eq!(error, expected);
         }
     }
 
     #[test]
-    fn in_a_pod_where_nothing_is_named_its_pusher_is_meant() {
+    fn pod_defaults_to_its_pusher() {
         let args = |kubernetes: bool| Args {
             writer: Vec::new(),
             admin: None,
             tls: None,
             data_dir: None,
-            local: None,
+            pusher: None,
             kubernetes: kubernetes.then(|| "10.96.0.1".to_owned()),
         };
         let target = |args: Args| {
             let target = args.target().unwrap();
-            (target.writers, target.remedy)
+            (target.writers, target.access)
         };
-        let pusher = (vec!["127.0.0.1:7410".to_owned()], Remedy::Pod);
-        let writer = (vec!["127.0.0.1:7400".to_owned()], Remedy::Command);
+        let pusher = (vec!["127.0.0.1:7410".to_owned()], Access::Pusher);
+        let writer = (vec!["127.0.0.1:7400".to_owned()], Access::Direct);
         assert_eq!(target(args(true)), pusher);
         assert_eq!(target(args(false)), writer);
         for named in [

@@ -1,15 +1,11 @@
-//! `pyramid dev`: a Writer of one replica and a pusher in one process, on one directory.
+//! `pyramid dev`: runs a single-replica Writer and a pusher in one process.
 //!
-//! Start: lock the directory, make its key and certificates, start the Writer, found its cluster if
-//! it is new, declare what is subscribed, start the pusher, say where everything is. Each step may be
-//! the last one before a crash: the next start finds it done or does it again.
+//! Startup locks the data directory, creates the key and certificates, starts the Writer,
+//! bootstraps a new cluster, creates the subscriptions, starts the pusher and prints the addresses.
+//! Every step is idempotent, so the next start recovers from a crash at any point.
 //!
-//! Stop: the pusher, then the Writer. A second signal ends the process at once, which loses nothing
-//! that was acknowledged.
-//!
-//! What a starting `pyramid dev` tells its Writer: who it is, and what is subscribed.
-//!
-//! What a started `pyramid dev` says to people.
+//! Shutdown stops the pusher and then the Writer. A second signal exits immediately, which loses no
+//! acknowledged records.
 
 use std::fmt::Write;
 use std::fs;
@@ -39,51 +35,52 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::{Admin, Caller, Put, again, new, own_rights, refused};
+use crate::admin::{
+    Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error, update_request,
+};
 use crate::dev_dir::certificates::{self, Certificates};
 use crate::dev_dir::store::{self, Store};
-use crate::dev_dir::{DATA_DIR, Folder, IDENTITY, Running};
-use crate::output::{Closed, Output, remark, shell_word};
+use crate::dev_dir::{DATA_DIR, DevDir, DevInfo, IDENTITY};
+use crate::output::{Output, OutputClosed, print_notice, shell_quote};
 use crate::signals::{INTERRUPTED, Signals};
 
-/// Pushes of different streams that may be on their way at once.
+/// The maximum number of concurrent pushes across all streams.
 const PUSHES_MAX: usize = 64;
 
-/// The part of the memory limit that the Writer leaves to the pusher in the same process.
+/// The share of the memory limit that is reserved for the in-process pusher.
 const PUSHER_MEMORY_BYTES: u64 = PUSHER_BYTES_MAX as u64;
 
-/// A stop that takes longer is told.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// A notice is printed if shutdown takes longer than this.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// What a clean end says.
-const STOPPED: &str = "stopped; everything acknowledged is on disk";
+const STOPPED: &str = "stopped; all acknowledged records are on disk";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid dev
-  pyramid dev --subscribe orders=50051         push the stream `orders` to an application that
-                                               serves pyramid.v1.Consumer on 127.0.0.1:50051
+  pyramid dev --subscribe orders=50051         # Push `orders` to an application that serves
+                                               # pyramid.v1.Consumer on 127.0.0.1:50051
   pyramid dev --object-store s3://orders --s3-endpoint https://s3.example.org --s3-credentials keys
-                                               chunks in a bucket; keys/accessKeyId and
-                                               keys/secretAccessKey open it
+                                               # Store chunks in S3, with the credentials in
+                                               # keys/accessKeyId and keys/secretAccessKey
   pyramid dev --data-dir other --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0 \\
-              --local-listen 127.0.0.1:0       a second one, on free ports")]
+    --local-listen 127.0.0.1:0                 # Run a second instance on free ports")]
 pub(crate) struct Args {
-    /// Where everything is kept: log, chunks and the key that encrypts them. Made if it is missing.
+    /// Directory for the log, the chunks and the encryption key. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Push a stream to the application on this port of 127.0.0.1, each record exactly once. The
-    /// stream is created if it does not exist. May be given several times.
+    /// Push a stream to the application on this localhost port, each record exactly once. Creates
+    /// the stream if it does not exist. Can be repeated.
     #[arg(long, value_name = "STREAM=PORT", value_parser = subscription)]
-    subscribe: Vec<Subscribed>,
+    subscribe: Vec<SubscribeArg>,
 
-    /// Where producers and commands connect. Port 0: a free one, printed.
+    /// Listen address for producers and the CLI. Port 0 picks a free port.
     #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS")]
     listen: SocketAddr,
 
-    /// Where streams are created and removed. Port 0: a free one, printed.
+    /// Listen address of the Admin service. Port 0 picks a free port.
     #[arg(
         long,
         env = "PYRAMID_ADMIN_LISTEN",
@@ -92,7 +89,8 @@ pub(crate) struct Args {
     )]
     admin_listen: SocketAddr,
 
-    /// Where applications append and read through the pusher. Port 0: a free one, printed.
+    /// Listen address for applications that append and read through the pusher. Port 0 picks a free
+    /// port.
     #[arg(
         long,
         env = "PYRAMID_LOCAL_LISTEN",
@@ -101,12 +99,11 @@ pub(crate) struct Args {
     )]
     local_listen: SocketAddr,
 
-    /// Where health and metrics of the Writer are served, as plain HTTP. Port 0: a free one,
-    /// printed.
+    /// HTTP listen address for the Writer's health checks and metrics. Port 0 picks a free port.
     #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:0", value_name = "ADDRESS")]
     ops_listen: SocketAddr,
 
-    /// The same for the pusher.
+    /// HTTP listen address for the pusher's health checks and metrics.
     #[arg(
         long,
         env = "PYRAMID_PUSHER_OPS_LISTEN",
@@ -127,7 +124,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     claim: ClaimArgs,
 
-    /// What is logged to standard error: a level, or more finely `pyramid_writer=debug,warn`.
+    /// Log level, or a filter such as `pyramid_writer=debug,warn`. Logs go to standard error.
     #[arg(
         long,
         env = "PYRAMID_LOG",
@@ -136,21 +133,21 @@ pub(crate) struct Args {
     )]
     log: String,
 
-    /// How log lines look.
+    /// Log format.
     #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
     log_format: LogFormat,
 }
 
-/// A stream, and where its application serves.
+/// A parsed `--subscribe STREAM=PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Subscribed {
+struct SubscribeArg {
     stream: StreamName,
     port: u16,
 }
 
-impl Subscribed {
-    /// The subscription of the Writer that it is, in the namespace of the stream: a subscription gives
-    /// no right to streams of other namespaces.
+impl SubscribeArg {
+    /// Returns the subscription name. It is in the stream's namespace, because a subscription
+    /// grants no access to streams in other namespaces.
     fn name(&self) -> String {
         match self.stream.as_str().rsplit_once('/') {
             Some((namespace, name)) => format!("{namespace}/dev-{name}"),
@@ -163,19 +160,15 @@ impl Subscribed {
     }
 }
 
-fn subscription(text: &str) -> Result<Subscribed, String> {
-    let expected = "give STREAM=PORT, with the port on which the application serves";
+fn subscription(text: &str) -> Result<SubscribeArg, String> {
+    let expected = "expected STREAM=PORT, where PORT is the port of the application";
     let (stream, port) = text.rsplit_once('=').ok_or(expected)?;
     let port = port.parse().ok().filter(|&port| port != 0).ok_or(expected)?;
     let stream = stream.parse().map_err(|error| format!("{error}"))?;
-    Ok(Subscribed { stream, port })
+    Ok(SubscribeArg { stream, port })
 }
 
-/// Runs until a signal, or until a part of it fails.
-///
-/// # Errors
-///
-/// Why it could not start, or had to stop.
+/// Runs until a signal arrives or a component fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args {
         data_dir,
@@ -194,140 +187,140 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     } = args;
     logs::init(&log, log_format).context("--log")?;
     logs::abort_on_panic();
-    refuse_repeated(&subscribe)?;
-    check_room(&data_dir, &limits)?;
+    reject_duplicates(&subscribe)?;
+    check_free_space(&data_dir, &limits)?;
     let mut signals = Signals::listen()?;
-    let (folder, clock) = (Folder::open(&data_dir).await?, Arc::new(SystemClock));
-    let certificates = Certificates::open(&folder.path, &[listen, admin_listen], clock)?;
-    let store = Store::choose(store, &folder, claim.take_over)?;
+    let (dir, clock) = (DevDir::open(&data_dir).await?, Arc::new(SystemClock));
+    let certificates = Certificates::open(&dir.path, &[listen, admin_listen], clock)?;
+    let store = Store::choose(store, &dir, claim.take_over)?;
     let args = ReplicaArgs {
-        data_dir: folder.path.clone(),
+        data_dir: dir.path.clone(),
         object_store: store.url.clone(),
         objects: store.objects.clone(),
-        kek_file: folder.kek_file.clone(),
+        kek_file: dir.kek_file.clone(),
         tls: Some(certificates.directories.writer.clone()),
         limits: LimitArgs { other_memory_bytes: PUSHER_MEMORY_BYTES, ..limits },
         waits,
         claim,
     };
     let config = args.into_config()?;
-    config.object_store.warning().iter().for_each(|warning| remark(warning));
+    config.object_store.warning().iter().for_each(|warning| print_notice(warning));
     let opened = Environment::open(&config, listen, admin_listen, Some(ops_listen)).await;
-    let (environment, addresses) = opened.map_err(|error| explain_port(error.into()))?;
-    let shown = config.object_store.to_string();
+    let (environment, addresses) = opened.map_err(|error| hint_port_in_use(error.into()))?;
+    let store_label = config.object_store.to_string();
     tokio::select! {
         biased;
         () = signals.next() => return Ok(()),
-        asked = store.ask(&*environment.store, &shown) => asked?,
+        probed = store.probe(&*environment.store, &store_label) => probed?,
     }
-    store.remember(&folder.path)?;
-    let mut parts = Parts::default();
+    store.record(&dir.path)?;
+    let mut components = Components::default();
     let identities = Identities::open(&certificates)?;
-    parts.certificates.spawn(certificates.keep(parts.stop_certificates.clone()));
-    let served = parts.start_writer(config, environment);
+    components.certificates.spawn(certificates.run_renewal(components.stop_certificates.clone()));
+    let served = components.start_writer(config, environment);
     let outcome = tokio::select! {
         biased;
         () = signals.next() => Ok(()),
-        ended = Parts::ended(&mut parts.writer, "the Writer") => ended,
+        exited = Components::exited(&mut components.writer, "the Writer") => exited,
         outcome = async {
             if served.await.is_err() {
-                // It has ended, and the branch above says why.
+                // The Writer has exited, and the branch above returns its error.
                 std::future::pending::<()>().await;
             }
-            let (folder, store, subscribe) = (&folder, &store, &subscribe);
+            let (dir, store, subscribe) = (&dir, &store, &subscribe);
             let listen = (local_listen, pusher_ops_listen);
-            let start = Start { folder, store, shown, identities, subscribe, addresses, listen };
-            start.go_on(&mut parts.pusher, &parts.stop_pusher, output).await
+            let start = Startup { dir, store, store_label, identities, subscribe, addresses, listen };
+            start.finish_startup(&mut components.pusher, &components.stop_pusher, output).await
         } => outcome,
     };
     let outcome = match outcome {
-        // Everything serves, or the start was interrupted; then there is a signal already.
-        Ok(()) if !signals.seen => parts.serve(&mut signals).await,
+        // Startup has either completed or been interrupted by a signal.
+        Ok(()) if !signals.received => components.serve(&mut signals).await,
         other => other,
     };
-    Running::remove(&folder.path);
-    finish(&mut parts, &mut signals, outcome).await
+    DevInfo::remove(&dir.path);
+    finish(&mut components, &mut signals, outcome).await
 }
 
-/// Stops all parts; a second signal ends the process before they have.
+/// Stops all components. A second signal exits the process without waiting for them.
 async fn finish(
-    parts: &mut Parts,
+    components: &mut Components,
     signals: &mut Signals,
     outcome: anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut stopped = pin!(parts.stop());
-    let (mut is_told, patience) = (false, Instant::now() + PATIENCE);
+    let mut stopped = pin!(components.stop());
+    let (mut notice_printed, notice_at) = (false, Instant::now() + NOTICE_DELAY);
     loop {
         tokio::select! {
             biased;
             stopped = &mut stopped => {
-                // The start fails also because a part has failed, and then that is the cause.
+                // A component failure also fails the startup, so it is reported as the cause.
                 stopped.and(outcome)?;
-                remark(STOPPED);
+                print_notice(STOPPED);
                 return Ok(());
             }
             () = signals.next() => {
-                remark("ends at once; nothing that was acknowledged is lost");
+                print_notice("exiting immediately; no acknowledged records are lost");
                 std::process::exit(INTERRUPTED.into());
             }
-            () = sleep_until(patience), if !is_told => {
-                is_told = true;
-                remark("stopping; Ctrl-C again ends at once");
+            () = sleep_until(notice_at), if !notice_printed => {
+                notice_printed = true;
+                print_notice("stopping; press Ctrl-C again to exit immediately");
             }
         }
     }
 }
 
-/// Checks that the volume has room for the log of a new cluster, before anything is written.
-fn check_room(data_dir: &Path, limits: &LimitArgs) -> anyhow::Result<()> {
+/// Checks that the volume has space for the WAL of a new cluster, before anything is written.
+fn check_free_space(data_dir: &Path, limits: &LimitArgs) -> anyhow::Result<()> {
     if data_dir.join(IDENTITY).exists() {
         return Ok(());
     }
-    let there = data_dir.ancestors().find(|directory| directory.exists());
-    let volume = Volume::of(there.unwrap_or(Path::new("."))).ok();
+    let nearest = data_dir.ancestors().find(|directory| directory.exists());
+    let volume = Volume::of(nearest.unwrap_or(Path::new("."))).ok();
     let wal_bytes_max = limits.wal_bytes_max.unwrap_or_else(|| wal::default_bytes_max(volume));
     let config =
         wal::Config { segment_bytes: limits.segment_bytes, ..wal::Config::new(wal_bytes_max, 0) };
     Ok(data_dir::check_room(volume, &config).map_err(replica::Error::DataDir)?)
 }
 
-fn refuse_repeated(subscribe: &[Subscribed]) -> anyhow::Result<()> {
-    for (place, one) in subscribe.iter().enumerate() {
-        if subscribe.iter().skip(place + 1).any(|other| other.stream == one.stream) {
-            bail!("--subscribe names the stream {} twice; give each stream once", one.stream);
+fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {
+    for (index, one) in subscribe.iter().enumerate() {
+        if subscribe.iter().skip(index + 1).any(|other| other.stream == one.stream) {
+            bail!("--subscribe lists stream {} twice", one.stream);
         }
     }
     Ok(())
 }
 
-/// What is needed once the Writer answers.
-struct Start<'a> {
-    folder: &'a Folder,
+/// The state for the startup steps that follow once the Writer is serving.
+struct Startup<'a> {
+    dir: &'a DevDir,
     store: &'a Store,
-    /// The store, for people.
-    shown: String,
+    /// The object store, formatted for display.
+    store_label: String,
     identities: Identities,
-    subscribe: &'a [Subscribed],
+    subscribe: &'a [SubscribeArg],
     addresses: Addresses,
-    /// Of the pusher: for applications, and for health and metrics.
+    /// The pusher's listen addresses for applications, and for health checks and metrics.
     listen: (SocketAddr, SocketAddr),
 }
 
-impl Start<'_> {
-    async fn go_on(
+impl Startup<'_> {
+    async fn finish_startup(
         self,
         pusher: &mut JoinSet<anyhow::Result<()>>,
         stop: &CancellationToken,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let Self { folder, store, shown, identities, subscribe, addresses, listen } = self;
+        let Self { dir, store, store_label, identities, subscribe, addresses, listen } = self;
         let Identities { trust_domain, operator, pusher_directory } = identities;
         let writer = reachable(addresses.writer);
         let admin = reachable(addresses.admin);
         let caller = Caller::Dev { user: certificates::user(&trust_domain)? };
         let connect = Arc::new(operator.connect(Arc::new(TcpConnect)));
-        let calls = Admin::open(connect, &admin.to_string(), caller).await?;
-        let declared = declare(calls, folder, &trust_domain, subscribe).await?;
+        let client = Admin::open(connect, &admin.to_string(), caller).await?;
+        let declared = provision(client, dir, &trust_domain, subscribe).await?;
         let config = pyramid_sidecar::Config {
             writers: vec![writer.to_string()],
             subscriptions: subscribe
@@ -351,15 +344,15 @@ impl Start<'_> {
         let (ready, serves) = oneshot::channel();
         let stop = stop.clone();
         pusher.spawn(async move {
-            let ended = pyramid_sidecar::run(config, ready, stop).await.context("--local-listen");
-            ended.map_err(explain_port)
+            let exited = pyramid_sidecar::run(config, ready, stop).await.context("--local-listen");
+            exited.map_err(hint_port_in_use)
         });
         let (local, pusher_ops) = match serves.await {
-            Ok(ready) => (ready.local.context("the pusher serves no applications")?, ready.ops),
-            // It has ended, and says why.
-            Err(_closed) => return Parts::ended(pusher, "the pusher").await,
+            Ok(ready) => (ready.local.context("the pusher has no local listener")?, ready.ops),
+            // The pusher has exited, so return its error.
+            Err(_closed) => return Components::exited(pusher, "the pusher").await,
         };
-        let running = Running {
+        let running = DevInfo {
             pid: std::process::id(),
             cluster_id: declared.cluster_id.to_string(),
             writer,
@@ -367,30 +360,30 @@ impl Start<'_> {
             local,
             ops: addresses.ops,
             pusher_ops,
-            tls: certificates::tls(&folder.path),
-            object_store: shown,
+            tls: certificates::tls(&dir.path),
+            object_store: store_label,
             objects: store.directory.clone(),
             object_store_ca: store.objects.s3_ca.clone(),
             object_store_http: store.is_plain_http,
-            kek_file: folder.kek_file.clone(),
+            kek_file: dir.kek_file.clone(),
         };
-        if let Err(error) = running.write(&folder.path) {
-            // What is stored must be readable, also from a full disk.
-            remark(&format!(
-                "{error:#}: other commands do not find this Writer; give them \
-                 --writer {writer} --admin {admin} --tls {}",
+        if let Err(error) = running.write(&dir.path) {
+            // Keep running, because the data must stay readable even if the disk is full.
+            print_notice(&format!(
+                "{error:#}: other commands cannot discover this Writer; pass them --writer \
+                 {writer} --admin {admin} --tls {}",
                 running.tls.display()
             ));
         }
-        match output.say(&banner(&running, folder, subscribe, &declared), &running) {
-            // Whoever started it may have closed its output; that is no reason to stop.
-            Err(error) if error.is::<Closed>() => Ok(()),
-            said => said,
+        match output.print(&banner(&running, dir, subscribe, &declared), &running) {
+            // Keep running even if the parent process has closed standard output.
+            Err(error) if error.is::<OutputClosed>() => Ok(()),
+            printed => printed,
         }
     }
 }
 
-/// Who the parts of this process are.
+/// The credentials of the in-process components.
 struct Identities {
     trust_domain: String,
     operator: Tls,
@@ -408,20 +401,20 @@ impl Identities {
     }
 }
 
-/// A port that somebody else has, with what to do.
-fn explain_port(error: anyhow::Error) -> anyhow::Error {
-    let is_taken = error
+/// Adds a hint to an "address in use" error.
+fn hint_port_in_use(error: anyhow::Error) -> anyhow::Error {
+    let is_in_use = error
         .chain()
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == ErrorKind::AddrInUse);
-    if is_taken {
-        anyhow!("{error:#}; give this flag another port, or port 0 for a free one")
+    if is_in_use {
+        anyhow!("{error:#}; choose another port, or port 0 for a free one")
     } else {
         error
     }
 }
 
-/// Where a program of this machine reaches a port that listens everywhere.
+/// Replaces a wildcard listen address with the loopback address.
 fn reachable(address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()))
@@ -430,9 +423,9 @@ fn reachable(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// The two programs, and what keeps their certificates fresh.
+/// The tasks of the Writer, the pusher and certificate renewal.
 #[derive(Default)]
-struct Parts {
+struct Components {
     writer: JoinSet<anyhow::Result<()>>,
     pusher: JoinSet<anyhow::Result<()>>,
     certificates: JoinSet<()>,
@@ -441,24 +434,24 @@ struct Parts {
     stop_certificates: CancellationToken,
 }
 
-impl Parts {
-    /// Waits until one of the two ends by itself, which is an error.
-    async fn ended(part: &mut JoinSet<anyhow::Result<()>>, name: &str) -> anyhow::Result<()> {
+impl Components {
+    /// Waits until the component exits on its own, which is always an error.
+    async fn exited(part: &mut JoinSet<anyhow::Result<()>>, name: &str) -> anyhow::Result<()> {
         match part.join_next().await {
-            Some(Ok(Ok(()))) => Err(anyhow!("{name} stopped by itself")),
+            Some(Ok(Ok(()))) => Err(anyhow!("{name} stopped unexpectedly")),
             Some(Ok(Err(error))) => Err(error),
-            Some(Err(lost)) => Err(lost).with_context(|| format!("{name} stopped")),
-            // It is not started yet.
+            Some(Err(join_error)) => Err(join_error).with_context(|| format!("{name} stopped")),
+            // The component has not been started yet.
             None => std::future::pending().await,
         }
     }
 
-    /// Starts the Writer. The receiver is told when it serves, or dropped when it has ended.
+    /// Starts the Writer. The receiver completes once it serves, or fails if it exits first.
     fn start_writer(&mut self, config: Config, environment: Environment) -> oneshot::Receiver<()> {
         let (serving, served) = oneshot::channel();
         let stop = self.stop_writer.clone();
         self.writer.spawn(async move {
-            // Nobody waits for it any more when the start was interrupted.
+            // The receiver is gone if startup was interrupted.
             let serving = move || {
                 serving.send(()).ok();
             };
@@ -467,26 +460,26 @@ impl Parts {
         served
     }
 
-    /// Waits for a signal, or until one of the two ends by itself, which is an error.
+    /// Waits for a signal. Fails if the Writer or the pusher exits first.
     async fn serve(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
         tokio::select! {
             biased;
             () = signals.next() => Ok(()),
-            ended = Self::ended(&mut self.writer, "the Writer") => ended,
-            ended = Self::ended(&mut self.pusher, "the pusher") => ended,
+            exited = Self::exited(&mut self.writer, "the Writer") => exited,
+            exited = Self::exited(&mut self.pusher, "the pusher") => exited,
         }
     }
 
-    /// Stops what still runs: first the pusher, which uses the Writer.
+    /// Stops the remaining components, starting with the pusher because it uses the Writer.
     async fn stop(&mut self) -> anyhow::Result<()> {
         self.stop_pusher.cancel();
         let mut outcome = Ok(());
-        while let Some(ended) = self.pusher.join_next().await {
-            outcome = outcome.and(ended.context("stop the pusher").flatten());
+        while let Some(exited) = self.pusher.join_next().await {
+            outcome = outcome.and(exited.context("stop the pusher").flatten());
         }
         self.stop_writer.cancel();
-        while let Some(ended) = self.writer.join_next().await {
-            outcome = outcome.and(ended.context("stop the Writer").flatten());
+        while let Some(exited) = self.writer.join_next().await {
+            outcome = outcome.and(exited.context("stop the Writer").flatten());
         }
         self.stop_certificates.cancel();
         while self.certificates.join_next().await.is_some() {}
@@ -494,42 +487,42 @@ impl Parts {
     }
 }
 
-/// What was found or made.
+/// The result of provisioning.
 struct Declared {
     cluster_id: ClusterId,
-    /// Streams that did not exist.
+    /// The streams that were newly created.
     created: Vec<StreamName>,
 }
 
-/// Founds the cluster of a new directory, gives the user rights on streams that do not know it yet, creates
-/// missing streams, declares the subscriptions.
-async fn declare(
+/// Bootstraps a new cluster, applies pending grants, and creates the subscribed streams and their
+/// subscriptions.
+async fn provision(
     mut admin: Admin,
-    folder: &Folder,
+    dir: &DevDir,
     trust_domain: &str,
-    subscribe: &[Subscribed],
+    subscribe: &[SubscribeArg],
 ) -> anyhow::Result<Declared> {
     if admin.cluster_id.is_empty() {
-        // The identity is written last and whole, so a crash leaves a founded directory or an empty
-        // one, for which any id is as good.
+        // The identity file is written last and atomically. After a crash the directory is either
+        // bootstrapped or still empty, in which case any new id works.
         let mut cluster_id = [0; ClusterId::LEN];
         SystemEntropy.fill(&mut cluster_id);
         admin.cluster_id = cluster_id.to_vec().into();
         let request = pb::BootstrapRequest { cluster_id: admin.cluster_id.clone() };
-        let founded = admin.calls.bootstrap(request).await.map_err(refused);
-        founded.context("found the cluster of the new data directory")?;
+        let bootstrapped = admin.rpc.bootstrap(request).await.map_err(status_error);
+        bootstrapped.context("bootstrap the cluster")?;
     }
     let cluster_id = ClusterId::from_slice(&admin.cluster_id)
-        .context("the Writer has a cluster id that is not 16 bytes")?;
-    if folder.rights_due.exists() {
-        give_rights(&mut admin)
+        .context("the Writer returned a cluster id that is not 16 bytes long")?;
+    if dir.grants_pending.exists() {
+        grant_on_all_streams(&mut admin)
             .await
-            .context("give the user rights on the streams that are there")?;
-        fs::remove_file(&folder.rights_due)
-            .with_context(|| format!("remove {}", folder.rights_due.display()))?;
+            .context("grant the dev user access to existing streams")?;
+        fs::remove_file(&dir.grants_pending)
+            .with_context(|| format!("remove {}", dir.grants_pending.display()))?;
     }
     let mut created = Vec::new();
-    for Subscribed { stream, .. } in subscribe {
+    for SubscribeArg { stream, .. } in subscribe {
         if create_if_missing(&mut admin, stream).await? {
             created.push(stream.clone());
         }
@@ -552,7 +545,7 @@ async fn declare(
         cluster_id: admin.cluster_id.clone(),
         subscriptions: subscriptions.collect(),
     };
-    let put = admin.calls.put_subscriptions(request).await.map_err(refused)?.into_inner();
+    let put = admin.rpc.put_subscriptions(request).await.map_err(status_error)?.into_inner();
     for (subscribed, result) in subscribe.iter().zip(put.results) {
         if let Some(refusal) = result.refused {
             let error = anyhow!(refusal.message);
@@ -562,57 +555,59 @@ async fn declare(
     Ok(Declared { cluster_id, created })
 }
 
-/// Whether it was created. Settings and rights of a stream that exists stay as they are.
+/// Returns whether the stream was created. An existing stream keeps its settings and permissions.
 async fn create_if_missing(admin: &mut Admin, stream: &StreamName) -> anyhow::Result<bool> {
     let mut rights = pb::StreamRights::default();
-    own_rights(&mut rights, admin.caller())?;
-    let put = new(format!("dev-{stream}"), stream, pb::StreamSettings::default(), rights);
+    grant_to_creator(&mut rights, admin.caller())?;
+    let put =
+        create_request(format!("dev-{stream}"), stream, pb::StreamSettings::default(), rights);
     match admin.put_stream(put).await.context("create a subscribed stream")? {
-        Put::Done { created, .. } => Ok(created),
-        Put::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
-        Put::Refused(refusal) => {
+        PutOutcome::Applied { created, .. } => Ok(created),
+        PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
+        PutOutcome::Refused(refusal) => {
             bail!("create the subscribed stream {stream}: {}", refusal.message)
         }
     }
 }
 
-/// Gives the user, as to streams that it creates, rights on every stream. Others keep theirs.
-async fn give_rights(admin: &mut Admin) -> anyhow::Result<()> {
-    for object in admin.configured("stream").await? {
+/// Grants the dev user the creator's permissions on every stream. Existing grants are kept.
+async fn grant_on_all_streams(admin: &mut Admin) -> anyhow::Result<()> {
+    for object in admin.list_config("stream").await? {
         let name: StreamName = object.name.parse()?;
         let Some(config) = admin.stream_config(&name).await? else { continue };
         let mut rights = config.rights.unwrap_or_default();
-        own_rights(&mut rights, admin.caller())?;
+        grant_to_creator(&mut rights, admin.caller())?;
         let (Some(stream), Some(object)) = (config.stream, config.object) else { continue };
-        let put = again(&name, stream.settings, object, rights);
-        if let Put::Refused(refusal) = admin.put_stream(put).await? {
+        let put = update_request(&name, stream.settings, object, rights);
+        if let PutOutcome::Refused(refusal) = admin.put_stream(put).await? {
             bail!("{name}: {}", refusal.message);
         }
     }
     Ok(())
 }
 
-/// Where everything is, and what to type next.
+/// Returns the startup message, with the addresses and suggested next commands.
 fn banner(
-    running: &Running,
-    folder: &Folder,
-    subscribe: &[Subscribed],
+    running: &DevInfo,
+    dir: &DevDir,
+    subscribe: &[SubscribeArg],
     declared: &Declared,
 ) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
-        writeln!(text, "  {name:<8}{value}").expect("a String takes all that is written");
+        writeln!(text, "writing to a String cannot fail")
+            .expect("a String takes all that is written");
     };
     row("Writer", &running.writer.to_string());
     row("Admin", &running.admin.to_string());
-    row("Local", &format!("{}  for applications, through the pusher", running.local));
-    for (of, address) in [("Writer", running.ops), ("pusher", running.pusher_ops)] {
+    row("Local", &format!("{}  (for applications, through the pusher)", running.local));
+    for (component, address) in [("Writer", running.ops), ("pusher", running.pusher_ops)] {
         if let Some(address) = address {
-            row("Metrics", &format!("http://{address}/metrics  of the {of}"));
+            row("Metrics", &format!("http://{address}/metrics  ({component})"));
         }
     }
-    let data = folder.path.display();
-    row("Data", &format!("{data}  (the log, the key of chunks in kek, certificates in tls/)"));
+    let data = dir.path.display();
+    row("Data", &format!("{data}  (log, encryption key in kek, certificates in tls/)"));
     row("Chunks", &running.object_store);
     for subscribed in subscribe {
         let created = if declared.created.contains(&subscribed.stream) { ", created" } else { "" };
@@ -620,20 +615,20 @@ fn banner(
         row("Push", &value);
     }
     let stream = subscribe.first().map_or("orders", |subscribed| subscribed.stream.as_str());
-    let stream = shell_word(stream);
-    // Commands look into the same directory that this one takes if none is given.
-    if Path::new(DATA_DIR).canonicalize().ok().as_ref() == Some(&folder.path) {
-        text.push_str("\nIn another terminal, in the same folder:\n\n");
+    let stream = shell_quote(stream);
+    // Other commands default to the same data directory.
+    if Path::new(DATA_DIR).canonicalize().ok().as_ref() == Some(&dir.path) {
+        text.push_str("\nIn another terminal, in the same directory:\n\n");
     } else {
         text.push_str("\nIn another terminal:\n\n");
-        let path = folder.path.display().to_string();
-        text.push_str(&format!("  export PYRAMID_DATA_DIR={}\n", shell_word(&path)));
+        let path = dir.path.display().to_string();
+        text.push_str(&format!("  export PYRAMID_DATA_DIR={}\n", shell_quote(&path)));
     }
     if subscribe.is_empty() {
         text.push_str(&format!("  pyramid stream create {stream}\n"));
     }
     text.push_str(&format!(
-        "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  pyramid stream read {stream}\n\nCtrl-C stops it."
+        "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  pyramid stream read {stream}\n\nPress Ctrl-C to stop."
     ));
     text
 }
@@ -643,8 +638,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subscription_has_a_stream_and_a_port() {
-        let subscribed = |stream: &str, port| Subscribed { stream: stream.parse().unwrap(), port };
+    fn subscribe_flag_needs_a_stream_and_a_port() {
+        let subscribed =
+            |stream: &str, port| SubscribeArg { stream: stream.parse().unwrap(), port };
         assert_eq!(subscription("orders=50051"), Ok(subscribed("orders", 50051)));
         assert_eq!(subscription("a=b=1"), Ok(subscribed("a=b", 1)));
         for text in ["orders", "orders=", "orders=0", "orders=65536", "=1", "a\n=1"] {
@@ -653,13 +649,13 @@ mod tests {
     }
 
     #[test]
-    fn a_subscription_is_in_the_namespace_of_its_stream() {
+    fn subscription_is_in_the_namespace_of_its_stream() {
         let names = ["orders=1", "shop/orders=1"].map(|text| subscription(text).unwrap().name());
         assert_eq!(names, ["dev-orders", "shop/dev-orders"]);
     }
 
     #[test]
-    fn a_port_that_listens_everywhere_is_reached_at_loopback() {
+    fn wildcard_address_becomes_loopback() {
         let cases = [
             ("0.0.0.0:1", "127.0.0.1:1"),
             ("[::]:1", "127.0.0.1:1"),

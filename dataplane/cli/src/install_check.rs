@@ -1,8 +1,4 @@
-//! `pyramid install-check`: what is missing or broken in a cluster, with the command that mends it.
-//!
-//! [`Look`]: one look at each part of an installation.
-//!
-//! What to do about a reason.
+//! `pyramid install-check`: diagnoses a Pyramid installation and suggests a fix for each problem.
 
 use std::collections::BTreeSet;
 
@@ -18,172 +14,166 @@ use pyramid_protocol::bootstrap::CONFIG_MAP;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cluster::connect::{NotNamed, try_issuer};
+use crate::cluster::connect::{AccountNotAllowed, try_issuer};
 use crate::cluster::streams::{self, reason};
-use crate::cluster::{self, Cluster, Known, Right, SYSTEM, install, is_unknown_kind, said, user};
-use crate::output::{Format, Output, unless_closed};
+use crate::cluster::{
+    self, Cluster, Discovery, Role, SYSTEM_NAMESPACE, api_error_text, install, is_missing_crd, user,
+};
+use crate::output::{Format, Output, ignore_closed};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid install-check
-  pyramid install-check --output json | jq .mend
+  pyramid install-check --output json | jq .fix
 
-It looks from where you are: at the kinds, the operator, its webhook and its issuer, at Writers with
-their volumes and buckets, at the streams and subscriptions of the namespace, and at your own rights.
-Nothing is changed.
-The exit code is 1 if something is broken.")]
+Checks the CRDs, the operator with its webhook and issuer, the Writers with their volumes and buckets,
+the streams and subscriptions of the namespace, and your own permissions. Nothing is modified.
+Exits with code 1 if any check fails.")]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: cluster::Args,
 }
 
-/// How something is.
+/// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum State {
-    /// As it must be.
     Ok,
-    /// Worth knowing, or not to be seen by this caller.
-    Note,
-    Broken,
+    /// The result is informational, or the caller lacks the permission to run the check.
+    Info,
+    Failed,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Finding {
     check: &'static str,
     state: State,
     message: String,
-    /// A command that mends it, or says more.
-    mend: Option<String>,
+    /// A command that fixes the problem or shows more details.
+    fix: Option<String>,
 }
 
 impl Finding {
     fn ok(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: State::Ok, message: message.into(), mend: None }
+        Self { check, state: State::Ok, message: message.into(), fix: None }
     }
 
-    fn note(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: State::Note, message: message.into(), mend: None }
+    fn info(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, state: State::Info, message: message.into(), fix: None }
     }
 
-    fn broken(check: &'static str, message: impl Into<String>, mend: String) -> Self {
-        Self { check, state: State::Broken, message: message.into(), mend: Some(mend) }
+    fn failed(check: &'static str, message: impl Into<String>, fix: String) -> Self {
+        Self { check, state: State::Failed, message: message.into(), fix: Some(fix) }
     }
 
     fn to_text(&self) -> String {
-        let Self { check, state, message, mend } = self;
+        let Self { check, state, message, fix } = self;
         let state = match state {
             State::Ok => "ok",
-            State::Note => "note",
-            State::Broken => "BROKEN",
+            State::Info => "info",
+            State::Failed => "FAILED",
         };
-        let mend = mend.as_ref().map(|command| format!("\n{:18}-> {command}", ""));
-        format!("{state:<8}{check:<10}{message}{}", mend.unwrap_or_default())
+        let fix = fix.as_ref().map(|command| format!("\n{:23}-> {command}", ""));
+        format!("{state:<8}{check:<15}{message}{}", fix.unwrap_or_default())
     }
 }
 
-/// Looks at everything, and tells each thing as soon as it is known.
-///
-/// # Errors
-///
-/// Something is broken, or the cluster cannot be reached.
+/// Runs all checks and prints each result as soon as it is available. Fails if any check fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let look = Look::new(args.cluster.open().await?).await?;
-    let mut broken = 0;
-    let mut say = |findings: Vec<Finding>| -> anyhow::Result<()> {
+    let checker = Checker::new(args.cluster.open().await?).await?;
+    let mut failed = 0;
+    let mut report = |findings: Vec<Finding>| -> anyhow::Result<()> {
         for finding in findings {
-            broken += u64::from(finding.state == State::Broken);
-            unless_closed(match output.format() {
+            failed += u64::from(finding.state == State::Failed);
+            ignore_closed(match output.format() {
                 Format::Text => output.line(finding.to_text()),
                 Format::Json => output.json(&finding),
             })?;
         }
-        unless_closed(output.flush())
+        ignore_closed(output.flush())
     };
-    let kinds = look.kinds().await?;
-    let is_installed = kinds.state != State::Broken;
-    say(vec![kinds])?;
+    let crds = checker.crds().await?;
+    let is_installed = crds.state != State::Failed;
+    report(vec![crds])?;
     if is_installed {
-        say(vec![look.operator().await])?;
-        say(vec![look.webhook().await])?;
-        say(look.rights().await?)?;
-        say(vec![look.issuer().await])?;
-        say(look.writers().await)?;
-        say(look.streams().await)?;
-        say(look.subscriptions().await)?;
+        report(vec![checker.operator().await])?;
+        report(vec![checker.webhook().await])?;
+        report(checker.rbac().await?)?;
+        report(vec![checker.issuer().await])?;
+        report(checker.writers().await)?;
+        report(checker.streams().await)?;
+        report(checker.subscriptions().await)?;
     }
-    if broken > 0 {
-        bail!("broken: {broken}; see above");
+    if failed > 0 {
+        bail!("{failed} of the checks failed; see above");
     }
     Ok(())
 }
 
-/// The operator's Deployment, and what its Pods are called.
+/// The name of the operator's Deployment, which is also the name label of its Pods.
 const OPERATOR: &str = "pyramid-operator";
-/// The container that the webhook adds.
+/// The name of the container that the webhook injects.
 const PUSHER: &str = "pyramid-pusher";
-/// What the API server calls the webhook when it tells of it.
+/// The webhook name, as it appears in API server errors.
 const WEBHOOK: &str = "inject.pyramid.dev";
-/// The object that tells the API server of it.
+/// The name of the MutatingWebhookConfiguration.
 const INJECTOR: &str = "pyramid-sidecar-injector";
-/// Refuses a Pod that asks for a pusher when the webhook was not asked.
+/// The admission policy that rejects annotated Pods if the webhook was not called.
 const POLICY: &str = "pyramid-pusher-present";
-/// Conditions that a Writer must have.
-const OF_WRITERS: [&str; 3] = [types::READY, types::STORAGE_READY, types::OBJECT_STORAGE_READY];
+/// The conditions that are true on a healthy Writer.
+const WRITER_CONDITIONS: [&str; 3] =
+    [types::READY, types::STORAGE_READY, types::OBJECT_STORAGE_READY];
 
-struct Look {
+struct Checker {
     cluster: Cluster,
-    /// Nothing as long as the namespace has no stream.
-    known: Option<Known>,
-    /// Why that cannot be said.
-    unknown: Option<String>,
+    /// `None` until the namespace has a stream.
+    discovery: Option<Discovery>,
+    /// The error from reading the bootstrap ConfigMap, if any.
+    discovery_error: Option<String>,
     /// The namespace of the operator.
     system: String,
 }
 
-impl Look {
-    /// Finds the operator.
+impl Checker {
+    /// Reads the bootstrap ConfigMap and locates the operator's namespace.
     async fn new(cluster: Cluster) -> anyhow::Result<Self> {
-        let (known, unknown) = match cluster.known().await {
-            Ok(known) => (known, None),
+        let (discovery, discovery_error) = match cluster.discovery().await {
+            Ok(discovery) => (discovery, None),
             Err(error) => (None, Some(format!("{error:#}"))),
         };
-        let of_issuer = known.as_ref().and_then(|known| known.bootstrap.issuer.split('.').nth(1));
-        let system = match of_issuer {
+        let issuer_namespace =
+            discovery.as_ref().and_then(|discovery| discovery.bootstrap.issuer.split('.').nth(1));
+        let system = match issuer_namespace {
             Some(namespace) => namespace.to_owned(),
-            None => find_operator(&cluster).await.unwrap_or_else(|| SYSTEM.to_owned()),
+            None => find_operator(&cluster).await.unwrap_or_else(|| SYSTEM_NAMESPACE.to_owned()),
         };
-        Ok(Self { cluster, known, unknown, system })
+        Ok(Self { cluster, discovery, discovery_error, system })
     }
 
-    /// Are the kinds there? Everybody may know.
-    ///
-    /// # Errors
-    ///
-    /// The API server does not answer.
-    async fn kinds(&self) -> anyhow::Result<Finding> {
-        const CHECK: &str = "kinds";
+    /// Checks that the CRDs are installed, which needs no permissions.
+    async fn crds(&self) -> anyhow::Result<Finding> {
+        const CHECK: &str = "crds";
         let group = format!("{}/{}", pyramid_crds::GROUP, pyramid_crds::VERSION);
-        let there = match self.cluster.client.list_api_group_resources(&group).await {
+        let served = match self.cluster.client.list_api_group_resources(&group).await {
             Ok(list) => list.resources.into_iter().map(|kind| kind.name).collect(),
-            Err(error) if is_unknown_kind(&error) => BTreeSet::new(),
-            Err(error) => anyhow::bail!("{}", said(&self.cluster, &error)),
+            Err(error) if is_missing_crd(&error) => BTreeSet::new(),
+            Err(error) => anyhow::bail!("{}", api_error_text(&self.cluster, &error)),
         };
         let missing: Vec<&str> = ["writers", "streams", "subscriptions"]
             .into_iter()
-            .filter(|kind| !there.contains(*kind))
+            .filter(|kind| !served.contains(*kind))
             .collect();
         Ok(match missing[..] {
-            [] => Finding::ok(CHECK, "Writer, Stream and Subscription are known"),
+            [] => Finding::ok(CHECK, "Writer, Stream and Subscription are installed"),
             [_, _, _] => {
-                let message = "this cluster has no Pyramid";
-                Finding::broken(CHECK, message, install(&self.system))
+                let message = "Pyramid is not installed in this cluster";
+                Finding::failed(CHECK, message, install(&self.system))
             }
             _ => {
-                let message = format!("the API server does not know {}", missing.join(", "));
-                Finding::broken(CHECK, message, upgrade(&self.system, "crds.install=true"))
+                let message = format!("missing CRDs: {}", missing.join(", "));
+                Finding::failed(CHECK, message, upgrade(&self.system, "crds.install=true"))
             }
         })
     }
@@ -195,12 +185,10 @@ impl Look {
         let deployment = match deployments.get_opt(OPERATOR).await {
             Ok(Some(deployment)) => deployment,
             Ok(None) => {
-                let message = format!("namespace {system} has no Deployment {OPERATOR}");
-                return Finding::broken(CHECK, message, install(system));
+                let message = format!("Deployment {OPERATOR} not found in namespace {system}");
+                return Finding::failed(CHECK, message, install(system));
             }
-            Err(error) => {
-                return Finding::note(CHECK, format!("not seen: {}", said(&self.cluster, &error)));
-            }
+            Err(error) => return self.skipped(CHECK, &error),
         };
         let number = |path| deployment.data.pointer(path).and_then(Value::as_u64);
         let available = number("/status/availableReplicas").unwrap_or(0);
@@ -210,14 +198,14 @@ impl Look {
                 let scale = format!(
                     "kubectl scale deployment/{OPERATOR} --namespace {system} --replicas=2"
                 );
-                Finding::broken(CHECK, "it has no replicas", scale)
+                Finding::failed(CHECK, "scaled to zero replicas", scale)
             }
             (0, _) => {
                 let describe = format!(
                     "kubectl describe pods --namespace {system} --selector \
                      app.kubernetes.io/name={OPERATOR}"
                 );
-                Finding::broken(CHECK, format!("none of its {wanted} replicas is ready"), describe)
+                Finding::failed(CHECK, format!("0 of {wanted} replicas are ready"), describe)
             }
             _ => {
                 let message = format!("{available} of {wanted} replicas are ready in {system}");
@@ -226,130 +214,132 @@ impl Look {
         }
     }
 
-    /// Makes a Pod on trial: what the API server, the webhook and the policy behind it agree on.
+    /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.
     async fn webhook(&self) -> Finding {
         const CHECK: &str = "webhook";
         let namespace = &self.cluster.namespace;
         let pods = self.cluster.untyped::<Pod>(namespace);
         let params = PostParams { dry_run: true, ..PostParams::default() };
-        match pods.create(&params, &pod_on_trial()).await {
+        match pods.create(&params, &dry_run_pod()).await {
             Ok(pod) if has_pusher(&pod) => {
-                Finding::ok(CHECK, format!("a Pod gets its pusher in namespace {namespace}"))
+                Finding::ok(CHECK, format!("pushers are injected in namespace {namespace}"))
             }
-            Ok(_) if self.has_no_webhook().await => Finding::broken(
+            Ok(_) if self.is_webhook_missing().await => Finding::failed(
                 CHECK,
-                "Pods get no pushers: its MutatingWebhookConfiguration is missing",
+                "pushers are not injected: the MutatingWebhookConfiguration is missing",
                 upgrade(&self.system, "injector.enabled=true"),
             ),
-            Ok(_) => Finding::note(
+            Ok(_) => Finding::info(
                 CHECK,
                 format!(
-                    "Pods get no pushers in namespace {namespace}: it is the operator's, or left out \
-                     by its label or by the chart's values, or the operator did not answer and \
-                     injector.failurePolicy lets Pods pass"
+                    "pushers are not injected in namespace {namespace}: it is the operator's \
+                     namespace, it is excluded by a label or the chart values, or the operator \
+                     did not respond and injector.failurePolicy admits Pods anyway"
                 ),
             ),
-            Err(kube::Error::Api(status)) if status.message.contains(POLICY) => Finding::broken(
+            Err(kube::Error::Api(status)) if status.message.contains(POLICY) => Finding::failed(
                 CHECK,
-                "the API server does not ask it",
+                "the API server does not call the webhook",
                 upgrade(&self.system, "injector.enabled=true"),
             ),
-            // A quota, another policy or a missing right say nothing about the webhook.
-            Err(error) if !said(&self.cluster, &error).contains(WEBHOOK) => {
-                Finding::note(CHECK, format!("not tried: {}", said(&self.cluster, &error)))
+            // Errors from quotas, other policies or RBAC are unrelated to the webhook.
+            Err(error) if !api_error_text(&self.cluster, &error).contains(WEBHOOK) => {
+                self.skipped(CHECK, &error)
             }
             Err(error) => {
                 let system = &self.system;
                 let restart =
                     format!("kubectl rollout restart deployment/{OPERATOR} --namespace {system}");
                 let message = format!(
-                    "a Pod that asks for a pusher is refused: {}",
-                    said(&self.cluster, &error)
+                    "Pods that request a pusher are rejected: {}",
+                    api_error_text(&self.cluster, &error)
                 );
-                Finding::broken(CHECK, message, restart)
+                Finding::failed(CHECK, message, restart)
             }
         }
     }
 
-    /// Whether the API server was never told of the webhook, as far as the caller may know.
-    async fn has_no_webhook(&self) -> bool {
+    /// Returns the finding for a check that an API error prevented from running.
+    fn skipped(&self, check: &'static str, error: &kube::Error) -> Finding {
+        Finding::info(check, format!("skipped: {}", api_error_text(&self.cluster, error)))
+    }
+
+    /// Returns whether the webhook is known to be unregistered. Returns `false` on an API error.
+    async fn is_webhook_missing(&self) -> bool {
         let kind = ApiResource::erase::<MutatingWebhookConfiguration>(&());
         let api = Api::<DynamicObject>::all_with(self.cluster.client.clone(), &kind);
         matches!(api.get_opt(INJECTOR).await, Ok(None))
     }
 
-    /// May the caller do what the command needs?
-    ///
-    /// # Errors
-    ///
-    /// The API server does not say.
-    async fn rights(&self) -> anyhow::Result<Vec<Finding>> {
-        const CHECK: &str = "rights";
+    /// Checks that the caller has all roles that the CLI needs.
+    async fn rbac(&self) -> anyhow::Result<Vec<Finding>> {
+        const CHECK: &str = "rbac";
         let own = self.cluster.namespace.as_str();
-        let mut wanted = vec![(Right::VIEW, own), (Right::EDIT, own), (Right::USE, own)];
-        let writers = self.known.iter().flat_map(|known| known.bootstrap.writers.keys());
-        let places = writers.filter_map(|writer| Some(writer.split_once('/')?.0));
-        let places: BTreeSet<&str> = places.chain([self.system.as_str()]).collect();
-        wanted.extend(places.into_iter().map(|namespace| (Right::CONNECT, namespace)));
+        let mut wanted = vec![(Role::VIEW, own), (Role::EDIT, own), (Role::USE, own)];
+        let writers =
+            self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys());
+        let namespaces = writers.filter_map(|writer| Some(writer.split_once('/')?.0));
+        let namespaces: BTreeSet<&str> = namespaces.chain([self.system.as_str()]).collect();
+        wanted.extend(namespaces.into_iter().map(|namespace| (Role::CONNECT, namespace)));
         let user = user(&self.cluster).await.unwrap_or_else(|| "USER".to_owned());
         let mut findings = Vec::new();
-        for (right, namespace) in wanted {
-            let given = right.is_given(&self.cluster, namespace).await;
-            if !given.map_err(|error| anyhow::anyhow!("{}", said(&self.cluster, &error)))? {
-                let message = format!("{user} may not {} in namespace {namespace}", right.purpose);
-                findings.push(Finding {
-                    // Who only appends and reads needs neither.
-                    state: if [Right::VIEW, Right::EDIT].contains(&right) {
-                        State::Note
-                    } else {
-                        State::Broken
-                    },
-                    ..Finding::broken(
-                        CHECK,
-                        message,
-                        right.grant(namespace, &user, &self.cluster.account),
-                    )
-                });
+        for (role, namespace) in wanted {
+            let granted = role.is_granted(&self.cluster, namespace).await;
+            if !granted
+                .map_err(|error| anyhow::anyhow!("{}", api_error_text(&self.cluster, &error)))?
+            {
+                let message = format!("{user} cannot {} in namespace {namespace}", role.purpose);
+                let mut finding = Finding::failed(
+                    CHECK,
+                    message,
+                    role.grant_command(namespace, &user, &self.cluster.account),
+                );
+                // Users who only append and read need neither of these roles.
+                if [Role::VIEW, Role::EDIT].contains(&role) {
+                    finding.state = State::Info;
+                }
+                findings.push(finding);
             }
         }
         if findings.is_empty() {
-            findings.push(Finding::ok(CHECK, format!("{user} may do all that this command does")));
+            findings.push(Finding::ok(CHECK, format!("{user} has all required permissions")));
         }
         Ok(findings)
     }
 
-    /// Gets a certificate.
+    /// Checks the issuer by requesting a certificate.
     async fn issuer(&self) -> Finding {
         const CHECK: &str = "issuer";
         let namespace = &self.cluster.namespace;
-        if let Some(why) = &self.unknown {
-            if matches!(Right::USE.is_given(&self.cluster, namespace).await, Ok(false)) {
-                return Finding::note(CHECK, "not tried without the rights that are missing");
+        if let Some(cause) = &self.discovery_error {
+            if matches!(Role::USE.is_granted(&self.cluster, namespace).await, Ok(false)) {
+                return Finding::info(CHECK, "skipped: required permissions are missing");
             }
             let show =
                 format!("kubectl get configmap {CONFIG_MAP} --namespace {namespace} -o yaml");
-            return Finding::broken(CHECK, format!("not tried: {why}"), show);
+            return Finding::failed(CHECK, format!("skipped: {cause}"), show);
         }
-        let Some(known) = &self.known else {
-            return Finding::note(CHECK, format!("not tried: namespace {namespace} has no stream"));
+        let Some(discovery) = &self.discovery else {
+            return Finding::info(CHECK, format!("skipped: namespace {namespace} has no streams"));
         };
-        match try_issuer(&self.cluster, known).await {
-            Ok(()) => Finding::ok(CHECK, "it gives certificates"),
-            Err(error) if error.is::<NotNamed>() => {
-                Finding::note(CHECK, format!("it answers, but gives no certificate: {error}"))
+        match try_issuer(&self.cluster, discovery).await {
+            Ok(()) => Finding::ok(CHECK, "certificates are issued"),
+            Err(error) if error.is::<AccountNotAllowed>() => {
+                Finding::info(CHECK, format!("reachable, but refused a certificate: {error}"))
             }
             Err(error) => {
                 let logs =
                     format!("kubectl logs deployment/{OPERATOR} --namespace {}", self.system);
-                Finding::broken(CHECK, format!("{error:#}"), logs)
+                Finding::failed(CHECK, format!("{error:#}"), logs)
             }
         }
     }
 
-    /// The Writers of this namespace's streams, and the default one.
+    /// Checks the default Writer and the Writers of this namespace's streams.
     async fn writers(&self) -> Vec<Finding> {
         let default = format!("{}/{}", self.system, writer::DEFAULT_NAME);
-        let used = self.known.iter().flat_map(|known| known.bootstrap.writers.keys().cloned());
+        let used =
+            self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys().cloned());
         let mut findings = Vec::new();
         for name in used.chain([default]).collect::<BTreeSet<String>>() {
             findings.extend(self.writer(&name).await);
@@ -357,52 +347,56 @@ impl Look {
         findings
     }
 
-    async fn writer(&self, full: &str) -> Vec<Finding> {
+    async fn writer(&self, full_name: &str) -> Vec<Finding> {
         const CHECK: &str = "writer";
-        let (namespace, name) = full.split_once('/').unwrap_or_default();
+        let (namespace, name) = full_name.split_once('/').unwrap_or_default();
         let api = Api::<Writer>::namespaced(self.cluster.client.clone(), namespace);
         let found = match api.get_opt(name).await {
             Ok(Some(found)) => found,
             Ok(None) => {
-                let message = format!("{full} is not there yet: the first stream makes it");
-                return vec![Finding::note(CHECK, message)];
+                let message =
+                    format!("{full_name} does not exist yet; it is created with the first stream");
+                return vec![Finding::info(CHECK, message)];
             }
             Err(error) => {
-                return vec![Finding::note(
-                    CHECK,
-                    format!("{full} is not seen: {}", said(&self.cluster, &error)),
-                )];
+                let message =
+                    format!("skipped {full_name}: {}", api_error_text(&self.cluster, &error));
+                return vec![Finding::info(CHECK, message)];
             }
         };
         let status = found.status.as_ref();
         let conditions = status.map_or(&[][..], |status| &status.conditions);
         let mut findings = Vec::new();
-        for kind in OF_WRITERS {
+        for kind in WRITER_CONDITIONS {
             let Some(condition) = find(conditions, kind) else { continue };
             if condition.status == "True" {
                 continue;
             }
-            let message = format!("{full}: {kind} is {}, {}", condition.status, reason(condition));
+            let message =
+                format!("{full_name}: {kind} is {}, {}", condition.status, reason(condition));
             let enabled = self.writer_namespaces().await;
-            let mend = writer_fix(&found, &condition.reason, &self.system, &enabled);
-            findings.push(Finding::broken(CHECK, message, mend));
+            let fix = writer_fix(&found, &condition.reason, &self.system, &enabled);
+            findings.push(Finding::failed(CHECK, message, fix));
         }
         if !findings.is_empty() {
             return findings;
         }
-        vec![match self.reach(full).await {
-            Ok(true) => {
-                Finding::ok(CHECK, format!("{full} has its volume and bucket, and answers"))
+        vec![match self.reach(full_name).await {
+            Ok(true) => Finding::ok(
+                CHECK,
+                format!("{full_name} is reachable, and its volume and bucket are ready"),
+            ),
+            Ok(false) => {
+                Finding::ok(CHECK, format!("the volume and bucket of {full_name} are ready"))
             }
-            Ok(false) => Finding::ok(CHECK, format!("{full} has its volume and bucket")),
             Err(error) => {
                 let logs = format!("kubectl logs {name}-writer-0 --namespace {namespace}");
-                Finding::broken(CHECK, format!("{full} does not answer: {error:#}"), logs)
+                Finding::failed(CHECK, format!("{full_name} is unreachable: {error:#}"), logs)
             }
         }]
     }
 
-    /// Where Writers may run, as the operator was told. Nothing if the caller may not see it.
+    /// Returns the namespaces in which Writers may run, or nothing if the settings are unreadable.
     async fn writer_namespaces(&self) -> Vec<String> {
         let maps = Api::<ConfigMap>::namespaced(self.cluster.client.clone(), &self.system);
         let data = maps.get_opt(OPERATOR).await.ok().flatten().and_then(|map| map.data);
@@ -410,33 +404,33 @@ impl Look {
         writer_namespaces(&settings)
     }
 
-    /// Connects to a Writer, if the namespace has to do with it.
+    /// Connects to a Writer. Returns `false` if this namespace does not use it.
     async fn reach(&self, writer: &str) -> anyhow::Result<bool> {
-        let Some(known) = &self.known else { return Ok(false) };
-        let Some(address) = known.bootstrap.writers.get(writer) else { return Ok(false) };
-        match self.cluster.target(known, address).await {
-            // The issuer has said so already.
-            Err(error) if error.is::<NotNamed>() => Ok(false),
+        let Some(discovery) = &self.discovery else { return Ok(false) };
+        let Some(address) = discovery.bootstrap.writers.get(writer) else { return Ok(false) };
+        match self.cluster.target(discovery, address).await {
+            // The issuer check has already reported this.
+            Err(error) if error.is::<AccountNotAllowed>() => Ok(false),
             target => target?.client().await.map(|_| true),
         }
     }
 
-    /// The streams of the namespace.
+    /// Checks that the streams of the namespace are ready.
     async fn streams(&self) -> Vec<Finding> {
         const CHECK: &str = "streams";
         let namespace = &self.cluster.namespace;
         let found = match streams::list(&self.cluster, namespace).await {
             Ok(found) => found,
-            Err(error) => return vec![Finding::note(CHECK, format!("not seen: {error:#}"))],
+            Err(error) => return vec![Finding::info(CHECK, format!("skipped: {error:#}"))],
         };
         let mut findings = Vec::new();
         for stream in &found {
-            let streams::State::Waits(why) = streams::state(stream) else { continue };
+            let streams::State::NotReady(cause) = streams::state(stream) else { continue };
             let name = stream.metadata.name.as_deref().unwrap_or_default();
-            let reason = why.split(':').next().unwrap_or_default();
-            let mend = stream_fix(namespace, name, reason, &self.system);
-            let message = format!("{namespace}/{name} is not ready: {why}");
-            findings.push(Finding::broken(CHECK, message, mend));
+            let reason = cause.split(':').next().unwrap_or_default();
+            let fix = stream_fix(namespace, name, reason, &self.system);
+            let message = format!("{namespace}/{name} is not ready: {cause}");
+            findings.push(Finding::failed(CHECK, message, fix));
         }
         if findings.is_empty() {
             let message = format!("{} in namespace {namespace}, all ready", found.len());
@@ -445,19 +439,14 @@ impl Look {
         findings
     }
 
-    /// The subscriptions of the namespace, if it has any.
+    /// Checks the subscriptions of the namespace. Reports nothing if there are none.
     async fn subscriptions(&self) -> Vec<Finding> {
-        const CHECK: &str = "subs";
+        const CHECK: &str = "subscriptions";
         let namespace = &self.cluster.namespace;
         let api = Api::<Subscription>::namespaced(self.cluster.client.clone(), namespace);
         let found = match api.list(&ListParams::default()).await {
             Ok(found) => found.items,
-            Err(error) => {
-                return vec![Finding::note(
-                    CHECK,
-                    format!("not seen: {}", said(&self.cluster, &error)),
-                )];
-            }
+            Err(error) => return vec![self.skipped(CHECK, &error)],
         };
         let mut findings = Vec::new();
         for subscription in &found {
@@ -466,25 +455,25 @@ impl Look {
             let Some(ready) = ready else { continue };
             let name = subscription.metadata.name.as_deref().unwrap_or_default();
             let message = format!("{namespace}/{name} is not ready: {}", reason(ready));
-            let mend = format!("kubectl describe psub {name} --namespace {namespace}");
-            findings.push(Finding::broken(CHECK, message, mend));
+            let fix = format!("kubectl describe psub {name} --namespace {namespace}");
+            findings.push(Finding::failed(CHECK, message, fix));
         }
         if findings.is_empty() && !found.is_empty() {
-            let message = format!("{} in namespace {namespace}, none in trouble", found.len());
+            let message = format!("{} in namespace {namespace}, none failing", found.len());
             findings.push(Finding::ok(CHECK, message));
         }
         findings
     }
 }
 
-/// The namespace of the operator, if the caller may look for it.
+/// Returns the operator's namespace, if the caller may list Deployments cluster-wide.
 async fn find_operator(cluster: &Cluster) -> Option<String> {
     let api = Api::<Deployment>::all(cluster.client.clone());
     let params = ListParams::default().labels(&format!("app.kubernetes.io/name={OPERATOR}"));
     api.list_metadata(&params).await.ok()?.items.into_iter().next()?.metadata.namespace
 }
 
-fn pod_on_trial() -> DynamicObject {
+fn dry_run_pod() -> DynamicObject {
     let pod = trial::pod("pyramid-install-check", "orders");
     serde_json::from_value(pod).expect("a Pod is an object")
 }
@@ -497,7 +486,7 @@ fn has_pusher(pod: &DynamicObject) -> bool {
         .any(|container| container.get("name").is_some_and(|name| name == PUSHER))
 }
 
-/// Changes a value of the chart and nothing else.
+/// Returns the command that changes a single chart value.
 fn upgrade(system: &str, value: &str) -> String {
     format!(
         "helm upgrade pyramid helm/pyramid --namespace {system} --reset-then-reuse-values --set \
@@ -505,14 +494,14 @@ fn upgrade(system: &str, value: &str) -> String {
     )
 }
 
-/// The namespaces where Writers may run, of the settings as the chart writes them.
+/// Parses `writerNamespaces` from the operator settings, as rendered by the chart.
 fn writer_namespaces(settings: &str) -> Vec<String> {
     let list = settings.lines().find_map(|line| line.strip_prefix("writerNamespaces: "));
     list.and_then(|list| serde_json::from_str(list).ok()).unwrap_or_default()
 }
 
-/// For a Writer that is not well, by the reason of its condition. `enabled` are the namespaces where
-/// Writers may run.
+/// Returns the fix for a failing Writer condition. `enabled` lists the namespaces in which Writers
+/// may run.
 fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let (namespace, name) = (text(&writer.metadata.namespace), text(&writer.metadata.name));
@@ -528,7 +517,7 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
              '{{\"spec\":{{\"replicas\":1}}}}'"
         ),
         (reasons::NAMESPACE_NOT_ENABLED, _) if !enabled.is_empty() => {
-            // It replaces the whole list.
+            // `--set` replaces the whole list.
             let all = [enabled, &[namespace]].concat().join(",");
             upgrade(system, &format!("'writerNamespaces={{{all}}}'"))
         }
@@ -542,7 +531,7 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
     }
 }
 
-/// For a Stream that is not ready.
+/// Returns the fix for a Stream that is not ready.
 fn stream_fix(namespace: &str, name: &str, reason: &str, system: &str) -> String {
     match reason {
         reasons::NO_OBJECT_STORAGE => {
@@ -560,22 +549,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_broken_is_told_with_the_command_that_mends_it() {
-        let finding = Finding::broken("operator", "it has no replica", "kubectl scale".to_owned());
-        let expected = "BROKEN  operator  it has no replica\n                  -> kubectl scale";
+    fn failed_check_is_printed_with_its_fix() {
+        let finding = Finding::failed("operator", "it has no replica", "kubectl scale".to_owned());
+        let expected =
+            "FAILED  operator       it has no replica\n                       -> kubectl scale";
         assert_eq!(finding.to_text(), expected);
-        assert_eq!(Finding::ok("kinds", "are there").to_text(), "ok      kinds     are there");
-        let json = r#"{"check":"kinds","state":"note","message":"a","mend":null}"#;
-        assert_eq!(serde_json::to_string(&Finding::note("kinds", "a")).unwrap(), json);
+        assert_eq!(Finding::ok("crds", "installed").to_text(), "ok      crds           installed");
+        let json = r#"{"check":"crds","state":"info","message":"a","fix":null}"#;
+        assert_eq!(serde_json::to_string(&Finding::info("crds", "a")).unwrap(), json);
     }
 
     #[test]
-    fn the_pod_on_trial_is_a_pod_that_asks_for_a_pusher() {
-        let pod = pod_on_trial();
+    fn dry_run_pod_is_valid_and_requests_a_pusher() {
+        let pod = dry_run_pod();
         let annotations = pod.metadata.annotations.as_ref().unwrap();
         assert_eq!(annotations["pyramid.dev/append"], "orders");
         assert!(!has_pusher(&pod));
-        // Every field is one of a Pod.
+        // The round trip would drop any field that a Pod does not have.
         let read: Pod = pod.clone().try_parse().unwrap();
         let (read, sent) =
             (serde_json::to_value(read).unwrap(), serde_json::to_value(pod).unwrap());
@@ -583,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_leads_to_a_command_about_the_object_that_has_it() {
+    fn fix_depends_on_the_condition_reason() {
         let object: Writer = serde_json::from_value(json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Writer",
@@ -591,14 +581,14 @@ mod tests {
             "spec": {"objectStorage": {"bucket": "abc", "credentialsSecretRef": {"name": "keys"}}},
         }))
         .unwrap();
-        for (reason, begin) in [
+        for (reason, prefix) in [
             (reasons::CREDENTIALS_MISSING, "kubectl create secret generic keys --namespace sys "),
             (reasons::REPLICAS_NOT_SUPPORTED, "kubectl patch pwr default --namespace sys "),
             (reasons::NO_LEADER, "kubectl logs default-writer-0 --namespace sys"),
             (reasons::KEY_LOST, "kubectl describe pwr default --namespace sys"),
         ] {
             let command = writer_fix(&object, reason, "sys", &[]);
-            assert!(command.starts_with(begin), "{reason}: {command}");
+            assert!(command.starts_with(prefix), "{reason}: {command}");
         }
         let settings = "clusterDomain: x\nwriterNamespaces: [\"ops\",\"bank\"]\npusher:\n";
         let enabled = writer_namespaces(settings);

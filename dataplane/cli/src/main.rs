@@ -1,18 +1,13 @@
-//! `pyramid`: the command for people.
+//! The `pyramid` command-line interface.
 //!
-//! [`dev`] runs a Writer and a pusher in one process, [`stream`] appends to streams, reads them and
-//! says who may, [`sub`] shows how far applications are, [`certificate`] makes identities, [`chunk`]
-//! looks into a file of the object store, [`verify`] checks all of it, [`recover`] brings a Writer back from
-//! it, [`keys`] changes what opens it,
-//! [`bench`](mod@bench) measures a Writer, [`install_check`] says what is wrong with an installation
-//! on Kubernetes, [`completion`] is for shells. [`connection`] finds the Writer that a command means,
-//! [`cluster`] the one of a stream on Kubernetes, [`output`] prints for people or for programs,
-//! [`progress`] shows how long that takes.
+//! Each subcommand has its own module, such as [`dev`], [`stream`] or [`verify`]. [`backend`]
+//! decides whether a command uses a single Writer ([`connection`], [`admin`]) or a Kubernetes
+//! [`cluster`]. [`dev_dir`] manages the data directory of `pyramid dev`, and [`output`] prints
+//! results and progress.
 //!
-//! Exit codes: 0 done, 1 refused or failed, 2 the command line is wrong, 130 interrupted before it was
-//! done; of [`verify`] and [`recover`] also 74. A reader that closes the pipe has seen enough: that is no failure.
-//!
-//! `pyramid completion`: what makes a shell complete this command.
+//! The exit code is 0 on success, 1 on failure, 2 for invalid usage and 130 if interrupted.
+//! [`verify`] and [`recover`] exit with 74 if the object store is unreadable. A closed output pipe
+//! is not a failure.
 
 mod admin;
 mod backend;
@@ -43,43 +38,42 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::output::{Closed, Format, Output};
+use crate::output::{Format, Output, OutputClosed};
 use crate::signals::{INTERRUPTED, Interrupted};
 
-/// musl's own allocator is slow with several threads.
+/// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// An event log: append records to streams, read them, and have them pushed to an application.
+/// Pyramid is an event log: append records to streams, read them, and push them to applications.
 #[derive(Debug, Parser)]
 #[command(
     name = "pyramid",
     version,
     propagate_version = true,
     after_help = "\
-Begin with:
-  pyramid dev                                  a Writer on this machine; leave it running
-  pyramid stream create orders                 in a second terminal, like the rest
+Quick start:
+  pyramid dev                                  # Start a local Writer and leave it running
+  pyramid stream create orders                 # Run the rest in a second terminal
   echo '{\"item\":\"tea\"}' | pyramid stream append orders
   pyramid stream read orders
 
-Where a kubeconfig leads to a cluster with Pyramid, and no `pyramid dev` belongs to this folder, streams
-are those of the cluster, as for kubectl: also as `kubectl pyramid`, if this program is linked as
-kubectl-pyramid."
+If the current directory has no `pyramid dev`, commands use the cluster from your kubeconfig, like
+kubectl. To run them as `kubectl pyramid`, link this binary as kubectl-pyramid."
 )]
 struct Args {
     #[command(subcommand)]
     command: Command,
 
-    /// For people, or one JSON object a line for programs.
+    /// Output format.
     #[arg(
         long,
         global = true,
         value_enum,
         default_value_t = Format::Text,
         value_name = "FORMAT",
-        // Behind those of each command.
+        // List this flag after those of the subcommand.
         display_order = 900
     )]
     output: Format,
@@ -87,32 +81,32 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a Writer and a pusher on this machine, without Kubernetes.
+    /// Run a local Writer and pusher, without Kubernetes.
     Dev(Box<dev::Args>),
-    /// Create, list, append to and read streams.
+    /// Manage streams, and append and read records.
     Stream(Box<stream::Args>),
-    /// Print the last records of a stream: short for `pyramid stream tail`.
+    /// Print the last records of a stream (alias for `pyramid stream tail`).
     Tail(Box<stream::Tail>),
-    /// Show subscriptions, and how far their applications are.
+    /// Show subscriptions and their lag.
     Sub(sub::Args),
-    /// Make certificates for other identities of a `pyramid dev`.
+    /// Issue certificates from the CA of `pyramid dev`.
     #[command(subcommand)]
     Certificate(certificate::Command),
-    /// Look into a chunk file of the object store.
+    /// Inspect chunk files from the object store.
     #[command(subcommand)]
     Chunk(chunk::Command),
-    /// Check that everything in the object store is what was stored.
+    /// Verify the integrity of the object store.
     Verify(Box<verify::Args>),
-    /// Bring a Writer back from the object store and the key file.
+    /// Recover a Writer from its object store and key file.
     Recover(Box<recover::Args>),
-    /// Show and rotate the keys that open the object store.
+    /// Show and rotate encryption keys.
     Keys(keys::Args),
-    /// Look for what is missing or broken in a cluster with Pyramid, and how to mend it.
+    /// Diagnose a Pyramid installation on Kubernetes and suggest fixes.
     #[cfg(feature = "kubernetes")]
     InstallCheck(install_check::Args),
-    /// Measure how fast a Writer is.
+    /// Run benchmarks.
     Bench(Box<bench::Args>),
-    /// Print what makes a shell complete this command.
+    /// Generate a shell completion script.
     Completion(CompletionArgs),
 }
 
@@ -123,8 +117,8 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
-    let done = runtime.block_on(async {
-        let done = match command {
+    let result = runtime.block_on(async {
+        let result = match command {
             Command::Verify(args) => return Box::pin(verify::run(*args, &mut output)).await,
             Command::Recover(args) => return Box::pin(recover::run(*args, &mut output)).await,
             Command::Dev(args) => Box::pin(dev::run(*args, &mut output)).await,
@@ -139,27 +133,27 @@ fn main() -> ExitCode {
             Command::Chunk(command) => chunk::run(command, &mut output).await,
             Command::Completion(args) => print_completion(&args, &mut output),
         };
-        done.map(|()| 0)
+        result.map(|()| 0)
     });
-    // A thread that waits for a line of standard input would never end.
+    // Do not wait for blocking threads, because one may be stuck reading standard input.
     runtime.shutdown_background();
-    match done {
+    match result {
         Ok(code) => ExitCode::from(code),
-        Err(error) if error.is::<Closed>() => ExitCode::SUCCESS,
+        Err(error) if error.is::<OutputClosed>() => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
 }
 
-/// What happened, with its causes, on one line.
+/// Prints the error and its causes on one line, and returns the exit code.
 fn fail(error: &anyhow::Error) -> ExitCode {
-    // There is nobody to tell that standard error is closed.
+    // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "error: {error:#}"));
     if error.is::<Interrupted>() {
         return ExitCode::from(INTERRUPTED);
     }
-    let of_writer = error.downcast_ref::<pyramid_writer::replica::Error>();
+    let writer_error = error.downcast_ref::<pyramid_writer::replica::Error>();
     ExitCode::from(
-        of_writer
+        writer_error
             .map_or_else(|| verify::exit_code(error), pyramid_writer::replica::Error::exit_code),
     )
 }
@@ -168,15 +162,15 @@ fn fail(error: &anyhow::Error) -> ExitCode {
 #[command(after_help = "\
 Examples:
   pyramid completion bash > ~/.local/share/bash-completion/completions/pyramid
-  pyramid completion zsh > ~/.zfunc/_pyramid   with ~/.zfunc in fpath
+  pyramid completion zsh > ~/.zfunc/_pyramid   # Requires ~/.zfunc in fpath
   pyramid completion fish > ~/.config/fish/completions/pyramid.fish")]
 struct CompletionArgs {
-    /// Which shell.
+    /// Shell to generate the script for.
     #[arg(value_name = "SHELL")]
     shell: Shell,
 }
 
-/// Prints the shell's script, in whatever format: it is for the shell.
+/// Prints the completion script, regardless of `--output`.
 fn print_completion(args: &CompletionArgs, output: &mut Output) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Args::command(), "pyramid", &mut script);

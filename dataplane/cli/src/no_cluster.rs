@@ -1,5 +1,5 @@
-//! Takes the place of the module `cluster` in a build without the feature `kubernetes`: the command
-//! has no flags that name a cluster, and looks for no kubeconfig.
+//! Replaces the `cluster` module in builds without the `kubernetes` feature. Such a build has no
+//! cluster flags and never reads a kubeconfig.
 
 use anyhow::bail;
 use pyramid_protocol::StreamName;
@@ -8,34 +8,30 @@ use pyramid_protocol::pb::v1 as pb;
 use crate::connection::Target;
 use crate::output::Output;
 
-/// No flags.
+/// An empty set of flags.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(crate) struct Args {}
 
 impl Args {
-    pub(crate) fn is_named(&self) -> bool {
+    pub(crate) fn has_flags(&self) -> bool {
         false
     }
 
-    pub(crate) fn finds_one(&self) -> bool {
+    pub(crate) fn has_kubeconfig(&self) -> bool {
         false
     }
 
-    /// Only `kubectl pyramid` leads here.
-    ///
-    /// # Errors
-    ///
-    /// Always.
+    /// Always fails. This is only reachable when invoked as `kubectl pyramid`.
     pub(crate) async fn open(self) -> anyhow::Result<Cluster> {
         bail!(
-            "this program was built without Kubernetes support: build it with the cargo feature \
+            "this binary was built without Kubernetes support; rebuild it with the cargo feature \
              `kubernetes`"
         )
     }
 }
 
-/// Has no values, so none of its methods can be called.
+/// An uninhabited type, so none of its methods can be called.
 pub(crate) enum Cluster {}
 
 impl Cluster {

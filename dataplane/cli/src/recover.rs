@@ -1,9 +1,7 @@
-//! `pyramid recover`: a data directory from the object store and the key file alone.
+//! `pyramid recover`: rebuilds a data directory from the object store and the key file.
 //!
-//! What is recovered, and how, is decided in `pyramid_writer::objects::recover`. Here are the files beside it that a
-//! `pyramid dev` needs: its key file, and what it remembers of its object store.
-//!
-//! What was recovered, for people and for programs.
+//! The recovery itself is in `pyramid_writer::objects::recover`. This module adds the files that
+//! `pyramid dev` needs: the key file and the recorded object store.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,106 +21,105 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::dev_dir::{self, DATA_DIR, store};
-use crate::output::{self, Format, Output, counted, format_time, shell_word, table, unless_closed};
+use crate::output::{self, Output, format_time, ignore_closed, pluralize, shell_quote, table};
 use crate::signals::{Interrupt, Interrupted};
 use crate::verify;
 
-/// Something is missing in the object store.
+/// The exit code for objects that are missing from the object store.
 const INCOMPLETE: u8 = 1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid recover --dry-run                    what would come back if the log of ./.pyramid were lost
-  pyramid recover --dry-run --verify           the same, and reads every object: a drill
+  pyramid recover --dry-run                    # Show what is recoverable for ./.pyramid
+  pyramid recover --dry-run --verify           # Also read every object, as a restore drill
   pyramid recover --object-store file:backup/objects --kek-file kek --data-dir recovered --take-over
-                                               from a copy, whose Writer may run elsewhere
+                                               # Recover from a copy whose Writer may be running
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
-                  --data-dir recovered
+    --data-dir recovered
 
-Brings back every record that was shipped. What only the lost log had is gone; applications that have
-read it stop and say up to where they are right. Then `pyramid dev` starts on the data directory.
+Recovers every record that was shipped to the object store. Records that were only in the lost log are
+gone; applications that already consumed them halt and report their last safe offset. Afterwards,
+start `pyramid dev` on the data directory.
 
-A Writer that may still run is asked first, which takes up to 20 seconds. It can be interrupted at any
-time and run again.
+Recovery first checks whether the old Writer is still running, which takes up to 20 seconds. It is safe
+to interrupt and rerun at any time.
 
-Exit codes: 0 done; 1 refused or failed, or, with --dry-run, something is missing in the object store;
-2 the command line is wrong; 74 the object store could not be read.")]
+Exit codes: 0 success; 1 failure or, with --dry-run, missing objects; 2 invalid usage; 74 the object
+store could not be read.")]
 pub(crate) struct Args {
-    /// Where the Writer is to begin. There must be no log; the directory is made if it is missing.
+    /// Data directory of the new Writer. Must not contain a log. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Where the objects are: `s3://BUCKET` or `file:DIR`. Default: in the data directory.
+    /// Object store to recover from: `s3://BUCKET` or `file:DIR`. Default: the objects in the data
+    /// directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
     #[command(flatten)]
     objects: ObjectArgs,
 
-    /// The key file of the lost Writer. Default: that of the data directory.
+    /// Key file of the lost Writer. Default: the key file in the data directory.
     #[arg(long, alias = "kek", env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
-    /// Which cluster, as 32 hexadecimal digits. Default: the one whose objects are there.
+    /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
 
-    /// Take the objects also from a Writer that runs. It stops within seconds, and what it has not shipped
-    /// is lost.
+    /// Take over the objects even if their Writer is still running. That Writer stops within
+    /// seconds, and its unshipped records are lost.
     #[arg(long)]
     take_over: bool,
 
-    /// Give up what needs a key that the key file lacks, and bring back the rest.
+    /// Skip data whose key is missing from the key file, and recover the rest.
     #[arg(long)]
     allow_lost_keys: bool,
 
-    /// Only say what would be brought back. Changes nothing, and disturbs no Writer.
+    /// Only show what would be recovered. Changes nothing and does not affect a running Writer.
     #[arg(long)]
     dry_run: bool,
 
-    /// Also read every object that would be needed, from its first byte to its last.
+    /// With --dry-run, also read and verify every object that recovery needs.
     #[arg(long, requires = "dry_run")]
     verify: bool,
 }
 
-/// Recovers, or says what would be recovered. Returns the exit code.
-///
-/// # Errors
-///
-/// Nothing was recovered.
+/// Runs or plans the recovery and returns the exit code. After an error, nothing has been
+/// recovered.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let url = match &args.object_store {
         Some(url) => url.clone(),
-        None => format!("file:{}", verify::objects_of(&args.data_dir)?.display()),
+        None => format!("file:{}", verify::objects_dir(&args.data_dir)?.display()),
     };
     let (settings, prefix) = args.objects.clone().into_settings(&url)?;
-    let own_key = args.data_dir.join("kek");
-    let keks = Keks::load(args.kek_file.as_deref().unwrap_or(&own_key))?;
+    let default_key = args.data_dir.join("kek");
+    let keks = Keks::load(args.kek_file.as_deref().unwrap_or(&default_key))?;
     let (store, names) = verify::open(&settings, &prefix, args.cluster).await?;
     let options = Options {
         take_over: args.take_over,
         allow_lost_keys: args.allow_lost_keys,
         ..Options::default()
     };
-    let bucket = Bucket { names, keks, options };
+    let job = RecoveryJob { names, keks, options };
     if args.dry_run {
-        return bucket.plan(store, args.verify, output).await;
+        return job.plan(store, args.verify, output).await;
     }
     let store = settings.open().await.map_err(anyhow::Error::from).context(verify::Unreadable)?;
-    let report = bucket.build(store, &args, &prefix).await?;
-    unless_closed(print_report(&report, &bucket.names, Some(&next_command(&args)), output))?;
+    let report = job.build(store, &args, &prefix).await?;
+    ignore_closed(print_report(&report, &job.names, Some(&next_command(&args)), output))?;
     Ok(0)
 }
 
-/// What is recovered, and with which key.
-struct Bucket {
+/// The objects to recover, their keys, and the options.
+struct RecoveryJob {
     names: ObjectNames,
     keks: Keks,
     options: Options,
 }
 
-impl Bucket {
+impl RecoveryJob {
     async fn open(
         &self,
         store: Arc<dyn ObjectStore>,
@@ -141,23 +138,24 @@ impl Bucket {
     async fn plan(
         &self,
         store: Arc<dyn ObjectStore>,
-        verifies: bool,
+        should_verify: bool,
         output: &mut Output,
     ) -> anyhow::Result<u8> {
         let read_from = Arc::clone(&store);
-        let (recovery, report, expected) = shown(|progress| async move {
+        let (recovery, report, expected) = with_progress(|progress| async move {
             let recovery = self.open(read_from, progress).await?;
             let (report, expected) = recovery.plan().await.map_err(explain)?;
             Ok((recovery, report, expected))
         })
         .await?;
-        unless_closed(print_report(&report, &self.names, None, output))?;
+        ignore_closed(print_report(&report, &self.names, None, output))?;
         let code = if report.is_whole() { 0 } else { INCOMPLETE };
-        if !verifies {
+        if !should_verify {
             return Ok(code);
         }
         let now = async { recovery.plan().await.map(|(_, now)| now).map_err(explain) };
-        let verified = verify::of_recovery(store, &self.names, &self.keks, expected, now, output);
+        let verified =
+            verify::verify_recovery(store, &self.names, &self.keks, expected, now, output);
         Ok(code.max(verified.await?))
     }
 
@@ -174,15 +172,16 @@ impl Bucket {
         if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::Foreign { node_id }).into());
         }
-        shown(|progress| async move {
+        with_progress(|progress| async move {
             let recovery = self.open(store, progress).await?;
-            // Only now: those of another cluster must not stay behind.
+            // Write these files only after the objects were opened, so that a wrong key or store is
+            // not left in the directory.
             if let Some(kek_file) = &args.kek_file {
-                keep_key(kek_file, &path.join("kek"), &self.keks)?;
+                install_key(kek_file, &path.join("kek"), &self.keks)?;
             }
-            store::remember(path, args.object_store.as_deref(), prefix)?;
-            // Streams that no snapshot names come back without rights.
-            dev_dir::write(&path.join(dev_dir::RIGHTS_DUE), b"")?;
+            store::record(path, args.object_store.as_deref(), prefix)?;
+            // Streams that are in no snapshot are recovered without permissions.
+            dev_dir::write(&path.join(dev_dir::GRANTS_PENDING), b"")?;
             let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
             let wal = wal::Config::new(bytes_max, 0);
             recovery.run(&mut directory, &wal).await.map_err(explain)
@@ -191,8 +190,8 @@ impl Bucket {
     }
 }
 
-/// Shows how far the work is, until it is done or a signal comes.
-async fn shown<T, W>(work: impl FnOnce(watch::Sender<Progress>) -> W) -> anyhow::Result<T>
+/// Runs `work` with a progress bar until it completes or a signal arrives.
+async fn with_progress<T, W>(work: impl FnOnce(watch::Sender<Progress>) -> W) -> anyhow::Result<T>
 where
     W: Future<Output = anyhow::Result<T>>,
 {
@@ -203,7 +202,7 @@ where
     loop {
         tokio::select! {
             biased;
-            () = interrupt.asked() => return Err(Interrupted.into()),
+            () = interrupt.requested() => return Err(Interrupted.into()),
             done = &mut work => return done,
             Ok(()) = changes.changed() => {
                 let Progress { phase, done, total } = *changes.borrow_and_update();
@@ -223,12 +222,12 @@ fn explain(error: Error) -> anyhow::Error {
     error.into()
 }
 
-/// Copies the key file to where a `pyramid dev` looks for it.
-fn keep_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
+/// Copies the key file to the location where `pyramid dev` expects it.
+fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
     if to.exists() {
         ensure!(
             Keks::load(to)? == *keks,
-            "{} holds another key than {}; move it away if it is not needed",
+            "{} contains different keys than {}; move it away if it is no longer needed",
             to.display(),
             from.display()
         );
@@ -241,22 +240,22 @@ fn keep_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
     if !from.is_dir() {
         return copy(from, to);
     }
-    // As a Secret is mounted: one file for each key.
-    let unfinished = to.with_extension("new");
-    if unfinished.exists() {
-        fs::remove_dir_all(&unfinished)?;
+    // The source is laid out like a mounted Secret, with one file per key.
+    let temporary = to.with_extension("new");
+    if temporary.exists() {
+        fs::remove_dir_all(&temporary)?;
     }
-    create_directory(&unfinished, 0o700)?;
+    create_directory(&temporary, 0o700)?;
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
         if !name.as_encoded_bytes().starts_with(b".") {
-            copy(&from.join(&name), &unfinished.join(&name))?;
+            copy(&from.join(&name), &temporary.join(&name))?;
         }
     }
-    Ok(fs::rename(&unfinished, to)?)
+    Ok(fs::rename(&temporary, to)?)
 }
 
-/// What starts the Writer.
+/// Returns the command that starts the recovered Writer.
 fn next_command(args: &Args) -> String {
     let Args { data_dir, object_store, objects, .. } = args;
     let ObjectArgs { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = objects;
@@ -270,28 +269,20 @@ fn next_command(args: &Args) -> String {
         ("--s3-ca", s3_ca.as_deref().map(path)),
         ("--s3-credentials", s3_credentials.as_deref().map(path)),
     ];
-    let given = flags.iter().filter_map(|(flag, value)| {
-        value.as_ref().map(|value| format!(" {flag} {}", shell_word(value)))
+    let arguments = flags.iter().filter_map(|(flag, value)| {
+        value.as_ref().map(|value| format!(" {flag} {}", shell_quote(value)))
     });
-    format!("pyramid dev{}", given.collect::<String>())
+    format!("pyramid dev{}", arguments.collect::<String>())
 }
 
-/// Prints it. `next` is the command that starts the Writer; `None`: nothing was changed.
+/// Prints the report. `next` is the command that starts the Writer, or `None` after a dry run.
 fn print_report(
     report: &Report,
     names: &ObjectNames,
     next: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    match output.format() {
-        Format::Json => output.json(&to_json(report, names, next))?,
-        Format::Text => {
-            for line in to_text(report, names, next) {
-                output.line(line)?;
-            }
-        }
-    }
-    output.flush()
+    output.print_all(to_text(report, names, next), [to_json(report, names, next)])
 }
 
 fn to_text(report: &Report, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
@@ -315,31 +306,24 @@ fn to_text(report: &Report, names: &ObjectNames, next: Option<&str>) -> Vec<Stri
     }
     lines.extend(report.lost_streams.iter().map(lost));
     for snapshot in &report.unreadable_snapshots {
-        lines.push(format!("an older snapshot was used: {}", snapshot.reason));
+        lines.push(format!("fell back to an older snapshot: {}", snapshot.reason));
     }
-    let streams = counted(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
+    let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
     let cluster_id = names.cluster_id();
     lines.push(match next {
         Some(_) => {
-            format!("recovered {streams} of the cluster {cluster_id}, epoch {}", report.epoch)
+            format!("recovered {streams} of cluster {cluster_id}, epoch {}", report.epoch)
         }
-        None => format!("would recover {streams} of the cluster {cluster_id}"),
+        None => format!("would recover {streams} of cluster {cluster_id}"),
     });
-    lines.push(
-        "Records that were appended behind the newest ones and had not been shipped are not in the object \
-         store."
-            .to_owned(),
-    );
+    lines.push("Newer records that were never shipped cannot be recovered.".to_owned());
     lines.extend(next.map(|next| format!("Start the Writer: {next}")));
     lines
 }
 
 fn lost(stream: &LostStream) -> String {
-    let name = stream
-        .name
-        .clone()
-        .unwrap_or_else(|| format!("the stream with the id {}", stream.stream_id));
-    format!("{name} is lost: no key opens it, or it was deleted; its objects stay where they are")
+    let name = stream.name.clone().unwrap_or_else(|| format!("stream id {}", stream.stream_id));
+    format!("{name} is lost: its key is missing or it was deleted; its objects are left in place")
 }
 
 fn to_json(report: &Report, names: &ObjectNames, next: Option<&str>) -> Value {
@@ -371,6 +355,6 @@ fn to_json(report: &Report, names: &ObjectNames, next: Option<&str>) -> Value {
         "unreadable_snapshots": unreadable.collect::<Vec<_>>(),
         "streams": streams.collect::<Vec<_>>(),
         "lost_streams": lost.collect::<Vec<_>>(),
-        "next": next,
+        "next_command": next,
     })
 }

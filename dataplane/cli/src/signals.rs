@@ -1,69 +1,69 @@
-//! Ctrl-C and SIGTERM.
+//! Handles SIGINT and SIGTERM.
 
 use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// The exit code of a command that a signal has ended.
+/// The exit code of a command that was interrupted by a signal.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// A signal came before the command was done.
+/// A signal arrived before the command completed.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("interrupted")]
 pub(crate) struct Interrupted;
 
-/// The two signals that ask a command to end.
+/// A listener for SIGINT and SIGTERM.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// Whether one came already.
-    pub(crate) seen: bool,
+    /// Whether a signal has already arrived.
+    pub(crate) received: bool,
 }
 
 impl Signals {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         Ok(Self {
-            interrupt: signal(SignalKind::interrupt()).context("listen to SIGINT")?,
-            terminate: signal(SignalKind::terminate()).context("listen to SIGTERM")?,
-            seen: false,
+            interrupt: signal(SignalKind::interrupt()).context("install the SIGINT handler")?,
+            terminate: signal(SignalKind::terminate()).context("install the SIGTERM handler")?,
+            received: false,
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
         }
-        self.seen = true;
+        self.received = true;
     }
 }
 
-/// Whether a command was asked to end that has something to finish first. A second signal ends the
-/// process at once.
+/// A graceful shutdown request, for commands that need to clean up. A second signal exits the
+/// process immediately.
 pub(crate) struct Interrupt {
-    asked: CancellationToken,
+    requested: CancellationToken,
     _listener: JoinSet<()>,
 }
 
 impl Interrupt {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let mut signals = Signals::listen()?;
-        let asked = CancellationToken::new();
+        let requested = CancellationToken::new();
         let mut listener = JoinSet::new();
-        let ask = asked.clone();
+        let request = requested.clone();
         listener.spawn(async move {
             signals.next().await;
-            ask.cancel();
+            request.cancel();
             signals.next().await;
             std::process::exit(INTERRUPTED.into());
         });
-        Ok(Self { asked, _listener: listener })
+        Ok(Self { requested, _listener: listener })
     }
 
-    /// Waits for the signal; returns at once when it has come.
-    pub(crate) async fn asked(&self) {
-        self.asked.cancelled().await;
+    /// Waits for the first signal, or returns immediately if it has already arrived.
+    pub(crate) async fn requested(&self) {
+        self.requested.cancelled().await;
     }
 }

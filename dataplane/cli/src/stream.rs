@@ -1,4 +1,4 @@
-//! `pyramid stream`: what can be done with streams.
+//! `pyramid stream`: manages streams, and appends and reads records.
 
 mod append;
 pub(crate) mod control;
@@ -8,27 +8,27 @@ mod rights;
 
 use clap::Subcommand;
 
-use crate::backend::Places;
+use crate::backend::BackendArgs;
 use crate::output::Output;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    places: Places,
+    backend: BackendArgs,
 
     #[command(subcommand)]
     command: Command,
 }
 
-/// `pyramid tail`.
+/// The arguments of `pyramid tail`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid tail orders                          the last 10 records
-  pyramid tail orders -n 1 -f                  the last one, then whatever comes")]
+  pyramid tail orders                          # Print the last 10 records
+  pyramid tail orders -n 1 -f                  # Print the last record, then follow")]
 pub(crate) struct Tail {
     #[command(flatten)]
-    places: Places,
+    backend: BackendArgs,
 
     #[command(flatten)]
     args: read::TailArgs,
@@ -36,63 +36,54 @@ pub(crate) struct Tail {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a stream.
+    /// Create one or more streams.
     Create(control::CreateArgs),
     /// List streams.
     Ls(control::ListArgs),
-    /// Show one stream.
+    /// Show the details of a stream.
     Info(control::InfoArgs),
-    /// Append records: the arguments, or the lines of a file or of standard input.
+    /// Append records from arguments, a file or standard input.
     Append(append::Args),
-    /// Print records from an offset or a time on.
+    /// Print records, starting at an offset or a time.
     Read(read::ReadArgs),
-    /// Print the last records, and with -f what is appended from now on.
+    /// Print the last records of a stream, and optionally follow it.
     Tail(read::TailArgs),
-    /// Cut the records that are not in a chunk yet into one now.
+    /// Seal the open chunk of a stream now.
     Seal(control::SealArgs),
-    /// Give up the records below an offset: they can no longer be read.
+    /// Discard the records before an offset.
     Trim(control::TrimArgs),
-    /// Say how long records are kept.
-    Keep(control::KeepArgs),
-    /// Show who may append to a stream, read and manage it.
-    Rights(rights::RightsArgs),
-    /// Give rights on a stream.
+    /// Set how long records are retained.
+    SetRetention(control::SetRetentionArgs),
+    /// Show the permissions on a stream.
+    Permissions(rights::PermissionsArgs),
+    /// Grant permissions on a stream.
     Grant(rights::GrantArgs),
-    /// Take rights on a stream away.
+    /// Revoke permissions on a stream.
     Revoke(rights::RevokeArgs),
-    /// Remove a stream: its records can no longer be read through the Writer.
+    /// Remove a stream and its records.
     Rm(control::RemoveArgs),
 }
 
-/// Does what was asked.
-///
-/// # Errors
-///
-/// It was refused, or the Writer cannot be reached.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args { places, command } = args;
+    let Args { backend, command } = args;
     match command {
-        Command::Create(args) => control::create(args, places, output).await,
-        Command::Ls(args) => control::list(args, places, output).await,
-        Command::Info(args) => control::info(args, places, output).await,
-        Command::Append(args) => append::run(args, places, output).await,
-        Command::Read(args) => read::read(args, places, output).await,
-        Command::Tail(args) => read::tail(args, places, output).await,
-        Command::Seal(args) => control::seal(args, places, output).await,
-        Command::Trim(args) => control::trim(args, places, output).await,
-        Command::Keep(args) => control::keep(args, places, output).await,
-        Command::Rights(args) => rights::rights(args, places, output).await,
-        Command::Grant(args) => rights::grant(args, places, output).await,
-        Command::Revoke(args) => rights::revoke(args, places, output).await,
-        Command::Rm(args) => control::remove(args, places, output).await,
+        Command::Create(args) => control::create(args, backend, output).await,
+        Command::Ls(args) => control::list(args, backend, output).await,
+        Command::Info(args) => control::info(args, backend, output).await,
+        Command::Append(args) => append::run(args, backend, output).await,
+        Command::Read(args) => read::read(args, backend, output).await,
+        Command::Tail(args) => read::tail(args, backend, output).await,
+        Command::Seal(args) => control::seal(args, backend, output).await,
+        Command::Trim(args) => control::trim(args, backend, output).await,
+        Command::SetRetention(args) => control::set_retention(args, backend, output).await,
+        Command::Permissions(args) => rights::show(args, backend, output).await,
+        Command::Grant(args) => rights::grant(args, backend, output).await,
+        Command::Revoke(args) => rights::revoke(args, backend, output).await,
+        Command::Rm(args) => control::remove(args, backend, output).await,
     }
 }
 
-/// The same as `pyramid stream tail`.
-///
-/// # Errors
-///
-/// As [`run`].
+/// Runs `pyramid tail`, the alias for `pyramid stream tail`.
 pub(crate) async fn tail(args: Tail, output: &mut Output) -> anyhow::Result<()> {
-    read::tail(args.args, args.places, output).await
+    read::tail(args.args, args.backend, output).await
 }

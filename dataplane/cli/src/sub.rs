@@ -1,22 +1,22 @@
-//! `pyramid sub`: subscriptions, and how far their applications are.
+//! `pyramid sub`: shows subscriptions and the progress of their applications.
 //!
-//! A Writer tells what its pushers report; on a cluster the operator keeps that in the status of each
-//! object ([`objects`]).
+//! A Writer returns what its pushers report. On a cluster, the operator copies these reports into
+//! the status of each Subscription.
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 
-use crate::admin::refused;
-use crate::backend::{Place, Places};
+use crate::admin::status_error;
+use crate::backend::{Backend, BackendArgs};
 use crate::connection::Target;
-use crate::output::{Format, Output, counted, table};
+use crate::output::{Output, pluralize, table};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    places: Places,
+    backend: BackendArgs,
 
     #[command(subcommand)]
     command: Command,
@@ -24,7 +24,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show how far the applications of subscriptions are.
+    /// Show the state and lag of each subscription.
     Status(StatusArgs),
 }
 
@@ -34,70 +34,65 @@ Examples:
   pyramid sub status
   pyramid sub status dev-orders --output json | jq '.pushers[].streams[].lag'
 
-ACCEPTED is what the application has stored, LAG how many records the stream has behind it. PUSHING
-and WAITING are well. RETRYING: the application accepts no records; the line shows for how long, how
-many are pushed now, and the records and error of the last push that failed. A state that begins with
-HALTED needs a person: see docs/push-protocol.md. The Writer tells of at most 1000 streams.
-On a cluster this is the status of the Subscriptions in the namespace. Each shows ten streams at most:
-halted ones first, then those that are RETRYING, then those that are furthest behind.")]
+ACCEPTED is the offset that the application has stored, and LAG is the number of records after it.
+PUSHING and WAITING are healthy states. RETRYING means that pushes fail; the row shows for how long, the
+current push size and the last error. HALTED states need manual intervention, see docs/push-protocol.md.
+
+A Writer reports at most 1000 streams. On a Kubernetes cluster, each Subscription in the namespace
+reports at most ten: halted ones first, then retrying ones, then those with the highest lag.")]
 struct StatusArgs {
-    /// Only this subscription. Under `pyramid dev --subscribe STREAM=PORT` it is dev-STREAM.
+    /// Show only this subscription. `pyramid dev --subscribe STREAM=PORT` names it dev-STREAM.
     #[arg(value_name = "NAME")]
     name: Option<String>,
 }
 
-/// Does what was asked.
-///
-/// # Errors
-///
-/// There is no such subscription, or nobody tells of them.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args { places, command: Command::Status(StatusArgs { name }) } = args;
-    let mut subscriptions = match places.place()? {
-        Place::Writer(target) => of_writer(&target).await?,
-        Place::Cluster(cluster) => cluster.open().await?.list_subscriptions().await?,
+    let Args { backend, command: Command::Status(StatusArgs { name }) } = args;
+    let mut subscriptions = match backend.resolve()? {
+        Backend::Writer(target) => list_from_writer(&target).await?,
+        Backend::Cluster(cluster) => cluster.open().await?.list_subscriptions().await?,
     };
     if let Some(name) = name {
         subscriptions.retain(|one| one.name == name);
         if subscriptions.is_empty() {
-            bail!("there is no subscription {name}; `pyramid sub status` shows all");
+            bail!("subscription {name} not found; list subscriptions with `pyramid sub status`");
         }
     }
-    match output.format() {
-        Format::Json => subscriptions.iter().try_for_each(|one| output.json(&one.to_json()))?,
-        Format::Text => to_text(&subscriptions).iter().try_for_each(|line| output.line(line))?,
-    }
-    output.flush()
+    output.print_all(to_text(&subscriptions), subscriptions.iter().map(Subscription::to_json))
 }
 
-/// Those of a Writer, with what their pushers report now.
-async fn of_writer(target: &Target) -> anyhow::Result<Vec<Subscription>> {
+/// Returns the subscriptions of a Writer with the current reports of their pushers.
+async fn list_from_writer(target: &Target) -> anyhow::Result<Vec<Subscription>> {
     let mut admin = target.admin().await?;
-    let declared = admin.configured("subscription").await?;
+    let configured = admin.list_config("subscription").await?;
     let request = pb::WatchStatsRequest { interval_ms: 0 };
-    let mut stats = admin.calls.watch_stats(request).await.map_err(refused)?.into_inner();
-    let stats = stats.message().await.map_err(refused)?.context("the Writer gave no answer")?;
-    let with_pushers =
+    let mut stats = admin.rpc.watch_stats(request).await.map_err(status_error)?.into_inner();
+    let stats = stats
+        .message()
+        .await
+        .map_err(status_error)?
+        .context("the Writer returned no statistics")?;
+    let to_subscription =
         |object: pb::ConfiguredObject| Subscription::new(object.name, &stats.pushers);
-    Ok(declared.into_iter().map(with_pushers).collect())
+    Ok(configured.into_iter().map(to_subscription).collect())
 }
 
-/// A subscription with the pushers that are attached to it.
+/// A subscription and its attached pushers.
 pub(crate) struct Subscription {
     name: String,
     pushers: Vec<Pusher>,
-    /// Of all of it.
+    /// A message about the subscription as a whole.
     message: String,
 }
 
 struct Pusher {
     pod: String,
-    /// Nobody says it of a cluster.
+    /// `None` on a cluster, where the status does not include it.
     version: Option<String>,
-    places: Vec<Position>,
+    positions: Vec<Position>,
 }
 
-/// Where the application of a pusher is in a stream.
+/// The progress of one application in one stream.
 struct Position {
     stream: String,
     state: Option<String>,
@@ -107,10 +102,10 @@ struct Position {
     retry: Option<Retry>,
 }
 
-/// The application accepts no record. The status of a Subscription does not have this.
+/// Details about failing pushes. These are not available on a cluster.
 struct Retry {
     seconds: u64,
-    /// Records in the newest push; 0: none was pushed yet.
+    /// The number of records in the latest push, or 0 if none has been pushed yet.
     push_records: u64,
 }
 
@@ -121,7 +116,7 @@ impl Subscription {
             Some(Pusher {
                 pod: hello.pod.clone(),
                 version: Some(hello.version.clone()),
-                places: pusher.streams.iter().filter_map(Position::new).collect(),
+                positions: pusher.streams.iter().filter_map(Position::new).collect(),
             })
         });
         let pushers: Vec<_> = pushers.collect();
@@ -134,30 +129,32 @@ impl Subscription {
             json!({
                 "pod": pusher.pod,
                 "version": pusher.version,
-                "streams": pusher.places.iter().map(Position::to_json).collect::<Vec<_>>(),
+                "streams": pusher.positions.iter().map(Position::to_json).collect::<Vec<_>>(),
             })
         });
         let pushers: Vec<_> = pushers.collect();
         json!({ "name": self.name, "pushers": pushers, "message": self.message })
     }
 
-    /// Cells of the table, each row with its message. That of the subscription has a row of its own.
+    /// Returns the table rows with their messages. The subscription's message gets its own row.
     fn rows(&self) -> Vec<(Vec<String>, String)> {
         let row = |pod: &str, stream: &str, rest: [String; 4]| -> Vec<String> {
             let texts = [self.name.as_str(), pod, stream].map(ToOwned::to_owned);
             texts.into_iter().chain(rest).collect()
         };
-        let nothing = || ["-"; 4].map(ToOwned::to_owned);
+        let dashes = || ["-"; 4].map(ToOwned::to_owned);
         let mut rows = Vec::new();
         if self.pushers.is_empty() || !self.message.is_empty() {
-            rows.push((row("-", "-", nothing()), self.message.clone()));
+            rows.push((row("-", "-", dashes()), self.message.clone()));
         }
-        for Pusher { pod, places, .. } in &self.pushers {
-            if places.is_empty() {
-                rows.push((row(pod, "-", nothing()), "has no stream yet".to_owned()));
+        for Pusher { pod, positions, .. } in &self.pushers {
+            if positions.is_empty() {
+                rows.push((row(pod, "no streams yet", dashes()), "has no stream yet".to_owned()));
             }
-            let of_place = |place: &Position| row(pod, &place.stream, place.cells());
-            rows.extend(places.iter().map(|place| (of_place(place), place.remark())));
+            let position_row = |position: &Position| row(pod, &position.stream, position.cells());
+            rows.extend(
+                positions.iter().map(|position| (position_row(position), position.details())),
+            );
         }
         rows
     }
@@ -180,21 +177,22 @@ impl Position {
         })
     }
 
-    /// What follows the cells of its row.
-    fn remark(&self) -> String {
+    /// Returns the text that is printed after the last column.
+    fn details(&self) -> String {
         let message = &self.message;
         match &self.retry {
             None => message.clone(),
             Some(Retry { seconds, push_records: 0 }) => format!("for {seconds} s: {message}"),
             Some(Retry { seconds, push_records }) => {
-                let records = counted(*push_records, "record");
-                format!("for {seconds} s, now with {records}; last error: {message}")
+                let records = pluralize(*push_records, "record");
+                format!("for {seconds} s, pushing {records}; last error: {message}")
             }
         }
     }
 
-    /// Records that the application does not have yet. Nobody can say if it is ahead: it has records of
-    /// another stream of this name.
+    /// Returns the number of records that the application has not accepted. The lag is unknown if
+    /// the application is ahead, which means that its position is in an earlier stream of this
+    /// name.
     fn lag(&self) -> Option<u64> {
         self.next?.checked_sub(self.accepted?)
     }
@@ -223,10 +221,10 @@ impl Position {
 fn to_text(subscriptions: &[Subscription]) -> Vec<String> {
     let heading = ["SUBSCRIPTION", "PUSHER", "STREAM", "STATE", "ACCEPTED", "NEXT", "LAG"];
     let rows = subscriptions.iter().flat_map(Subscription::rows);
-    let (cells, remarks): (Vec<_>, Vec<_>) = rows.unzip();
-    let remarks = std::iter::once(String::new()).chain(remarks);
-    let lines = table(4, &heading, &cells).into_iter().zip(remarks);
-    lines.map(|(line, remark)| format!("{line}  {remark}").trim_end().to_owned()).collect()
+    let (cells, details_column): (Vec<_>, Vec<_>) = rows.unzip();
+    let details_column = std::iter::once(String::new()).chain(details_column);
+    let lines = table(4, &heading, &cells).into_iter().zip(details_column);
+    lines.map(|(line, details)| format!("{line}  {details}").trim_end().to_owned()).collect()
 }
 
 #[cfg(not(feature = "kubernetes"))]
@@ -236,7 +234,7 @@ impl crate::cluster::Cluster {
     }
 }
 
-/// Subscriptions of a namespace, as the operator knows them.
+/// Reads subscriptions from the status of Subscription objects.
 #[cfg(feature = "kubernetes")]
 mod objects {
     use std::collections::BTreeMap;
@@ -248,24 +246,20 @@ mod objects {
 
     use super::{Position, Pusher, Subscription};
     use crate::cluster::streams::reason;
-    use crate::cluster::{Cluster, Right, explain};
-    use crate::output::remark;
+    use crate::cluster::{Cluster, Role, explain};
+    use crate::output::print_notice;
 
     impl Cluster {
-        /// The subscriptions of the namespace.
-        ///
-        /// # Errors
-        ///
-        /// The cluster has no Pyramid, or the caller may not see them.
-        pub(crate) async fn list_subscriptions(&self) -> anyhow::Result<Vec<Subscription>> {
+        /// Returns the subscriptions of the namespace.
+        pub(super) async fn list_subscriptions(&self) -> anyhow::Result<Vec<Subscription>> {
             let namespace = &self.namespace;
             let api = Api::<pyramid_crds::Subscription>::namespaced(self.client.clone(), namespace);
             let found = match api.list(&ListParams::default()).await {
                 Ok(found) => found.items,
-                Err(error) => return Err(explain(self, &error, &Right::VIEW, namespace).await),
+                Err(error) => return Err(explain(self, &error, &Role::VIEW, namespace).await),
             };
             if found.is_empty() {
-                remark(&format!("namespace {namespace} has no subscriptions"));
+                print_notice(&format!("no subscriptions found in namespace {namespace}"));
             }
             Ok(found.iter().map(Subscription::from).collect())
         }
@@ -293,24 +287,25 @@ mod objects {
             Self {
                 name: object.metadata.name.clone().unwrap_or_default(),
                 pushers: pushers
-                    .map(|(pod, places)| Pusher { pod, version: None, places })
+                    .map(|(pod, positions)| Pusher { pod, version: None, positions })
                     .collect(),
                 message,
             }
         }
     }
 
-    /// What is wrong with the whole subscription. The message of a single stream is shown with the stream.
+    /// Returns the problem of the subscription as a whole, unless a stream's row already shows it.
     fn message(status: &SubscriptionStatus) -> String {
         let ready = find(&status.conditions, types::READY);
         let delivering = find(&status.conditions, types::DELIVERING);
-        let mut of_streams = status.streams.iter().filter_map(|stream| stream.message.as_deref());
+        let mut stream_messages =
+            status.streams.iter().filter_map(|stream| stream.message.as_deref());
         match [ready, delivering].into_iter().flatten().find(|one| one.status == "False") {
-            Some(wrong) if of_streams.any(|message| wrong.message.ends_with(message)) => {
+            Some(failing) if stream_messages.any(|message| failing.message.ends_with(message)) => {
                 String::new()
             }
-            Some(wrong) => reason(wrong),
-            None if ready.is_none() => "no operator has looked at it".to_owned(),
+            Some(failing) => reason(failing),
+            None if ready.is_none() => "not yet reconciled by the operator".to_owned(),
             None => String::new(),
         }
     }
@@ -345,28 +340,28 @@ mod objects {
         }
 
         #[test]
-        fn each_stream_and_subscription_is_shown_with_what_is_wrong_with_it() {
-            let place = |name: &str,
-                         accepted: u64,
-                         lag: u64,
-                         state: &str,
-                         message: Option<&str>| {
+        fn problems_are_shown_per_stream_and_subscription() {
+            let position = |name: &str,
+                            accepted: u64,
+                            lag: u64,
+                            state: &str,
+                            message: Option<&str>| {
                 json!({
                     "name": name, "namespace": "shop", "acceptedOffset": accepted, "lagRecords": lag,
                     "activePod": "a-0", "state": state, "message": message,
                 })
             };
-            let well = place("orders", 7, 3, "PUSHING", None);
+            let healthy = position("orders", 7, 3, "PUSHING", None);
             let error = "record at offset 2: no such item";
-            let retrying = place("x", 2, 1, "RETRYING", Some(error));
-            let of_x = format!("Stream shop/x in pod a-0: {error}");
+            let retrying = position("x", 2, 1, "RETRYING", Some(error));
+            let x_message = format!("Stream shop/x in pod a-0: {error}");
             let ready = ("Ready", "True", "Ready", "");
-            let unreachable = ("Delivering", "False", "ConsumerUnreachable", of_x.as_str());
+            let unreachable = ("Delivering", "False", "ConsumerUnreachable", x_message.as_str());
             let not_found = ("Ready", "False", "StreamNotFound", "not there: shop/y");
             let no_pod = ("Delivering", "False", "NoConsumers", "no pod");
             let subscriptions = [
-                object("a", &json!([well, retrying]), &[ready, unreachable]),
-                object("b", &json!([well]), &[not_found]),
+                object("a", &json!([healthy, retrying]), &[ready, unreachable]),
+                object("b", &json!([healthy]), &[not_found]),
                 object("c", &json!([]), &[ready, no_pod]),
                 object("d", &json!([]), &[]),
             ];
@@ -379,7 +374,7 @@ mod objects {
                  shop/y",
                 "b             a-0     shop/orders  PUSHING          7    10    3",
                 "c             -       -            -                -     -    -  NoConsumers: no pod",
-                "d             -       -            -                -     -    -  no operator has looked at it",
+                "d             -       -            -                -     -    -  not yet reconciled by the operator",
             ];
             assert_eq!(to_text(&subscriptions), expected);
         }
@@ -421,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_whose_records_are_not_accepted_is_shown_with_the_push() {
+    fn retrying_stream_shows_duration_and_push_size() {
         let error = "record at offset 7: no such item";
         let mut stream = stream("orders", Some(7), Some(10), (pb::PushState::Retrying, error));
         let report = stream.report.as_mut().unwrap();
@@ -429,22 +424,25 @@ mod tests {
         let attached = [pusher("a", "a-0", vec![stream])];
         let subscription = Subscription::new("a".to_owned(), &attached);
         let json = subscription.to_json();
-        let place = &json["pushers"][0]["streams"][0];
-        assert_eq!((&place["retrying_seconds"], &place["push_records"]), (&json!(61), &json!(1)));
+        let position = &json["pushers"][0]["streams"][0];
+        assert_eq!(
+            (&position["retrying_seconds"], &position["push_records"]),
+            (&json!(61), &json!(1))
+        );
         let expected = "a             a-0     orders  RETRYING         7    10    3  \
-                        for 61 s, now with 1 record; last error: record at offset 7: no such item";
+                        for 61 s, pushing 1 record; last error: record at offset 7: no such item";
         assert_eq!(to_text(&[subscription])[1], expected);
     }
 
     #[test]
-    fn each_stream_of_each_pusher_is_shown_with_what_is_behind_it() {
+    fn table_has_a_row_per_pusher_and_stream() {
         let attached = [
             pusher(
                 "a",
                 "a-0",
                 vec![
                     stream("orders", Some(7), Some(10), (pb::PushState::Pushing, "")),
-                    stream("x", None, None, (pb::PushState::Retrying, "it does not answer")),
+                    stream("x", None, None, (pb::PushState::Retrying, "connection refused")),
                 ],
             ),
             pusher("b", "b-0", vec![]),
@@ -454,8 +452,8 @@ mod tests {
         let expected = [
             "SUBSCRIPTION  PUSHER  STREAM  STATE     ACCEPTED  NEXT  LAG",
             "a             a-0     orders  PUSHING          7    10    3",
-            "a             a-0     x       RETRYING         -     -    -  for 0 s: it does not answer",
-            "b             b-0     -       -                -     -    -  has no stream yet",
+            "a             a-0     x       RETRYING         -     -    -  for 0 s: connection refused",
+            "b             b-0     -       -                -     -    -  no streams yet",
             "c             -       -       -                -     -    -  no pusher is attached",
         ];
         assert_eq!(to_text(&subscriptions), expected);

@@ -1,13 +1,7 @@
-//! `pyramid verify`: is everything in the object store what was stored?
+//! `pyramid verify`: checks the integrity of the object store.
 //!
-//! Needs the objects and the key file, no Writer: a backup can be verified on any machine. With a
-//! Writer it is also compared with what the Writer refers to.
-//!
-//! What a Writer refers to: of each stream the chunks, by the SHA-256 of their heads.
-//!
-//! A Writer tells it as the locations of a read. They hold keys of chunks, which are dropped here.
-//!
-//! A report for people and for programs.
+//! Verification needs only the objects and the key file, so a backup can be checked on any machine.
+//! If a Writer is available, the objects are also compared with the chunks that it references.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -33,47 +27,47 @@ use tokio::time::{sleep, timeout};
 
 use crate::connection;
 use crate::dev_dir::{self, store};
-use crate::output::{Format, Output, Progress, bytes, counted, remark, table, unless_closed};
+use crate::output::{Output, Progress, bytes, ignore_closed, pluralize, print_notice, table};
 use crate::signals::{Interrupt, Interrupted};
 
-/// Something is damaged or missing.
-const FOUND: u8 = 1;
-/// The object store could not be read, so nothing is known about a part of it (`EX_IOERR`).
+/// The exit code for damaged or missing objects, and for other failures.
+const FAILED: u8 = 1;
+/// The exit code for an object store that could not be read completely (`EX_IOERR`).
 const UNREADABLE: u8 = 74;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid verify                               all that the `pyramid dev` of ./.pyramid has stored;
-                                               it may run or be stopped
+  pyramid verify                               # Verify ./.pyramid, running or stopped
   pyramid verify --stream orders --output json
   pyramid verify --object-store file:backup/objects --kek-file kek
   pyramid verify --object-store s3://records --object-prefix eu --s3-region eu-central-1 \\
                  --kek-file kek --writer writer.example:7400 --tls tls
 
-Every object is read from its first byte to its last, decrypted and followed from chunk to chunk.
-Objects alone do not show whether the last chunks of a stream are gone; a Writer does.
+Every object is read in full and decrypted, and each chunk is checked against its predecessor. Missing
+chunks at the end of a stream can only be detected by comparing with a Writer.
 
-Exit codes: 0 all is as it was stored; 1 something is damaged, missing or not known, or the command
-failed; 2 the command line is wrong; 74 the object store could not be read.")]
+Exit codes: 0 no problems; 1 damaged, missing or unknown objects, or another failure; 2 invalid
+usage; 74 the object store could not be read.")]
 pub(crate) struct Args {
-    /// Where the objects are: `s3://BUCKET` or `file:DIR`. Default: in the data directory.
+    /// Object store to verify: `s3://BUCKET` or `file:DIR`. Default: the objects in the data
+    /// directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
     #[command(flatten)]
     objects: ObjectArgs,
 
-    /// The key file of the Writer. Default: that of the data directory, whose `pyramid dev` is then
-    /// asked, too, if it runs.
+    /// Key file of the Writer. Default: the key file in the data directory; in that case a running
+    /// `pyramid dev` is also queried.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
-    /// Which cluster, as 32 hexadecimal digits. Default: the one whose objects are there.
+    /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
 
-    /// Only this stream. May be given several times. Default: all, and whatever else lies there.
+    /// Verify only this stream. Can be repeated. Default: all objects.
     #[arg(long = "stream", value_name = "NAME")]
     streams: Vec<String>,
 
@@ -81,52 +75,44 @@ pub(crate) struct Args {
     connection: connection::Args,
 }
 
-/// The object store does not answer. Says nothing about what it holds.
+/// The object store is unavailable. This implies nothing about the integrity of its contents.
 #[derive(Debug, thiserror::Error)]
-#[error("the object store could not be read; nothing is known about what it holds")]
+#[error("the object store could not be read, so its contents were not checked")]
 pub(crate) struct Unreadable;
 
-/// The exit code of a command that failed.
+/// Returns the exit code for a failed command.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
-    if error.is::<Unreadable>() { UNREADABLE } else { FOUND }
+    if error.is::<Unreadable>() { UNREADABLE } else { FAILED }
 }
 
-/// What is verified.
-struct Subject {
+/// The objects to verify and their keys.
+struct VerifyTarget {
     settings: StoreSettings,
-    /// In front of all keys.
+    /// The prefix of all object keys.
     prefix: String,
     keks: Keks,
-    /// To be compared with, if there is a Writer.
+    /// The Writer to compare with, if any.
     writer: Option<connection::Args>,
 }
 
-/// Verifies, and says what was found. Returns the exit code.
-///
-/// # Errors
-///
-/// There is nothing to verify, or it cannot be read.
+/// Verifies the objects, prints the report and returns the exit code.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let Args { object_store, objects, kek_file, cluster, streams, connection } = args;
-    let subject = subject(object_store, objects, kek_file, connection)?;
-    let (store, names) = open(&subject.settings, &subject.prefix, cluster).await?;
+    let source = verify_target(object_store, objects, kek_file, connection)?;
+    let (store, names) = open(&source.settings, &source.prefix, cluster).await?;
     let cluster = names.cluster_id();
-    // First what the Writer refers to: all of it is stored already.
-    let writer = match subject.writer {
-        Some(connection) => Some(view(connection, cluster, &streams).await?),
+    // Query the Writer first, so that every chunk it references has already been uploaded.
+    let writer = match source.writer {
+        Some(connection) => Some(writer_view(connection, cluster, &streams).await?),
         None => None,
     };
-    let known = writer.as_ref().map(|writer| writer.streams.keys().copied().collect());
-    let report = verify_all(store, &names, &subject.keks, streams, writer).await?;
-    unless_closed(print_report(&report, known.as_ref(), output))?;
-    Ok(code(&report))
+    let listed = writer.as_ref().map(|writer| writer.streams.keys().copied().collect());
+    let report = verify_all(store, &names, &source.keks, streams, writer).await?;
+    ignore_closed(print_report(&report, listed.as_ref(), output))?;
+    Ok(report_exit_code(&report))
 }
 
-/// The objects of one cluster, to be read. Without `cluster` there must be only one.
-///
-/// # Errors
-///
-/// There are none, or it is not known whose are meant.
+/// Opens a cluster's objects for reading. Without `cluster`, the store must contain exactly one.
 pub(crate) async fn open(
     settings: &StoreSettings,
     prefix: &str,
@@ -135,7 +121,7 @@ pub(crate) async fn open(
     if let StoreSettings::Directory(directory) = settings
         && !directory.is_dir()
     {
-        bail!("there is no directory {}; look at --object-store", directory.display());
+        bail!("directory {} does not exist; check --object-store", directory.display());
     }
     let store = settings.open_to_read().await;
     let store = store.map_err(anyhow::Error::from).context(Unreadable)?;
@@ -147,13 +133,9 @@ pub(crate) async fn open(
     Ok((store, names))
 }
 
-/// Verifies the chunks that a recovery would refer to, and says what was found. Returns the exit code. `now`
-/// tells what the Writer refers to afterwards: a long verification misses what was trimmed while it ran.
-///
-/// # Errors
-///
-/// They cannot be read.
-pub(crate) async fn of_recovery(
+/// Verifies the chunks that a recovery would use, prints the report and returns the exit code.
+/// `now` yields a fresh view, which is used to ignore chunks that were trimmed during verification.
+pub(crate) async fn verify_recovery(
     store: Arc<dyn ObjectStore>,
     names: &ObjectNames,
     keks: &Keks,
@@ -161,7 +143,7 @@ pub(crate) async fn of_recovery(
     now: impl Future<Output = anyhow::Result<WriterView>>,
     output: &mut Output,
 ) -> anyhow::Result<u8> {
-    let known = expected.streams.keys().copied().collect();
+    let listed = expected.streams.keys().copied().collect();
     let mut report = verify_all(store, names, keks, Vec::new(), Some(expected)).await?;
     if !report.is_clean() {
         let now = now.await?;
@@ -170,11 +152,11 @@ pub(crate) async fn of_recovery(
         let trimmed = u64::try_from(before - report.findings.len())?;
         report.finding_count = report.finding_count.saturating_sub(trimmed);
     }
-    unless_closed(print_report(&report, Some(&known), output))?;
-    Ok(code(&report))
+    ignore_closed(print_report(&report, Some(&listed), output))?;
+    Ok(report_exit_code(&report))
 }
 
-/// Whether a finding is that the objects are gone which nothing refers to any more.
+/// Returns whether the finding is about missing objects that are no longer referenced.
 fn is_trimmed(finding: &Finding, now: &WriterView) -> bool {
     let Finding { kind: Kind::Missing, stream: Some(stream), offsets: Some(offsets), .. } = finding
     else {
@@ -184,41 +166,41 @@ fn is_trimmed(finding: &Finding, now: &WriterView) -> bool {
     expected.is_none_or(|expected| offsets.to.is_some_and(|to| to <= expected.first_offset))
 }
 
-fn code(report: &Report) -> u8 {
+fn report_exit_code(report: &Report) -> u8 {
     let is_unreadable = |kind: &Kind| matches!(kind, Kind::Unreadable { .. });
     if report.is_clean() {
         0
     } else if report.findings.iter().all(|finding| is_unreadable(&finding.kind)) {
         UNREADABLE
     } else {
-        FOUND
+        FAILED
     }
 }
 
-fn subject(
+fn verify_target(
     object_store: Option<String>,
     objects: ObjectArgs,
     kek_file: Option<PathBuf>,
     connection: connection::Args,
-) -> anyhow::Result<Subject> {
+) -> anyhow::Result<VerifyTarget> {
     let data_dir = connection.data_dir().to_owned();
     let url = match object_store {
         Some(url) => url,
-        None => format!("file:{}", objects_of(&data_dir)?.display()),
+        None => format!("file:{}", objects_dir(&data_dir)?.display()),
     };
     let (settings, prefix) = objects.into_settings(&url)?;
-    // With a key file of its own it is a copy, and no business of a Writer that nobody has named.
-    let is_asked =
-        connection.names_a_writer() || (kek_file.is_none() && dev_dir::is_used(&data_dir)?);
+    // An explicit key file suggests a backup, so query a Writer only if one was specified.
+    let compare_with_writer =
+        connection.has_writer_flag() || (kek_file.is_none() && dev_dir::is_locked(&data_dir)?);
     let keks = Keks::load(&kek_file.unwrap_or_else(|| data_dir.join("kek")))?;
-    Ok(Subject { settings, prefix, keks, writer: is_asked.then_some(connection) })
+    Ok(VerifyTarget { settings, prefix, keks, writer: compare_with_writer.then_some(connection) })
 }
 
-/// The objects of a `pyramid dev`, whether it runs or not.
-pub(crate) fn objects_of(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    if let Some(elsewhere) = store::elsewhere(data_dir)? {
+/// Returns the object directory of a `pyramid dev`, which does not have to be running.
+pub(crate) fn objects_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    if let Some(external_store) = store::external_store(data_dir)? {
         bail!(
-            "{} keeps its chunks in {elsewhere}; give --object-store and the flags of S3 as to \
+            "{} stores its chunks in {external_store}; pass the same --object-store and S3 flags as to \
              `pyramid dev`",
             data_dir.display()
         );
@@ -226,7 +208,7 @@ pub(crate) fn objects_of(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let objects = data_dir.join("objects");
     if !objects.is_dir() {
         bail!(
-            "{} has no objects of a `pyramid dev`; give --data-dir, or --object-store and \
+            "{} contains no `pyramid dev` objects; pass --data-dir, or --object-store and \
              --kek-file",
             data_dir.display()
         );
@@ -241,21 +223,21 @@ async fn only_cluster(
 ) -> anyhow::Result<ClusterId> {
     let found = verify::clusters(store, prefix).await.map_err(explain)?;
     let with_file = || found.iter().filter(|cluster| cluster.has_cluster_file);
-    let place = if prefix.is_empty() {
+    let location = if prefix.is_empty() {
         settings.to_string()
     } else {
-        format!("{settings} below {prefix}/")
+        format!("{settings} under {prefix}/")
     };
     match (with_file().count(), &found[..]) {
-        (1, _) => with_file().map(|cluster| cluster.id).next().context("one is there"),
-        (0, [lost]) => Ok(lost.id),
+        (1, _) => with_file().map(|cluster| cluster.id).next().context("no cluster found"),
+        (0, [orphan]) => Ok(orphan.id),
         (_, []) => Err(anyhow!(
-            "{place} has no objects of Pyramid; look at --object-store and --object-prefix"
+            "{location} contains no Pyramid objects; check --object-store and --object-prefix"
         )),
         (_, several) => {
             let ids: Vec<_> = several.iter().map(|cluster| cluster.id.to_string()).collect();
             Err(anyhow!(
-                "{place} has objects of several clusters; give --cluster with one of {}",
+                "{location} contains several clusters; pass --cluster with one of {}",
                 ids.join(", ")
             ))
         }
@@ -275,25 +257,25 @@ async fn verify_all(
         let (store, prefix) = (Arc::clone(&store), names.root_prefix());
         let progress = progress.clone();
         total.spawn(async move {
-            // Without it nobody is told how long it takes, and that is all.
+            // A failure only means that the progress bar has no total.
             if let Ok(total) = stored_bytes(&*store, &prefix).await {
                 progress.bytes_total(total);
             }
         });
     }
     let options = Options { streams, writer, ..Options::default() };
-    let mut tell = |done: verify::Progress| progress.set(done.bytes);
+    let mut on_progress = |done: verify::Progress| progress.set(done.bytes);
     let interrupt = Interrupt::listen()?;
     tokio::select! {
         biased;
-        () = interrupt.asked() => Err(Interrupted.into()),
-        verified = verify::verify(store, names, keks, &options, &mut tell) => {
+        () = interrupt.requested() => Err(Interrupted.into()),
+        verified = verify::verify(store, names, keks, &options, &mut on_progress) => {
             verified.map_err(explain)
         }
     }
 }
 
-/// The length of all objects together.
+/// Returns the total size of all objects under the prefix.
 async fn stored_bytes(
     store: &dyn ObjectStore,
     prefix: &str,
@@ -319,22 +301,24 @@ fn explain(error: verify::Error) -> anyhow::Error {
     }
 }
 
-/// Streams of one page.
+/// The number of streams per page of a listing.
 const PAGE_LEN: u32 = 1000;
-/// Reads of one stream that may end without a chunk before the Writer is given up.
-const TRIES_MAX: u32 = 5;
-/// At least this long between two of them.
-const WAIT_MIN: Duration = Duration::from_millis(200);
-/// How long the next item of a read may take.
+/// The number of consecutive reads without progress after which a stream fails.
+const ATTEMPTS_MAX: u32 = 5;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+/// The timeout for each item of a read.
 const ITEM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks for all streams, or those of these names.
-async fn view(
+/// Queries the Writer for the chunks of the named streams, or of all streams if `names` is empty.
+///
+/// The Writer returns them as the locations of a read. Only the SHA-256 of each chunk's head is
+/// kept, and the chunk keys are discarded.
+async fn writer_view(
     connection: connection::Args,
     cluster_id: ClusterId,
     names: &[String],
 ) -> anyhow::Result<WriterView> {
-    let client = connection.client().await?;
+    let client = connection.target()?.client().await?;
     let mut streams = BTreeMap::new();
     let mut after = String::new();
     loop {
@@ -345,7 +329,7 @@ async fn view(
                 continue;
             }
             let Some(stream_id) = StreamId::new(info.stream_id) else { continue };
-            if let Some(expected) = expected(&client, info, cluster_id).await? {
+            if let Some(expected) = expected_chunks(&client, info, cluster_id).await? {
                 streams.insert(stream_id, expected);
             }
         }
@@ -356,8 +340,9 @@ async fn view(
     }
 }
 
-/// `None`: the stream was deleted meanwhile, or may not be read; it is verified by itself.
-async fn expected(
+/// Returns the chunks of a stream, or `None` if it was deleted or the caller may not read it. Such
+/// a stream is verified without the Writer.
+async fn expected_chunks(
     client: &Client,
     info: &pb::StreamInfo,
     cluster_id: ClusterId,
@@ -371,11 +356,11 @@ async fn expected(
             break;
         }
         let before = heads.len();
-        let Err(refusal) = read(client, info, from, cluster_id, &mut heads).await? else {
-            // It has ended, after as many locations as it gives at once.
+        let Err(refusal) = read_locations(client, info, from, cluster_id, &mut heads).await? else {
+            // The read ended, because the Writer limits the number of locations per read.
             failures = if heads.len() == before { failures + 1 } else { 0 };
-            if failures == TRIES_MAX {
-                bail!("the Writer does not tell where the chunks of {} are", info.name);
+            if failures == ATTEMPTS_MAX {
+                bail!("the Writer returned no chunk locations for {}", info.name);
             }
             continue;
         };
@@ -386,18 +371,18 @@ async fn expected(
             }
             (Reason::NotFound | Reason::StreamRecreated, _) => return Ok(None),
             (Reason::Denied, _) => {
-                remark(&format!(
-                    "{} is verified without the Writer, which does not let this identity read it",
+                print_notice(&format!(
+                    "verifying {} without the Writer, because this identity may not read it",
                     info.name
                 ));
                 return Ok(None);
             }
-            _ if refusal.retry && failures < TRIES_MAX => {
+            _ if refusal.retry && failures < ATTEMPTS_MAX => {
                 failures += 1;
                 let wait = Duration::from_millis(refusal.retry_after_ms.into());
-                sleep(wait.max(WAIT_MIN)).await;
+                sleep(wait.max(RETRY_DELAY_MIN)).await;
             }
-            _ => bail!("ask the Writer for the chunks of {}: {}", info.name, refusal.message),
+            _ => bail!("query the Writer for the chunks of {}: {}", info.name, refusal.message),
         }
     }
     Ok(Some(Expected {
@@ -408,8 +393,8 @@ async fn expected(
     }))
 }
 
-/// One read from `from` on: takes the locations it gives. The inner error is the Writer's refusal.
-async fn read(
+/// Performs one read from `from` and collects its locations. The inner error is a refusal.
+async fn read_locations(
     client: &Client,
     info: &pb::StreamInfo,
     from: u64,
@@ -424,23 +409,23 @@ async fn read(
         ..pb::ReadRequest::default()
     };
     let writer = client.writer();
-    let refused = |refusal: Refusal| {
+    let fail = |refusal: Refusal| {
         writer.failed(&refusal);
         Ok(Err(refusal))
     };
-    let late = || Refusal::unknown(Reason::Unavailable, "no answer in time");
+    let timed_out = || Refusal::unknown(Reason::Unavailable, "timed out");
     let mut calls = writer.calls();
     let mut items = match timeout(ITEM_TIMEOUT, calls.read(request)).await {
         Ok(Ok(response)) => response.into_inner(),
-        Ok(Err(status)) => return refused(Refusal::from_status(&status)),
-        Err(_elapsed) => return refused(late()),
+        Ok(Err(status)) => return fail(Refusal::from_status(&status)),
+        Err(_elapsed) => return fail(timed_out()),
     };
     loop {
         let item = match timeout(ITEM_TIMEOUT, items.message()).await {
             Ok(Ok(Some(response))) => response.item,
             Ok(Ok(None)) => return Ok(Ok(())),
-            Ok(Err(status)) => return refused(Refusal::from_status(&status)),
-            Err(_elapsed) => return refused(late()),
+            Ok(Err(status)) => return fail(Refusal::from_status(&status)),
+            Err(_elapsed) => return fail(timed_out()),
         };
         match item {
             Some(Item::Chunk(location)) => {
@@ -448,8 +433,8 @@ async fn read(
                 if !follows(heads.last(), from, &head) {
                     let expected = heads.last().map_or(from, |last| last.next_offset.get());
                     bail!(
-                        "the Writer tells of {} a chunk from {} to {} where {expected} comes next; \
-                         that is a fault of the Writer",
+                        "the Writer returned a chunk of {} from {} to {}, but offset {expected} \
+                         was expected; this is a bug in the Writer",
                         info.name,
                         head.base_offset.get(),
                         head.next_offset.get()
@@ -458,8 +443,8 @@ async fn read(
                 heads.push(head);
             }
             Some(Item::Start(_)) => {}
-            Some(Item::Refused(refusal)) => return refused(refusal),
-            // What is not in a chunk is not in the object store.
+            Some(Item::Refused(refusal)) => return fail(refusal),
+            // The remaining records are not in the object store yet.
             Some(Item::Moved(_) | Item::Batches(_) | Item::CaughtUp(_)) | None => {
                 return Ok(Ok(()));
             }
@@ -467,12 +452,13 @@ async fn read(
     }
 }
 
-/// Whether a chunk comes next. One that does not would be asked for without end.
+/// Returns whether `head` continues the sequence. Without this check, a bad chunk would be
+/// requested forever.
 fn follows(last: Option<&Head>, from: u64, head: &Head) -> bool {
     let (base, next) = (head.base_offset.get(), head.next_offset.get());
     match last {
         Some(last) => base == last.next_offset.get() && base < next,
-        // The stream was trimmed in the middle of it.
+        // A trim may have left the first offset in the middle of the chunk.
         None => base <= from && from < next,
     }
 }
@@ -484,15 +470,16 @@ fn head(
 ) -> anyhow::Result<Head> {
     let found = ClusterId::from_slice(&location.cluster_id);
     if found != Some(cluster_id) {
-        let found = found.map_or_else(|| "another one".to_owned(), |found| found.to_string());
+        let found = found.map_or_else(|| "unknown".to_owned(), |found| found.to_string());
         bail!(
-            "the Writer is that of the cluster {found}, and the objects are those of {cluster_id}; \
-             look at --writer and --cluster"
+            "the Writer belongs to cluster {found}, but the objects belong to {cluster_id}; check \
+             --writer and --cluster"
         );
     }
     let head_sha256 = location.head_sha256.as_ref().try_into();
-    let head_sha256 = head_sha256
-        .map_err(|_length| anyhow!("the Writer names a chunk of {} without its hash", info.name))?;
+    let head_sha256 = head_sha256.map_err(|_length| {
+        anyhow!("the Writer returned a chunk of {} without a hash", info.name)
+    })?;
     Ok(Head {
         base_offset: Offset::new(location.base_offset),
         next_offset: Offset::new(location.next_offset),
@@ -500,37 +487,29 @@ fn head(
     })
 }
 
-/// Behind the name of a stream that the Writer does not list.
+/// The suffix for streams that the Writer does not list.
 const NOT_LISTED: &str = " (not listed)";
 
-/// Findings, and notes, that text shows. JSON has all.
+/// The maximum number of findings, and of notes, in text output. JSON output has no such limit.
 const SHOWN_MAX: usize = 100;
 
-/// Prints it. `known` are the streams of the Writer that it was compared with.
+/// Prints the report. `listed` holds the Writer's streams, if a Writer was queried.
 fn print_report(
     report: &Report,
-    known: Option<&BTreeSet<StreamId>>,
+    listed: Option<&BTreeSet<StreamId>>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    match output.format() {
-        Format::Json => output.json(&to_json(report, known))?,
-        Format::Text => {
-            for line in to_text(report, known) {
-                output.line(line)?;
-            }
-        }
-    }
-    output.flush()
+    output.print_all(to_text(report, listed), [to_json(report, listed)])
 }
 
-fn to_text(report: &Report, known: Option<&BTreeSet<StreamId>>) -> Vec<String> {
+fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> {
     let rows: Vec<Vec<String>> = report
         .streams
         .iter()
         .map(|stream| {
             let name = stream.name.clone();
             let mut name = name.unwrap_or_else(|| format!("id {}", stream.stream_id));
-            if known.is_some_and(|known| !known.contains(&stream.stream_id)) {
+            if listed.is_some_and(|listed| !listed.contains(&stream.stream_id)) {
                 name.push_str(NOT_LISTED);
             }
             vec![
@@ -544,54 +523,59 @@ fn to_text(report: &Report, known: Option<&BTreeSet<StreamId>>) -> Vec<String> {
             ]
         })
         .collect();
-    let heading = ["STREAM", "FIRST", "NEXT", "CHUNKS", "RECORDS", "STORED", "UNPACKED"];
+    let heading = ["STREAM", "FIRST", "NEXT", "CHUNKS", "RECORDS", "STORED", "UNCOMPRESSED"];
     let mut lines = table(1, &heading, &rows);
     if rows.iter().flatten().any(|cell| cell.ends_with(NOT_LISTED)) {
         lines.push(
-            "not listed: the Writer has removed the stream, and its objects go soon; or this identity \
-             may not use it"
+            "not listed: the stream was removed and its objects will be deleted soon, or this \
+             identity has no access to it"
                 .to_owned(),
         );
     }
     lines.push(String::new());
     for finding in report.findings.iter().take(SHOWN_MAX) {
-        lines.push(format!("{}: {}", finding.kind.word(), concerns(finding)));
+        lines.push(format!("{}: {}", finding.kind.word(), describe_finding(finding)));
         lines.push(format!("  {}", advice(&finding.kind)));
     }
-    lines.extend(more(report.finding_count, "finding"));
+    lines.extend(overflow_line(report.finding_count, "finding"));
     for note in report.notes.iter().take(SHOWN_MAX) {
         lines.push(format!("note: {}", note_text(note)));
     }
-    lines.extend(more(report.note_count, "note"));
+    lines.extend(overflow_line(report.note_count, "note"));
     if report.finding_count + report.note_count > 0 {
         lines.push(String::new());
     }
-    let objects = counted(report.objects, "object");
-    lines.push(format!("{objects}, {}, of the cluster {}", bytes(report.bytes), report.cluster_id));
-    lines.push(match (report.is_clean(), known.is_some()) {
+    let objects = pluralize(report.objects, "object");
+    lines.push(format!("{objects}, {}, in cluster {}", bytes(report.bytes), report.cluster_id));
+    lines.push(match (report.is_clean(), listed.is_some()) {
         (true, true) => {
-            "clean: every byte is what the Writer stored, and all that it refers to is there"
+            "clean: all objects are intact, and every chunk that the Writer references exists"
                 .to_owned()
         }
-        (true, false) => "clean: every byte is what a Writer stored; without one it is not known \
-                          whether the ends of streams are there"
-            .to_owned(),
-        (false, _) => format!("not clean: {}", counted(report.finding_count, "finding")),
+        (true, false) => {
+            "clean: all objects are intact; missing chunks at the end of a stream cannot be \
+             detected without a Writer"
+                .to_owned()
+        }
+        (false, _) => format!("not clean: {}", pluralize(report.finding_count, "finding")),
     });
     lines
 }
 
-fn more(count: u64, what: &str) -> Option<String> {
+fn overflow_line(count: u64, noun: &str) -> Option<String> {
     let hidden = count.checked_sub(u64::try_from(SHOWN_MAX).ok()?).filter(|hidden| *hidden > 0)?;
-    Some(format!("and {}; --output json shows them", counted(hidden, &format!("more {what}"))))
+    Some(format!(
+        "and {}; use --output json to see all",
+        pluralize(hidden, &format!("more {noun}"))
+    ))
 }
 
-/// What a finding is about: stream, offsets, object.
-fn concerns(finding: &Finding) -> String {
-    place(finding.stream.as_ref(), finding.offsets, finding.object.as_deref())
+/// Formats the stream, offsets and object of a finding.
+fn describe_finding(finding: &Finding) -> String {
+    describe(finding.stream.as_ref(), finding.offsets, finding.object.as_deref())
 }
 
-fn place(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<&str>) -> String {
+fn describe(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<&str>) -> String {
     let mut parts = Vec::new();
     if let Some(stream) = stream {
         parts.push(match &stream.name {
@@ -600,85 +584,89 @@ fn place(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<&st
         });
     }
     match offsets {
-        Some(Span { from, to: Some(to) }) => parts.push(format!("offsets {from} to below {to}")),
-        Some(Span { from, to: None }) => parts.push(format!("offsets from {from} on")),
+        Some(Span { from, to: Some(to) }) => {
+            parts.push(format!("offsets {from} to {to} (exclusive)"))
+        }
+        Some(Span { from, to: None }) => parts.push(format!("offsets {from} and later")),
         None => {}
     }
     parts.extend(object.map(ToOwned::to_owned));
     parts.join(", ")
 }
 
-/// What it means, and what to do.
+/// Explains a finding and how to fix it.
 fn advice(kind: &Kind) -> String {
-    let restore = "restore it from an older version or a copy of the bucket";
+    let restore = "restore it from an older version or a backup of the bucket";
     match kind {
-        Kind::Damaged => format!("it is not what was stored; {restore}"),
+        Kind::Damaged => format!("the object is corrupted; {restore}"),
         Kind::Misplaced => {
-            format!("it is a whole object, but not the one that this name belongs to; {restore}")
+            format!("the object is intact, but stored under the wrong name; {restore}")
         }
         Kind::Missing => {
-            "no object holds these offsets; restore the objects from an older version \
-                          or a copy of the bucket"
+            "no object contains these offsets; restore the objects from an older version or a \
+             backup of the bucket"
                 .to_owned()
         }
         Kind::BrokenChain => {
-            "it does not follow the chunk before it: one of the two is of another \
-                              history; restore the right one from a copy of the bucket"
+            "the chunk does not continue the previous one, so one of them is from a different \
+             history; restore the correct one from a backup of the bucket"
                 .to_owned()
         }
         Kind::MissingKey => {
-            "the stream's key object k/<stream id>-*.pyk is gone, and nothing opens \
-                             its chunks without it; restore it from a copy of the bucket"
+            "the stream's key object k/<stream id>-*.pyk is missing, so its chunks cannot be \
+             decrypted; restore it from a backup of the bucket"
                 .to_owned()
         }
         Kind::WrongKek { kek_id, is_known: true } => format!(
-            "the key {kek_id:?} of the key file does not open it; give --kek-file with the key \
-             file of this Writer"
+            "key {kek_id:?} in the key file cannot decrypt the object; pass this Writer's key \
+             file with --kek-file"
         ),
-        Kind::WrongKek { kek_id, is_known: false } => format!(
-            "the key file has no key {kek_id:?}; give --kek-file with a key file that has it"
-        ),
+        Kind::WrongKek { kek_id, is_known: false } => {
+            format!("the key file has no key {kek_id:?}; pass one that has it with --kek-file")
+        }
         Kind::MissingClusterFile => {
-            "the cluster's own file is gone, and a Writer stops without it; \
-                                     restore it from a copy of the bucket"
+            "the cluster file is missing, and a Writer cannot run without it; restore it from a \
+             backup of the bucket"
                 .to_owned()
         }
         Kind::Foreign => {
-            "it is not an object of this cluster; find out who puts it there".to_owned()
+            "the object does not belong to this cluster; find out what wrote it".to_owned()
         }
-        Kind::UnknownVersion => "this build does not know its version: verify with the build of \
-                                 the Writer; if that is this one, the object is damaged"
-            .to_owned(),
-        Kind::Unreadable { reason } => format!("it could not be read: {reason}"),
+        Kind::UnknownVersion => {
+            "the object's format version is unknown; verify with the Writer's version of pyramid; \
+             if this is that version, the object is damaged"
+                .to_owned()
+        }
+        Kind::Unreadable { reason } => format!("the object could not be read: {reason}"),
     }
 }
 
 fn note_text(note: &Note) -> String {
     let Note { kind, object, stream, offsets } = note;
-    let place = place(stream.as_ref(), *offsets, object.as_deref());
+    let location = describe(stream.as_ref(), *offsets, object.as_deref());
     match kind {
-        NoteKind::Extra => format!("{place}: good, and not needed"),
+        NoteKind::Extra => format!("{location}: intact, but not needed"),
         NoteKind::BadExtra { problem } => {
             format!(
-                "{place}: {}, and not needed, since another object stands for it",
+                "{location}: {}, but not needed, because another object replaces it",
                 problem.word()
             )
         }
         NoteKind::BeginsLater => {
-            format!("{place}: not there; that is right if they were trimmed")
+            format!("{location}: not present, which is expected if they were trimmed")
         }
         NoteKind::DeletedStream => {
-            format!("{place}: chunks without a key, of a stream that the Writer does not have")
+            format!("{location}: chunks without a key, from a stream that the Writer no longer has")
         }
     }
 }
 
-fn to_json(report: &Report, known: Option<&BTreeSet<StreamId>>) -> Value {
+fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Value {
     let streams = report.streams.iter().map(|stream| {
         json!({
             "name": stream.name,
             "stream_id": stream.stream_id.get(),
-            "listed": known.map(|known| known.contains(&stream.stream_id)),
+            "listed": listed.map(|listed| listed.contains(&stream.stream_id)),
             "first_offset": stream.first_offset.get(),
             "next_offset": stream.next_offset.get(),
             "chunks": stream.chunks,
@@ -689,13 +677,13 @@ fn to_json(report: &Report, known: Option<&BTreeSet<StreamId>>) -> Value {
     });
     let findings = report.findings.iter().map(|finding| {
         let Finding { kind, object, stream, offsets } = finding;
-        let mut json = concerned(kind.word(), stream.as_ref(), *offsets, object.as_ref());
+        let mut json = finding_json(kind.word(), stream.as_ref(), *offsets, object.as_ref());
         json.insert("advice".to_owned(), advice(kind).into());
         Value::Object(json)
     });
     let notes = report.notes.iter().map(|note| {
         let Note { kind, object, stream, offsets } = note;
-        let mut json = concerned(kind.word(), stream.as_ref(), *offsets, object.as_ref());
+        let mut json = finding_json(kind.word(), stream.as_ref(), *offsets, object.as_ref());
         if let NoteKind::BadExtra { problem } = kind {
             json.insert("problem".to_owned(), problem.word().into());
         }
@@ -705,7 +693,7 @@ fn to_json(report: &Report, known: Option<&BTreeSet<StreamId>>) -> Value {
         "clean": report.is_clean(),
         "cluster_id": report.cluster_id.to_string(),
         "epoch": report.epoch,
-        "compared_with_writer": known.is_some(),
+        "compared_with_writer": listed.is_some(),
         "objects": report.objects,
         "bytes": report.bytes,
         "streams": streams.collect::<Vec<_>>(),
@@ -716,7 +704,7 @@ fn to_json(report: &Report, known: Option<&BTreeSet<StreamId>>) -> Value {
     })
 }
 
-fn concerned(
+fn finding_json(
     kind: &str,
     stream: Option<&StreamLabel>,
     offsets: Option<Span>,
@@ -745,7 +733,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_begins_where_the_last_one_ended_and_is_not_empty() {
+    fn next_chunk_must_be_contiguous_and_non_empty() {
         let last = chunk(3, 7);
         assert!(follows(Some(&last), 3, &chunk(7, 8)));
         for (base, next) in [(7, 7), (7, 6), (6, 8), (8, 9), (3, 7)] {
@@ -754,7 +742,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_chunk_holds_where_the_read_begins() {
+    fn first_chunk_must_contain_the_start_offset() {
         for (base, next) in [(5, 6), (0, 6), (5, 9)] {
             assert!(follows(None, 5, &chunk(base, next)), "{base} to {next}");
         }

@@ -44,7 +44,7 @@ NOT_COMPRESSED = 1
 
 
 class Unreadable(Exception):
-    """The object is damaged or unknown, or the keys are those of another one."""
+    """The object is damaged, has an unknown format, or cannot be decrypted with these keys."""
 
 
 def check(condition, problem):
@@ -64,7 +64,7 @@ def unwrap(wrapping_key, wrapped_key):
     try:
         return keywrap.aes_key_unwrap(wrapping_key, wrapped_key)
     except keywrap.InvalidUnwrap as error:
-        raise Unreadable("the key of this object is wrapped by another key") from error
+        raise Unreadable("the object's key is wrapped with a different key") from error
 
 
 def decrypt(key, iv, ciphertext):
@@ -81,7 +81,7 @@ def open_frames(data, header_len, frame_count, object_key, kind, context):
     table_end = header_len + frame_count * FRAME_ROW.size
     position = table_end + TAG_LEN
     mac = keyed_hash(mac_key, data[:table_end], b"PYRH1")
-    check(hmac.compare_digest(mac, data[table_end:position]), "its head is damaged")
+    check(hmac.compare_digest(mac, data[table_end:position]), "the head is damaged")
 
     content = []
     for number in range(frame_count):
@@ -93,12 +93,12 @@ def open_frames(data, header_len, frame_count, object_key, kind, context):
         described = encoded_row[:-TAG_LEN]
         place = struct.pack("<I", number)
         tag = keyed_hash(mac_key, ciphertext, described, place, context, b"PYRF1")
-        check(hmac.compare_digest(tag, row.tag), f"its frame {number} is damaged")
+        check(hmac.compare_digest(tag, row.tag), f"frame {number} is damaged")
         packed = decrypt(encryption_key, row.iv, ciphertext)
         if not row.flags & NOT_COMPRESSED:
             packed = zstandard.ZstdDecompressor().decompress(packed)
         content.append(packed)
-    check(position == len(data), "it has another length than its head says")
+    check(position == len(data), "the length does not match the head")
     return b"".join(content)
 
 
@@ -114,12 +114,12 @@ def read_keks(path):
 
 def open_key_object(data, keks, cluster_id, stream_id):
     """Returns the key of a stream."""
-    check(len(data) >= SEALED_HEADER.size, "it is cut off")
+    check(len(data) >= SEALED_HEADER.size, "the file is truncated")
     header = SealedHeader._make(SEALED_HEADER.unpack_from(data))
     known = (header.magic, header.version, header.header_len, header.kind)
-    check(known == (b"PYRSEAL1", 1, SEALED_HEADER.size, 1), "it is not a key object of version 1")
+    check(known == (b"PYRSEAL1", 1, SEALED_HEADER.size, 1), "not a version 1 key object")
     ident = struct.pack("<QQ", stream_id, 0)
-    check((header.cluster_id, header.ident) == (cluster_id, ident), "it is that of another stream")
+    check((header.cluster_id, header.ident) == (cluster_id, ident), "the key object of another stream")
     kek_id = header.kek_id.rstrip(b"\0").decode()
     check(kek_id in keks, f"the key file has no key {kek_id!r}")
     object_key = unwrap(keks[kek_id], header.wrapped_key)
@@ -131,8 +131,8 @@ def open_key_object(data, keks, cluster_id, stream_id):
 
 
 def find_stream_key(key_objects, keks, cluster_id, stream_id):
-    """Returns the key in the first key object that opens. All of one stream hold the same key."""
-    problem = "no key object of its stream was found; give one with --key-object"
+    """Returns the key from the first readable key object. They all hold the same stream key."""
+    problem = "no key object found for the stream; pass one with --key-object"
     for path in key_objects:
         try:
             return open_key_object(path.read_bytes(), keks, cluster_id, stream_id)
@@ -142,16 +142,16 @@ def find_stream_key(key_objects, keks, cluster_id, stream_id):
 
 
 def read_chunk(path, keks, key_objects):
-    """Returns offset, time and encoded message of each record."""
+    """Returns the offset, time and encoded message of each record."""
     data = path.read_bytes()
-    check(len(data) >= CHUNK_HEADER.size, "it is cut off")
+    check(len(data) >= CHUNK_HEADER.size, "the file is truncated")
     header = ChunkHeader._make(CHUNK_HEADER.unpack_from(data))
     known = (header.magic, header.version, header.header_len, header.codec, header.cipher)
-    check(known == (b"PYRCHNK1", 1, CHUNK_HEADER.size, 1, 1), "it is not a chunk of version 1")
+    check(known == (b"PYRCHNK1", 1, CHUNK_HEADER.size, 1, 1), "not a version 1 chunk")
     if not key_objects:
         # <cluster id>/c/<hh>/<stream id>/<chunk>.pyc and <cluster id>/k/<stream id>-<r>.pyk
-        folder = (path.resolve().parent / "../../../k").resolve()
-        key_objects = sorted(folder.glob(f"{header.stream_id:016}-*.pyk"))
+        directory = (path.resolve().parent / "../../../k").resolve()
+        key_objects = sorted(directory.glob(f"{header.stream_id:016}-*.pyk"))
     stream_key = find_stream_key(key_objects, keks, header.cluster_id, header.stream_id)
     chunk_key = unwrap(stream_key, header.wrapped_key)
     place = struct.pack("<QQI", header.stream_id, header.base_offset, header.generation)
@@ -168,17 +168,17 @@ def read_chunk(path, keks, key_objects):
         for _, record in fields(encoded):
             records.append((offset, time_ms, record))
             offset += 1
-    check(digest == header.digest_after, "its records are not those of its digest")
+    check(digest == header.digest_after, "the records do not match the digest")
     return records
 
 
 def fields(message):
-    """Yields number and value of each field of a protobuf message."""
+    """Yields the number and value of each field of a protobuf message."""
     position = 0
     while position < len(message):
         tag, position = varint(message, position)
         value, position = varint(message, position)
-        if tag & 7 == 2:  # Length-delimited: that was the length.
+        if tag & 7 == 2:  # Length-delimited: the varint is the length.
             value, position = message[position : position + value], position + value
         yield tag >> 3, value
 
@@ -209,9 +209,9 @@ def text(value):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("chunk", type=Path, help="a file of the object store that ends with .pyc")
+    parser.add_argument("chunk", type=Path, help="path of the chunk file (.pyc)")
     parser.add_argument("--kek-file", type=Path, required=True, help="the key file of the Writer")
-    help_text = "a key object of the stream, which ends with .pyk; default: those beside the chunk"
+    help_text = "key object of the stream (.pyk); default: looked up next to the chunk"
     parser.add_argument("--key-object", type=Path, action="append", help=help_text)
     args = parser.parse_args()
     try:

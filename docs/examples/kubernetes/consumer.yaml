@@ -1,6 +1,6 @@
-# The sample application with a database of its own, which is lost with the Pod and filled again by
-# the next one. `kubectl exec deploy/orders-projector -c orders -- /orders check --database
-# /data/orders.db` says what has come.
+# The sample application. Its database is deleted with the Pod and refilled by the next one.
+# To see what it has received, run:
+#   kubectl exec deploy/orders-projector -c orders -- /orders check --database /data/orders.db
 apiVersion: apps/v1
 kind: Deployment
 metadata:

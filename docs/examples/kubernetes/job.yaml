@@ -1,5 +1,5 @@
-# Appends each line of a file as a record and ends; the pusher of its Pod ends with it. Under the name
-# of a producer a Pod that is repeated writes nothing twice.
+# Appends each line of a file as a record and exits, which also stops the Pod's pusher. Because of
+# --producer, a retried Pod writes no duplicates.
 apiVersion: v1
 kind: ConfigMap
 metadata:

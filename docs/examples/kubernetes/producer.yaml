@@ -1,12 +1,12 @@
-# Appends ten numbered orders a second through the pusher of its Pod, each exactly once: a Pod that
-# takes its place goes on with the next number.
+# Appends ten numbered orders per second through the Pod's pusher, each exactly once. A replacement
+# Pod continues with the next number.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: orders-producer
 spec:
   replicas: 1
-  # Two producers of one name would take turns.
+  # Two producers with the same name would fence each other.
   strategy:
     type: Recreate
   selector:

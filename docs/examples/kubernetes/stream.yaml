@@ -1,5 +1,5 @@
-# A Stream needs nothing but a name: the default Writer keeps it, and every service account of its
-# namespace may append and read.
+# A Stream only needs a name. By default it is stored by the default Writer, and every service
+# account in its namespace can append and read.
 apiVersion: pyramid.dev/v1alpha1
 kind: Stream
 metadata:

@@ -1,5 +1,5 @@
-# Each Pod with the annotation `pyramid.dev/subscriptions: orders-projector` gets every record, from
-# the first one on.
+# Every Pod with the annotation `pyramid.dev/subscriptions: orders-projector` receives all records,
+# starting with the first.
 apiVersion: pyramid.dev/v1alpha1
 kind: Subscription
 metadata:

@@ -1,4 +1,4 @@
-# Code for what a pusher calls and what a producer calls, by the plugins that go.mod names.
+# Generates the Consumer and Writer services with the plugins listed in go.mod.
 version: v2
 inputs:
   - directory: ../../../dataplane/protocol/proto

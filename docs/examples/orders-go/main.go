@@ -1,4 +1,4 @@
-// A SQLite table that follows a stream, each record exactly once and in order.
+// Copies a stream into a SQLite table, each record exactly once and in order.
 package main
 
 import (
@@ -40,25 +40,25 @@ type consumer struct {
 	database *sql.DB
 }
 
-// Push is what a pusher calls: rows and position change in one transaction, or neither does.
-// After an error the pusher tries again. When it stops waiting, ctx ends, the transaction is rolled back,
-// and the next push has fewer records.
+// Push stores the records and the new position in one transaction. The pusher retries after an
+// error. If it times out, ctx is canceled, the transaction is rolled back, and the next push has
+// fewer records.
 func (c *consumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResponse, error) {
 	transaction, err := c.database.BeginTx(ctx, nil)
 	if err != nil {
 		return nil, err
 	}
-	defer transaction.Rollback() // Nothing is left to roll back after the commit.
+	defer transaction.Rollback() // This is a no-op after the commit.
 
 	base, next := push.Base, push.Next
 	var moved sql.Result
 	if base == nil {
-		// "Where are you?" Without a stored position we begin at next.
+		// This is the first push. Start at next unless a position is already stored.
 		moved, err = transaction.ExecContext(ctx,
 			"INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
 			push.Stream, next.StreamId, next.Epoch, next.Offset)
 	} else {
-		// From base to next, unless we are elsewhere.
+		// Advance to next only if the stored position equals base.
 		moved, err = transaction.ExecContext(ctx,
 			`UPDATE positions SET stream_id = ?, epoch = ?, offset = ?
 			 WHERE stream = ? AND (stream_id, epoch, offset) = (?, ?, ?)`,
@@ -75,8 +75,8 @@ func (c *consumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResp
 		if err != nil {
 			return nil, err
 		}
-		answer := &pb.PushResponse_WrongOffset{WrongOffset: &pb.WrongOffset{Stored: stored}}
-		return &pb.PushResponse{Answer: answer}, nil
+		response := &pb.PushResponse_WrongOffset{WrongOffset: &pb.WrongOffset{Stored: stored}}
+		return &pb.PushResponse{Answer: response}, nil
 	}
 
 	// An empty value arrives as nil, which would be stored as NULL.
@@ -95,11 +95,11 @@ func (c *consumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResp
 	if err := transaction.Commit(); err != nil {
 		return nil, err
 	}
-	answer := &pb.PushResponse_Accepted{Accepted: &pb.Accepted{Next: next}}
-	return &pb.PushResponse{Answer: answer}, nil
+	response := &pb.PushResponse_Accepted{Accepted: &pb.Accepted{Next: next}}
+	return &pb.PushResponse{Answer: response}, nil
 }
 
-// position says where we are in this stream: nil if we never were.
+// position returns the stored position in the stream, or nil if there is none.
 func position(ctx context.Context, transaction *sql.Tx, stream string) (*pb.Position, error) {
 	var stored pb.Position
 	err := transaction.QueryRowContext(ctx,
@@ -112,7 +112,7 @@ func position(ctx context.Context, transaction *sql.Tx, stream string) (*pb.Posi
 }
 
 func open(path string) (*sql.DB, error) {
-	// Transactions lock the database when they begin; what is committed outlives a crash of the machine.
+	// Transactions take the write lock up front, and commits survive a power loss.
 	database, err := sql.Open("sqlite", "file:"+path+
 		"?_txlock=immediate&_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(FULL)")
 	if err != nil {
@@ -146,7 +146,7 @@ func run(listen, path string) error {
 	server := grpc.NewServer()
 	pb.RegisterConsumerServer(server, handler)
 
-	// The push on its way is finished first.
+	// Let in-flight pushes finish before exiting.
 	stop, cancel := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer cancel()
 	context.AfterFunc(stop, server.GracefulStop)
@@ -155,8 +155,8 @@ func run(listen, path string) error {
 }
 
 func main() {
-	listen := flag.String("listen", "127.0.0.1:50051", "where the pusher finds us")
-	database := flag.String("database", "orders.db", "a file, or postgresql://...")
+	listen := flag.String("listen", "127.0.0.1:50051", "address on which to accept pushes")
+	database := flag.String("database", "orders.db", "SQLite file or postgresql:// URL")
 	flag.Parse()
 	if err := run(*listen, *database); err != nil {
 		log.Fatal(err)

@@ -39,19 +39,19 @@ func openPostgresql(url string) (*pgxpool.Pool, error) {
 	return database, err
 }
 
-// Push changes rows and position in one transaction, or neither.
+// Push stores the records and the new position in one transaction.
 func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResponse, error) {
 	transaction, err := c.database.Begin(ctx)
 	if err != nil {
 		return nil, err
 	}
-	defer transaction.Rollback(ctx) // It does nothing after the commit.
+	defer transaction.Rollback(ctx) // This is a no-op after the commit.
 
 	base, next := push.Base, push.Next
 	query := `INSERT INTO positions VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
 	values := []any{push.Stream, next.StreamId, next.Epoch, next.Offset}
 	if base != nil {
-		// Compares the stored position with base and locks its row until the end.
+		// Compare the stored position with base, and lock its row until the commit.
 		query = `UPDATE positions SET stream_id = $2, epoch = $3, "offset" = $4
 			WHERE stream = $1 AND stream_id = $5 AND epoch = $6 AND "offset" = $7`
 		values = append(values, base.StreamId, base.Epoch, base.Offset)
@@ -69,8 +69,8 @@ func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*p
 		} else if err != nil {
 			return nil, err
 		}
-		answer := &pb.PushResponse_WrongOffset{WrongOffset: &pb.WrongOffset{Stored: stored}}
-		return &pb.PushResponse{Answer: answer}, nil
+		response := &pb.PushResponse_WrongOffset{WrongOffset: &pb.WrongOffset{Stored: stored}}
+		return &pb.PushResponse{Answer: response}, nil
 	}
 
 	rows := &pgx.Batch{}
@@ -87,6 +87,6 @@ func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*p
 	if err := transaction.Commit(ctx); err != nil {
 		return nil, err
 	}
-	answer := &pb.PushResponse_Accepted{Accepted: &pb.Accepted{Next: next}}
-	return &pb.PushResponse{Answer: answer}, nil
+	response := &pb.PushResponse_Accepted{Accepted: &pb.Accepted{Next: next}}
+	return &pb.PushResponse{Answer: response}, nil
 }

@@ -75,7 +75,7 @@
         <artifactId>maven-compiler-plugin</artifactId>
         <version>3.15.0</version>
       </plugin>
-      <!-- target/orders.jar starts with what lies in target/lib. -->
+      <!-- target/orders.jar loads its dependencies from target/lib. -->
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
         <version>3.5.0</version>

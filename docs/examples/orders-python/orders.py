@@ -1,4 +1,4 @@
-"""A SQLite table that follows a stream, each record exactly once and in order."""
+"""Copies a stream into a SQLite table, each record exactly once and in order."""
 
 import argparse
 import signal
@@ -27,25 +27,25 @@ TABLES = """
 
 
 class Consumer(push_pb2_grpc.ConsumerServicer):
-    """What a pusher calls: rows and position change in one transaction, or neither does."""
+    """Handles pushes by storing the records and the new position in one transaction."""
 
     def __init__(self, database):
         self.database = database
 
     def Push(self, push, context):
-        # Commits at the end, also if the pusher has stopped waiting: its next push finds out.
-        # After an exception it rolls back, and the pusher tries again with fewer records.
+        # The block commits even if the pusher has timed out, and the next push detects that. After
+        # an exception it rolls back, and the pusher retries with fewer records.
         with self.database as database:
             database.execute("BEGIN IMMEDIATE")
             if push.HasField("base"):
-                # From `base` to `next`, unless we are elsewhere.
+                # Advance to `next` only if the stored position equals `base`.
                 moved = database.execute(
                     "UPDATE positions SET stream_id = ?, epoch = ?, offset = ?"
                     " WHERE stream = ? AND (stream_id, epoch, offset) = (?, ?, ?)",
                     (*numbers(push.next), push.stream, *numbers(push.base)),
                 )
             else:
-                # "Where are you?" Without a stored position we begin at `next`.
+                # This is the first push. Start at `next` unless a position is already stored.
                 moved = database.execute(
                     "INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
                     (push.stream, *numbers(push.next)),
@@ -67,7 +67,7 @@ def numbers(position):
 
 
 def stored(database, stream):
-    """Where we are in this stream, or `None` if we never were."""
+    """Returns the stored position in the stream, or `None` if there is none."""
     query = "SELECT stream_id, epoch, offset FROM positions WHERE stream = ?"
     row = database.execute(query, (stream,)).fetchone()
     return row and types_pb2.Position(stream_id=row[0], epoch=row[1], offset=row[2])
@@ -75,8 +75,8 @@ def stored(database, stream):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--listen", default="127.0.0.1:50051", help="where the pusher finds us")
-    parser.add_argument("--database", default="orders.db", help="a file, or postgresql://...")
+    parser.add_argument("--listen", default="127.0.0.1:50051", help="address to accept pushes on")
+    parser.add_argument("--database", default="orders.db", help="SQLite file or postgresql:// URL")
     args = parser.parse_args()
 
     if args.database.startswith("postgresql://"):
@@ -84,15 +84,15 @@ def main():
 
         consumer, threads = postgresql.Consumer(args.database), 8
     else:
-        # Without an isolation level, transactions begin where we say so.
+        # Disable implicit transactions, so that `Push` controls them.
         database = sqlite3.connect(args.database, isolation_level=None, check_same_thread=False)
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = FULL")
         database.executescript(TABLES)
-        # One thread, since the connection can be used by one at a time.
+        # Use one thread, because the connection does not support concurrent use.
         consumer, threads = Consumer(database), 1
 
-    # Without SO_REUSEPORT, a port that is taken is an error.
+    # Disable SO_REUSEPORT, so that a port conflict is an error.
     server = grpc.server(futures.ThreadPoolExecutor(threads), options=[("grpc.so_reuseport", 0)])
     push_pb2_grpc.add_ConsumerServicer_to_server(consumer, server)
     server.add_insecure_port(args.listen)
@@ -103,7 +103,7 @@ def main():
     server.start()
     print("listening on", args.listen, flush=True)
     stop.wait()
-    # The push on its way is finished first.
+    # Let in-flight pushes finish before exiting.
     server.stop(grace=10).wait()
 
 

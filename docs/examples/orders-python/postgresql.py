@@ -1,4 +1,4 @@
-"""The handler for PostgreSQL: rows and position change in one transaction, or neither does."""
+"""The PostgreSQL handler, which stores the records and the new position in one transaction."""
 
 from psycopg_pool import ConnectionPool
 
@@ -28,10 +28,10 @@ class Consumer(push_pb2_grpc.ConsumerServicer):
 
     def Push(self, push, context):
         base, end = push.base, push.next
-        # One transaction: it commits at the end of the block, and rolls back after an exception.
+        # The transaction commits at the end of the block, or rolls back on an exception.
         with self.pool.connection() as database:
             if push.HasField("base"):
-                # Compares the stored position with `base` and locks its row until the end.
+                # Compare the stored position with `base`, and lock its row until the commit.
                 moved = database.execute(
                     'UPDATE positions SET stream_id = %s, epoch = %s, "offset" = %s'
                     ' WHERE stream = %s AND stream_id = %s AND epoch = %s AND "offset" = %s',
@@ -39,7 +39,7 @@ class Consumer(push_pb2_grpc.ConsumerServicer):
                     + [push.stream, base.stream_id, base.epoch, base.offset],
                 )
             else:
-                # The first push. Without a stored position, the application starts at `next`.
+                # This is the first push. Start at `next` unless a position is already stored.
                 moved = database.execute(
                     "INSERT INTO positions VALUES (%s, %s, %s, %s) ON CONFLICT DO NOTHING",
                     [push.stream, end.stream_id, end.epoch, end.offset],

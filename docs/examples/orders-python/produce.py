@@ -1,7 +1,6 @@
 """Appends the lines of standard input to a stream, each exactly once.
 
-After a failure, start it again with the same input: it continues with the first line that is not
-written.
+After a failure, rerun it with the same input. It resumes at the first unwritten line.
 """
 
 import argparse
@@ -16,12 +15,12 @@ from pyramid.v1 import types_pb2, writer_pb2, writer_pb2_grpc
 
 # An append has at most 4,096 records and 2 MiB.
 LINES_PER_APPEND = 100
-# The pusher answers earlier. After this time the call is repeated, and nothing is written twice.
+# The pusher normally responds sooner. A call that times out is retried without duplicates.
 TIMEOUT_SECONDS = 60
 
 
 class Producer:
-    """Appends to one stream. The Writer knows how many records of this name are written."""
+    """Appends to one stream. The Writer tracks how many records each producer has written."""
 
     def __init__(self, writer, stream, name):
         self.writer, self.stream, self.name = writer, stream, name
@@ -29,20 +28,20 @@ class Producer:
         self.take_over()
 
     def take_over(self):
-        """Asks how many records are written. Appends that are not written yet never will be."""
+        """Fetches the number of written records and fences any appends still in flight."""
         request = writer_pb2.InitProducerRequest(
             stream=self.stream, name=self.name, resume_sequence=self.written
         )
         while True:
             try:
-                answer = self.writer.InitProducer(request, timeout=TIMEOUT_SECONDS)
+                reply = self.writer.InitProducer(request, timeout=TIMEOUT_SECONDS)
                 break
             except grpc.RpcError as error:
                 wait_or_exit(refusal_of(error))
-        self.id, self.epoch, self.written = answer.id, answer.epoch, answer.next_sequence
+        self.id, self.epoch, self.written = reply.id, reply.epoch, reply.next_sequence
 
     def append(self, values):
-        """Returns when all values are written."""
+        """Returns once all values are written."""
         records = types_pb2.Records(records=[types_pb2.Record(value=value) for value in values])
         end = self.written + len(values)
         while self.written < end:
@@ -51,21 +50,21 @@ class Producer:
                 stream=self.stream, records=records, producer=producer
             )
             try:
-                # A session with a single append.
-                (answer,) = self.writer.Append(iter([request]), timeout=TIMEOUT_SECONDS)
+                # Open a session for this single append.
+                (reply,) = self.writer.Append(iter([request]), timeout=TIMEOUT_SECONDS)
             except grpc.RpcError as error:
                 refusal = refusal_of(error)
             else:
-                if answer.HasField("appended"):
+                if reply.HasField("appended"):
                     self.written = end
                     return
-                refusal = answer.refused
+                refusal = reply.refused
             wait_or_exit(refusal)
             self.take_over()
 
 
 def refusal_of(error):
-    """Why a call failed. Without a refusal from Pyramid, the connection did."""
+    """Returns why a call failed. An error without a refusal is a connection failure."""
     for name, value in error.trailing_metadata() or ():
         if name == "pyramid-refusal-bin":
             return types_pb2.Refusal.FromString(value)
@@ -75,12 +74,12 @@ def refusal_of(error):
 def wait_or_exit(refusal):
     if not refusal.retry:
         sys.exit(f"{types_pb2.Reason.Name(refusal.reason)}: {refusal.message}")
-    print("trying again:", refusal.message, file=sys.stderr)
+    print("retrying:", refusal.message, file=sys.stderr)
     time.sleep(max(refusal.retry_after_ms, 1000) / 1000)
 
 
 def connect(address, tls):
-    """The pusher needs no certificate. The Writer needs one: `tls` is a directory with it."""
+    """Opens a channel. The Writer requires the certificate in `tls`, but the pusher does not."""
     if not tls:
         return grpc.insecure_channel(address)
     files = [(tls / name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")]
@@ -90,15 +89,15 @@ def connect(address, tls):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("stream")
-    parser.add_argument("--producer", required=True, help="a name of its own for each input")
-    parser.add_argument("--address", default="127.0.0.1:7410", help="of the pusher, or the Writer")
+    parser.add_argument("--producer", required=True, help="producer name, unique for each input")
+    parser.add_argument("--address", default="127.0.0.1:7410", help="pusher or Writer address")
     parser.add_argument("--tls", type=pathlib.Path, help="directory with a certificate")
     args = parser.parse_args()
 
     with connect(args.address, args.tls) as channel:
         producer = Producer(writer_pb2_grpc.WriterStub(channel), args.stream, args.producer)
         lines = (line.rstrip(b"\n") for line in sys.stdin.buffer)
-        # Those that an earlier run has written.
+        # Skip the lines that an earlier run has written.
         lines = itertools.islice(lines, producer.written, None)
         while values := list(itertools.islice(lines, LINES_PER_APPEND)):
             producer.append(values)

@@ -1,4 +1,4 @@
-# Code for what a pusher calls.
+# Generates the Consumer service.
 version: v2
 inputs:
   - directory: ../../../dataplane/protocol/proto

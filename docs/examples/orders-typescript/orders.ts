@@ -1,4 +1,4 @@
-// A SQLite table that follows a stream, each record exactly once and in order.
+// Copies a stream into a SQLite table, each record exactly once and in order.
 
 import { DatabaseSync } from "node:sqlite";
 import { parseArgs } from "node:util";
@@ -43,12 +43,12 @@ const position = database.prepare(
 );
 const insert = database.prepare("INSERT INTO orders VALUES (?, ?, ?)");
 
-/** What a pusher calls, in a transaction. */
+/** Handles a push. The caller wraps it in a transaction. */
 function push({ stream, base, batches, next }: PushRequest): PushResponse {
   const { changes } = base
-    ? // From `base` to `next`, unless we are elsewhere.
+    ? // Advance to `next` only if the stored position equals `base`.
       move.run(...numbers(next!), stream, ...numbers(base))
-    : // "Where are you?" Without a stored position we begin at `next`.
+    : // This is the first push. Start at `next` unless a position is already stored.
       begin.run(stream, ...numbers(next!));
   if (changes === 0) {
     return { wrongOffset: { stored: position.get(stream) as Position | undefined } };
@@ -63,7 +63,7 @@ function numbers({ streamId, epoch, offset }: Position): [number, number, number
   return [streamId, epoch, offset];
 }
 
-/** Keeps all changes of `work`, or none if it throws. */
+/** Runs `work` in a transaction, which is rolled back if it throws. */
 function transaction<T>(work: () => T): T {
   database.exec("BEGIN IMMEDIATE");
   try {
@@ -78,7 +78,7 @@ function transaction<T>(work: () => T): T {
 
 const consumer: ConsumerServer = {
   push(call, callback) {
-    // After an error the pusher tries again.
+    // The pusher retries after an error.
     try {
       callback(null, transaction(() => push(call.request)));
     } catch (error) {
@@ -94,6 +94,6 @@ server.bindAsync(args.listen, ServerCredentials.createInsecure(), (error) => {
   console.log("listening on", args.listen);
 });
 
-// The push on its way is finished first.
+// Let in-flight pushes finish before exiting.
 const stop = () => server.tryShutdown(() => database.close());
 process.once("SIGINT", stop).once("SIGTERM", stop);

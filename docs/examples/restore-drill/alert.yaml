@@ -8,7 +8,7 @@ spec:
     - name: pyramid-restore-drill
       rules:
         - alert: PyramidRestoreDrillFailed
-          # Before the first success the age of the CronJob counts.
+          # Until the first success, the creation time of the CronJob is used.
           expr: >-
             time() - max by (namespace, cronjob)
             (kube_cronjob_status_last_successful_time{cronjob="pyramid-restore-drill"}
@@ -16,5 +16,5 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: No restore drill has succeeded for 30 hours; a lost Writer may not come back from its bucket.
+            summary: No restore drill has succeeded for 30 hours; a lost Writer may not be recoverable.
             runbook_url: docs/runbooks.md#pyramidrestoredrillfailed

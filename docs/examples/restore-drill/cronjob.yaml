@@ -1,6 +1,6 @@
-# Tests every night that the Writer "default" can be recovered from its bucket: reads each object that a
-# recovery would need, and changes nothing. Apply it in the namespace of the Writer, after you have filled in
-# what the Writer has in spec.objectStorage.
+# Checks every night that the Writer "default" can be recovered from its bucket. The job reads every
+# object that a recovery needs and changes nothing. Fill in the values from the Writer's
+# spec.objectStorage, then apply it in the Writer's namespace.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -15,7 +15,7 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          # Without credentialsSecretRef the Writer uses the identity of this account:
+          # Without credentialsSecretRef, use the Writer's service account instead:
           # serviceAccountName: default-writer
           securityContext:
             runAsNonRoot: true
@@ -47,6 +47,7 @@ spec:
           volumes:
             - name: s3
               secret: {secretName: bucket, defaultMode: 0440}
-            # Better: a Secret that you have made from your copy of the key. Then the copy is tested, too.
+            # Preferably, use a Secret created from your backup of the key, so that the backup is
+            # tested too.
             - name: kek
               secret: {secretName: default-writer-kek, defaultMode: 0440}

@@ -1,8 +1,4 @@
-//! Producers that append as fast as they are answered.
-//!
-//! What a measurement needs of a Writer and takes away again.
-//!
-//! Rates and times as people and programs read them.
+//! The code shared by the benchmarks: the append workload, the temporary stream and the statistics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,54 +16,51 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::admin::{Admin, Caller, Put, new, own_rights, refused};
+use crate::admin::{Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error};
 use crate::connection::Target;
 use crate::output::Progress;
 
-/// So much is appended before the first record comes again, so that compression cannot see it.
-const DIFFERENT_BYTES: usize = 4 << 20;
+/// The amount of unique data that is appended before records repeat. It is large enough that
+/// compression does not benefit from the repetition.
+const UNIQUE_BYTES: usize = 4 << 20;
 
-/// What is appended, and how much of it at once.
-pub(super) struct Load {
+/// The size and concurrency of the appends in a benchmark.
+pub(super) struct Workload {
     pub(super) producers: u32,
     pub(super) records_per_append: usize,
     pub(super) record_bytes: usize,
     pub(super) in_flight: usize,
-    pub(super) end: End,
+    pub(super) end: StopCondition,
 }
 
-/// When a load ends.
 #[derive(Clone, Copy)]
-pub(super) enum End {
+pub(super) enum StopCondition {
     After(Duration),
-    /// So many appends of all producers together.
+    /// The total number of appends across all producers.
     Appends(u64),
 }
 
-/// What became of the appends.
 #[derive(Default)]
-pub(super) struct Appended {
-    /// From the moment when there is a place for the append to its answer.
+pub(super) struct AppendStats {
+    /// The time from getting an in-flight slot to receiving the response, per append.
     pub(super) latencies: Vec<Duration>,
-    /// By reason.
+    /// The number of refused appends, by reason.
     pub(super) refusals: BTreeMap<&'static str, u64>,
     last_refusal: Option<String>,
-    pub(super) took: Duration,
+    pub(super) elapsed: Duration,
 }
 
-impl Load {
-    /// # Errors
-    ///
-    /// No append can be like this, or none was taken.
+impl Workload {
+    /// Runs the producers. Fails if the append size is invalid or if every append was refused.
     pub(super) async fn run(
         &self,
         client: &Client,
         stream: &StreamName,
         progress: &Progress,
-    ) -> anyhow::Result<Appended> {
+    ) -> anyhow::Result<AppendStats> {
         let appends: Arc<[Records]> = self.appends()?.into();
         let mut producers = JoinSet::new();
-        let begin = Instant::now();
+        let start = Instant::now();
         for number in 0..self.producers {
             let producer = Producer {
                 client: client.clone(),
@@ -77,41 +70,41 @@ impl Load {
                 progress: progress.clone(),
             };
             let (deadline, count) = match self.end {
-                End::After(time) => (Some(begin + time), u64::MAX),
-                End::Appends(all) => (None, share(all, self.producers, number)),
+                StopCondition::After(time) => (Some(start + time), u64::MAX),
+                StopCondition::Appends(all) => (None, share(all, self.producers, number)),
             };
             producers.spawn(producer.run(deadline, count));
         }
-        let mut all = Appended::default();
+        let mut all = AppendStats::default();
         while let Some(one) = producers.join_next().await {
-            all.add(one.context("a producer has ended")?);
+            all.add(one.context("producer task failed")?);
         }
-        all.took = begin.elapsed();
+        all.elapsed = start.elapsed();
         match all.last_refusal {
-            Some(why) if all.latencies.is_empty() => bail!("nothing was appended: {why}"),
+            Some(reason) if all.latencies.is_empty() => bail!("all appends were refused: {reason}"),
             _ => Ok(all),
         }
     }
 
-    /// Different ones, to be sent in turns.
+    /// Generates distinct appends, which the producers send round-robin.
     fn appends(&self) -> anyhow::Result<Vec<Records>> {
         let append_bytes = (self.records_per_append * self.record_bytes).max(1);
-        let most = match self.end {
-            End::Appends(all) => usize::try_from(all).unwrap_or(usize::MAX).max(1),
-            End::After(_) => usize::MAX,
+        let count_max = match self.end {
+            StopCondition::Appends(all) => usize::try_from(all).unwrap_or(usize::MAX).max(1),
+            StopCondition::After(_) => usize::MAX,
         };
-        let count = (DIFFERENT_BYTES / append_bytes).clamp(1, 4096).min(most);
+        let count = (UNIQUE_BYTES / append_bytes).clamp(1, 4096).min(count_max);
         let append = |_| {
             let values = std::iter::repeat_with(|| value(self.record_bytes));
             let records = values.map(|value| pb::Record { value: value.into(), headers: vec![] });
             let records: Vec<_> = records.take(self.records_per_append).collect();
-            Records::encode(&records).context("an append cannot be like this")
+            Records::encode(&records).context("invalid append size")
         };
         (0..count).map(append).collect()
     }
 }
 
-/// Random letters out of sixteen. They take half of their length when compressed.
+/// Returns random text with a 16-letter alphabet, which compresses to about half its size.
 pub(super) fn value(len: usize) -> Vec<u8> {
     let mut value = vec![0; len];
     SystemEntropy.fill(&mut value);
@@ -121,17 +114,17 @@ pub(super) fn value(len: usize) -> Vec<u8> {
     value
 }
 
-/// What one of several does of so many appends.
+/// Returns the number of appends that producer `number` sends out of the total.
 fn share(appends: u64, producers: u32, number: u32) -> u64 {
     let producers = u64::from(producers);
     appends / producers + u64::from(u64::from(number) < appends % producers)
 }
 
-impl Appended {
-    /// Whether it was written.
-    fn take(&mut self, answer: Answer, took: Duration) -> bool {
+impl AppendStats {
+    /// Records the response and returns whether the append succeeded.
+    fn record(&mut self, answer: Answer, elapsed: Duration) -> bool {
         match answer {
-            Ok(_) => self.latencies.push(took),
+            Ok(_) => self.latencies.push(elapsed),
             Err(refusal) => {
                 *self.refusals.entry(refusal.reason().as_str_name()).or_default() += 1;
                 self.last_refusal.get_or_insert(refusal.message);
@@ -159,22 +152,23 @@ struct Producer {
 }
 
 impl Producer {
-    async fn run(self, deadline: Option<Instant>, count: u64) -> Appended {
+    async fn run(self, deadline: Option<Instant>, count: u64) -> AppendStats {
         let new_session = || AppendSession::new(self.client.clone(), self.options.clone());
         let mut session = new_session();
         let mut is_broken = false;
-        let mut appended = Appended::default();
+        let mut appended = AppendStats::default();
         let mut pending = FuturesUnordered::new();
         let mut appends = self.appends.iter().cycle();
         let mut next = appends.next();
-        let mut left = count;
+        let mut remaining = count;
         loop {
-            let is_over = left == 0 || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            let is_done =
+                remaining == 0 || deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if pending.is_empty() {
-                if is_over {
+                if is_done {
                     return appended;
                 }
-                // A session takes nothing more after a refusal.
+                // A session accepts no more appends after a refusal.
                 if std::mem::take(&mut is_broken) {
                     session = new_session();
                 }
@@ -182,19 +176,19 @@ impl Producer {
             let Some(records) = next else { return appended };
             tokio::select! {
                 biased;
-                Some((answer, took, count)) = pending.next(), if !pending.is_empty() => {
-                    if appended.take(answer, took) {
+                Some((answer, elapsed, count)) = pending.next(), if !pending.is_empty() => {
+                    if appended.record(answer, elapsed) {
                         self.progress.add(count);
                     } else {
                         is_broken = true;
                     }
                 }
-                append = session.append(self.request(records)), if !is_over && !is_broken => {
-                    let begin = Instant::now();
+                append = session.append(self.request(records)), if !is_done && !is_broken => {
+                    let start = Instant::now();
                     let count = u64::from(records.count());
-                    pending.push(async move { (append.await, begin.elapsed(), count) });
+                    pending.push(async move { (append.await, start.elapsed(), count) });
                     next = appends.next();
-                    left -= 1;
+                    remaining -= 1;
                 }
             }
         }
@@ -210,22 +204,23 @@ impl Producer {
     }
 }
 
-/// A stream `bench-…`, and the subscription of the same name if there is one.
-pub(super) struct Scratch {
+/// A temporary stream named `bench-…`, and optionally a subscription with the same name.
+pub(super) struct TempStream {
     pub(super) stream: StreamName,
     stream_id: u64,
     admin: Admin,
     subscription: Option<pb::ObjectRef>,
 }
 
-impl Scratch {
-    /// With the Writer's own settings, or with chunks that are cut only when it is asked for.
-    pub(super) async fn create(target: &Target, is_cut_when_asked: bool) -> anyhow::Result<Self> {
+impl TempStream {
+    /// Creates the stream. With `seal_manually`, its chunk limits are so high that only an explicit
+    /// seal creates a chunk. Otherwise it uses the Writer's defaults.
+    pub(super) async fn create(target: &Target, seal_manually: bool) -> anyhow::Result<Self> {
         let mut admin = target.admin().await?;
         let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
         let mut rights = pb::StreamRights::default();
-        own_rights(&mut rights, admin.caller())?;
-        let settings = if is_cut_when_asked {
+        grant_to_creator(&mut rights, admin.caller())?;
+        let settings = if seal_manually {
             pb::StreamSettings {
                 chunk_bytes: 64 << 20,
                 chunk_age_ms: 3_600_000,
@@ -234,21 +229,24 @@ impl Scratch {
         } else {
             pb::StreamSettings::default()
         };
-        match admin.put_stream(new(stream.to_string(), &stream, settings, rights)).await? {
-            Put::Done { info, created: _ } => {
+        match admin
+            .put_stream(create_request(stream.to_string(), &stream, settings, rights))
+            .await?
+        {
+            PutOutcome::Applied { info, created: _ } => {
                 Ok(Self { stream, stream_id: info.stream_id, admin, subscription: None })
             }
-            Put::Refused(refusal) => bail!("create stream {stream}: {}", refusal.message),
+            PutOutcome::Refused(refusal) => bail!("create stream {stream}: {}", refusal.message),
         }
     }
 
-    /// Lets a pusher of this caller attach for the stream.
+    /// Creates a subscription to the stream that a pusher with the caller's identity can attach to.
     pub(super) async fn subscribe(&mut self) -> anyhow::Result<()> {
         let name = self.stream.to_string();
         let object = pb::ObjectRef { uid: name.clone(), generation: 1, ..Default::default() };
         let service_accounts = match self.admin.caller() {
-            Caller::Plain => Vec::new(),
-            Caller::Dev { user } | Caller::Named { user } => vec![user.as_str().to_owned()],
+            Caller::Anonymous => Vec::new(),
+            Caller::Dev { user } | Caller::Certificate { user } => vec![user.as_str().to_owned()],
         };
         let subscription = pb::PutSubscription {
             object: Some(object.clone()),
@@ -264,31 +262,30 @@ impl Scratch {
             subscriptions: vec![subscription],
         };
         self.subscription = Some(object);
-        let put = self.admin.calls.put_subscriptions(request).await.map_err(refused)?.into_inner();
+        let put =
+            self.admin.rpc.put_subscriptions(request).await.map_err(status_error)?.into_inner();
         match put.results.into_iter().find_map(|result| result.refused) {
-            Some(refusal) => Err(anyhow!(refusal.message).context("declare a subscription")),
+            Some(refusal) => Err(anyhow!(refusal.message).context("create subscription")),
             None => Ok(()),
         }
     }
 
-    /// # Errors
-    ///
-    /// Something is left; the error names it.
+    /// Deletes the subscription and the stream. An error names the one that is left over.
     pub(super) async fn remove(mut self) -> anyhow::Result<()> {
         let name = self.stream.to_string();
         if let Some(object) = self.subscription {
             let cluster_id = self.admin.cluster_id.clone();
             let object = Some(object);
             let request = pb::DeleteSubscriptionRequest { cluster_id, name: name.clone(), object };
-            let removed = self.admin.calls.delete_subscription(request).await.map_err(refused);
-            removed.with_context(|| format!("remove the subscription {name}"))?;
+            let removed = self.admin.rpc.delete_subscription(request).await.map_err(status_error);
+            removed.with_context(|| format!("delete subscription {name}"))?;
         }
         self.admin.delete_stream(&self.stream, self.stream_id).await?;
         Ok(())
     }
 }
 
-/// How long things took.
+/// A summary of a latency distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Latency {
     p50: Duration,
@@ -297,7 +294,7 @@ pub(super) struct Latency {
 }
 
 impl Latency {
-    /// `None` if nothing was measured.
+    /// Returns `None` if there are no samples.
     pub(super) fn of(mut times: Vec<Duration>) -> Option<Self> {
         times.sort_unstable();
         let last = times.len().checked_sub(1)?;
@@ -305,7 +302,7 @@ impl Latency {
         Some(Self { p50: at(50)?, p99: at(99)?, max: at(100)? })
     }
 
-    /// Unit: milliseconds.
+    /// Returns the percentiles in milliseconds.
     pub(super) fn to_json(self) -> Value {
         let ms = |time: Duration| rounded(time.as_secs_f64() * 1e3);
         json!({ "p50": ms(self.p50), "p99": ms(self.p99), "max": ms(self.max) })
@@ -320,17 +317,17 @@ impl fmt::Display for Latency {
     }
 }
 
-/// Records of one length that were moved in some time.
+/// The throughput of fixed-size records.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Rate {
     records_per_second: f64,
-    /// 1,000,000 bytes of values a second.
+    /// Counts record values only. A megabyte is 1,000,000 bytes.
     megabytes_per_second: f64,
 }
 
 impl Rate {
-    pub(super) fn new(records: u64, record_bytes: usize, took: Duration) -> Self {
-        let records_per_second = records as f64 / took.as_secs_f64().max(f64::MIN_POSITIVE);
+    pub(super) fn new(records: u64, record_bytes: usize, elapsed: Duration) -> Self {
+        let records_per_second = records as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE);
         let megabytes_per_second = records_per_second * record_bytes as f64 / 1e6;
         Self { records_per_second, megabytes_per_second }
     }
@@ -349,15 +346,15 @@ impl fmt::Display for Rate {
     }
 }
 
-/// To thousandths: more was not measured.
+/// Rounds to three decimal places, which is the precision of the measurements.
 fn rounded(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
-/// What a measurement has to say.
-pub(super) struct Measured {
+/// The result of a benchmark in both output formats.
+pub(super) struct BenchResult {
     pub(super) text: String,
-    /// Its names stay as they are: programs read them.
+    /// Scripts depend on the field names, so they must stay stable.
     pub(super) json: Value,
 }
 
@@ -366,14 +363,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn producers_share_all_appends() {
+    fn appends_are_split_between_producers() {
         let shares = |appends| [0, 1, 2].map(|number| share(appends, 3, number));
         assert_eq!(shares(10), [4, 3, 3]);
         assert_eq!(shares(2), [1, 1, 0]);
     }
 
     #[test]
-    fn values_are_text_of_the_length_that_was_asked_for() {
+    fn values_are_text_of_the_requested_length() {
         let value = value(100);
         assert_eq!(value.len(), 100);
         assert!(value.iter().all(u8::is_ascii_lowercase), "{value:?}");
@@ -381,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_names_the_middle_the_hundredth_and_the_greatest() {
+    fn latency_reports_p50_p99_and_max() {
         let times = (0..=100).rev().map(Duration::from_millis).collect();
         let latency = Latency::of(times).unwrap();
         assert_eq!(latency.to_json(), json!({ "p50": 50.0, "p99": 99.0, "max": 100.0 }));
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_counts_records_and_their_bytes() {
+    fn rate_reports_records_and_megabytes() {
         let rate = Rate::new(3000, 1000, Duration::from_millis(1500));
         let expected = json!({ "records_per_second": 2000.0, "megabytes_per_second": 2.0 });
         assert_eq!(rate.to_json(), expected);

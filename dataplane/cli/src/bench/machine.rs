@@ -1,4 +1,4 @@
-//! `pyramid bench machine`: what disk, loopback and cores can do, without a Writer.
+//! `pyramid bench machine`: measures the disk, the loopback interface and the CPU without a Writer.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -16,18 +16,18 @@ use pyramid_storage::{Chunk, ClusterId, ObjectNames, StreamKey};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::harness::{Latency, Measured, value};
+use super::harness::{BenchResult, Latency, value};
 
-/// Each thing is done again and again for so long.
-const TIME: Duration = Duration::from_secs(1);
-/// What a Writer writes at least.
+/// How long each operation is repeated.
+const DURATION: Duration = Duration::from_secs(1);
+/// The smallest write that a Writer issues.
 const BLOCK_BYTES: usize = 4096;
-/// Written before, as the segments of a Writer's log are: a file that grows takes longer.
+/// The file is preallocated like a WAL segment, because writes that extend a file are slower.
 const FILE_BLOCKS: u64 = 4096;
 const MESSAGE_BYTES: usize = 1024;
 const RECORD_BYTES: usize = 1024;
 const RECORDS: usize = 1000;
-/// About as many bytes as a chunk has.
+/// This many batches add up to roughly the size of a chunk.
 const BATCHES: u64 = 8;
 
 #[derive(Debug, clap::Args)]
@@ -36,41 +36,41 @@ Examples:
   pyramid bench machine
   pyramid bench machine --dir /tmp --output json
 
-An append takes at least one synced write and one round trip. Chunks are made beside the appends, on
-the same cores: compressed, encrypted, authenticated, and opened again to compare them.")]
+Every append needs at least one synced write and one round trip. Chunks are compressed, encrypted,
+authenticated and verified on the same cores that handle appends.")]
 pub(super) struct Args {
-    /// Where a file of 16 MiB is written and removed again: on the disk that a Writer would use.
+    /// Directory for a temporary 16 MiB file. Choose the disk that the Writer will use.
     #[arg(long, default_value = ".", value_name = "DIR")]
     dir: PathBuf,
 }
 
-pub(super) fn run(args: &Args) -> anyhow::Result<Measured> {
-    let synced = synced_writes(args).with_context(|| format!("write in {}", args.dir.display()))?;
-    let round_trips = round_trips().context("talk over loopback")?;
+pub(super) fn run(args: &Args) -> anyhow::Result<BenchResult> {
+    let synced = synced_writes(args).with_context(|| format!("write to {}", args.dir.display()))?;
+    let round_trips = round_trips().context("measure loopback round trips")?;
     let (sealed, opened) = chunks()?;
     let text = format!(
         "synced write of 4 KiB: {synced}\n\
          loopback round trip:   {round_trips}\n\
-         chunks made:           {sealed:.0} MB/s, one after the other\n\
-         chunks opened:         {opened:.0} MB/s, one after the other"
+         chunks sealed:         {sealed:.0} MB/s, single-threaded\n\
+         chunks opened:         {opened:.0} MB/s, single-threaded"
     );
     let json = json!({
         "synced_write_ms": synced.to_json(),
         "round_trip_ms": round_trips.to_json(),
-        "chunks_made_megabytes_per_second": sealed.round(),
+        "chunks_sealed_megabytes_per_second": sealed.round(),
         "chunks_opened_megabytes_per_second": opened.round(),
     });
-    Ok(Measured { text, json })
+    Ok(BenchResult { text, json })
 }
 
-/// Does something for [`TIME`], and takes the time of each.
-fn again_and_again(mut once: impl FnMut(u64) -> std::io::Result<()>) -> std::io::Result<Latency> {
-    let (begin, mut times) = (Instant::now(), Vec::new());
+/// Repeats an operation for [`DURATION`] and returns its latency.
+fn measure_latency(mut once: impl FnMut(u64) -> std::io::Result<()>) -> std::io::Result<Latency> {
+    let (start, mut times) = (Instant::now(), Vec::new());
     for number in 0.. {
         let before = Instant::now();
         once(number)?;
         times.push(before.elapsed());
-        if begin.elapsed() >= TIME {
+        if start.elapsed() >= DURATION {
             break;
         }
     }
@@ -80,14 +80,14 @@ fn again_and_again(mut once: impl FnMut(u64) -> std::io::Result<()>) -> std::io:
 fn synced_writes(args: &Args) -> std::io::Result<Latency> {
     let path = args.dir.join(format!(".pyramid-bench-{}", std::process::id()));
     let file = File::create_new(&path)?;
-    // What is open can be written; nothing stays, however this ends.
+    // The open handle stays writable, and no file is left over if the process is killed.
     fs::remove_file(&path)?;
     let block = value(BLOCK_BYTES);
     for number in 0..FILE_BLOCKS {
         file.write_all_at(&block, number * BLOCK_BYTES as u64)?;
     }
     file.sync_all()?;
-    again_and_again(|number| {
+    measure_latency(|number| {
         file.write_all_at(&block, number % FILE_BLOCKS * BLOCK_BYTES as u64)?;
         file.sync_data()
     })
@@ -95,23 +95,23 @@ fn synced_writes(args: &Args) -> std::io::Result<Latency> {
 
 fn round_trips() -> std::io::Result<Latency> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let mut near = TcpStream::connect(listener.local_addr()?)?;
-    let (mut far, _) = listener.accept()?;
-    near.set_nodelay(true)?;
-    far.set_nodelay(true)?;
+    let mut client = TcpStream::connect(listener.local_addr()?)?;
+    let (mut server, _) = listener.accept()?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
     std::thread::spawn(move || {
         let mut message = [0; MESSAGE_BYTES];
-        // It ends with the connection.
-        while far.read_exact(&mut message).and_then(|()| far.write_all(&message)).is_ok() {}
+        // The thread exits when the connection closes.
+        while server.read_exact(&mut message).and_then(|()| server.write_all(&message)).is_ok() {}
     });
     let mut message = [1; MESSAGE_BYTES];
-    again_and_again(|_| {
-        near.write_all(&message)?;
-        near.read_exact(&mut message)
+    measure_latency(|_| {
+        client.write_all(&message)?;
+        client.read_exact(&mut message)
     })
 }
 
-/// MB/s of records into chunks, and out of them.
+/// Returns the throughput of sealing and of opening chunks, in MB/s of records.
 fn chunks() -> anyhow::Result<(f64, f64)> {
     let record = || pb::Record { value: value(RECORD_BYTES).into(), headers: Vec::new() };
     let batches = (0..BATCHES).map(|number| {
@@ -124,30 +124,30 @@ fn chunks() -> anyhow::Result<(f64, f64)> {
     let identity = Identity {
         names: &ObjectNames::new("", ClusterId::new([0; 16]))?,
         epoch: 1,
-        stream_id: StreamId::new(1).context("a stream's id")?,
+        stream_id: StreamId::new(1).context("invalid stream id")?,
         intent: 1,
         generation: 0,
         stream_key: &stream_key,
         digest_before: DIGEST_START,
     };
     let rate = |once: &mut dyn FnMut() -> anyhow::Result<()>| {
-        let (begin, mut bytes) = (Instant::now(), 0);
-        while begin.elapsed() < TIME {
+        let (start, mut bytes) = (Instant::now(), 0);
+        while start.elapsed() < DURATION {
             once()?;
             bytes += BATCHES * (RECORDS * RECORD_BYTES) as u64;
         }
-        anyhow::Ok(bytes as f64 / begin.elapsed().as_secs_f64() / 1e6)
+        anyhow::Ok(bytes as f64 / start.elapsed().as_secs_f64() / 1e6)
     };
-    let mut newest = Bytes::new();
+    let mut latest = Bytes::new();
     let sealed = rate(&mut || {
         let digest_after = identity.digest_after(&batches);
         let sealed = seal(&identity, &batches, digest_after, &SystemEntropy)?;
         sealed.verify(&identity)?;
-        newest = sealed.bytes().clone();
+        latest = sealed.bytes().clone();
         Ok(())
     })?;
     let opened = rate(&mut || {
-        Chunk::open("bench", &stream_key, &newest)?.open_all(&newest)?;
+        Chunk::open("bench", &stream_key, &latest)?.open_all(&latest)?;
         Ok(())
     })?;
     Ok((sealed, opened))

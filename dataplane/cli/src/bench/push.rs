@@ -1,15 +1,17 @@
-//! `pyramid bench push`: a pusher and an application of its own, in this process.
+//! `pyramid bench push`: runs a pusher and an application in this process.
 //!
-//! Records are appended when their time has come, whether those before them are answered or not, and
-//! each latency counts from that time. So a Writer that stops for a while delays all that was due.
+//! The load is open-loop: each record is appended at its scheduled time, whether or not earlier
+//! ones are acknowledged, and latency is measured from that time. A stalled Writer therefore delays
+//! every record that was due.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::park_timeout;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::net::{self, TcpAccept};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
@@ -23,35 +25,35 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::harness::{Latency, Measured, Scratch, value};
+use super::harness::{BenchResult, Latency, TempStream, value};
 use crate::connection::{ChunkArgs, Target};
-use crate::output::{Progress, counted};
+use crate::output::{Progress, pluralize};
 
-/// Appends without an answer. What is due beyond that waits, and its latency grows.
+/// The maximum number of unacknowledged appends. Further records wait, which adds to their latency.
 const IN_FLIGHT_MAX: usize = 4096;
-/// How long nothing may come to the application before the measurement is given up.
+/// The benchmark fails if the application receives nothing for this long.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid bench push --seconds 2               1000 records a second
+  pyramid bench push --seconds 2               # 1000 records per second
   pyramid bench push --rate 5000 --record-bytes 200 --seconds 2 --output json
 
-Records are appended one by one when their time has come, and each latency counts from that time: to
-the answer, and to the call of an application behind a pusher. Both run in this command.")]
+Records are appended one at a time on a fixed schedule. Latency is measured from the scheduled time
+to the acknowledgement, and to the push. The pusher and the application run inside this process.")]
 pub(super) struct Args {
-    /// Records a second.
+    /// Number of records per second.
     #[arg(long, default_value_t = 1000, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
 
-    /// How long.
+    /// Duration of the benchmark in seconds.
     #[arg(long, default_value_t = 10, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
 
-    /// Length of a record's value.
+    /// Size of each record value.
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
         value_parser = clap::value_parser!(u32).range(1..=1 << 19))]
     record_bytes: u32,
@@ -63,51 +65,50 @@ pub(super) struct Args {
 pub(super) async fn run(
     args: Args,
     target: &Target,
-    scratch: &mut Scratch,
-) -> anyhow::Result<Measured> {
+    temp: &mut TempStream,
+) -> anyhow::Result<BenchResult> {
     let Args { rate, seconds, record_bytes, chunks } = args;
     let count = u64::from(rate) * u64::from(seconds);
-    scratch.subscribe().await?;
+    temp.subscribe().await?;
     let (application, mut reached) = Application::new();
     let accept = TcpAccept::bind("127.0.0.1:0".parse()?).await?;
-    let config = target.pusher(scratch.stream.to_string(), accept.local_address()?, chunks);
+    let config = target.pusher(temp.stream.to_string(), accept.local_address()?, chunks);
     let service = ConsumerServer::new(application.clone());
     let stop = CancellationToken::new();
-    let mut parts = JoinSet::new();
-    parts.spawn(async move {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
         let server = net::server().add_service(service);
-        server.serve_with_incoming(net::incoming(accept)).await.context("the application")
+        server.serve_with_incoming(net::incoming(accept)).await.context("serve the application")
     });
     let (ready, _) = oneshot::channel();
     let run = pyramid_sidecar::run(config, ready, stop.clone());
-    parts.spawn(async move { run.await.context("the pusher") });
+    tasks.spawn(async move { run.await.context("run the pusher") });
 
-    // It begins when the pusher has asked where the application is.
+    // The measurement starts once the pusher has queried the application's position.
     let measured = async {
         wait_for(&mut reached, 0).await?;
         let progress = Progress::records(count);
-        let schedule = Schedule { begin: Instant::now(), rate, count };
+        let schedule = Schedule { start: Instant::now(), rate, count };
         let acknowledged =
-            append_all(target, scratch, schedule, usize::try_from(record_bytes)?, &progress)
-                .await?;
+            append_all(target, temp, schedule, usize::try_from(record_bytes)?, &progress).await?;
         wait_for(&mut reached, count).await?;
         anyhow::Ok((schedule, acknowledged))
     };
     let (schedule, acknowledged) = tokio::select! {
         measured = measured => measured?,
-        Some(ended) = parts.join_next() => {
-            ended??;
-            bail!("the pusher has stopped by itself");
+        Some(exited) = tasks.join_next() => {
+            exited??;
+            bail!("the pusher stopped unexpectedly");
         }
     };
     stop.cancel();
     let pushed = application.latencies(schedule);
-    let latency = |times| Latency::of(times).context("nothing was measured");
+    let latency = |times| Latency::of(times).context("no samples were recorded");
     let (acknowledged, pushed) = (latency(acknowledged)?, latency(pushed)?);
     let text = format!(
-        "{} of {record_bytes} B, {rate} a second\nacknowledged: {acknowledged}\n\
+        "{} of {record_bytes} B, {rate} per second\nacknowledged: {acknowledged}\n\
          pushed:       {pushed}",
-        counted(count, "record")
+        pluralize(count, "record")
     );
     let json = json!({
         "records": count,
@@ -116,25 +117,25 @@ pub(super) async fn run(
         "acknowledged_ms": acknowledged.to_json(),
         "pushed_ms": pushed.to_json(),
     });
-    Ok(Measured { text, json })
+    Ok(BenchResult { text, json })
 }
 
-/// When each record is due.
+/// The times at which the records are due.
 #[derive(Clone, Copy)]
 struct Schedule {
-    begin: Instant,
-    /// Records a second.
+    start: Instant,
+    /// Records per second.
     rate: u32,
     count: u64,
 }
 
 impl Schedule {
     fn due(self, record: u64) -> Instant {
-        self.begin + Duration::from_secs(record) / self.rate
+        self.start + Duration::from_secs(record) / self.rate
     }
 
-    /// Tells of each record when it is due, from a thread of its own: the runtime's clock has
-    /// milliseconds only.
+    /// Emits the due time of each record when it arrives. This uses a dedicated thread, because
+    /// tokio timers only have millisecond resolution.
     fn start(self) -> mpsc::Receiver<Instant> {
         let (sender, due) = mpsc::channel(IN_FLIGHT_MAX);
         std::thread::spawn(move || {
@@ -151,17 +152,17 @@ impl Schedule {
     }
 }
 
-/// Appends each record when it is due. Returns how long after that each was answered.
+/// Appends each record when it is due. Returns the latencies of the acknowledgements.
 async fn append_all(
     target: &Target,
-    scratch: &Scratch,
+    temp: &TempStream,
     schedule: Schedule,
     record_bytes: usize,
     progress: &Progress,
 ) -> anyhow::Result<Vec<Duration>> {
     let record = pb::Record { value: value(record_bytes).into(), headers: Vec::new() };
     let request = pb::AppendRequest {
-        stream: scratch.stream.to_string(),
+        stream: temp.stream.to_string(),
         records: Records::encode(&[record])?.bytes().clone(),
         ..pb::AppendRequest::default()
     };
@@ -173,10 +174,10 @@ async fn append_all(
     loop {
         tokio::select! {
             biased;
-            Some((answer, took)) = pending.next() => {
+            Some((answer, elapsed)) = pending.next() => {
                 let answer: append::Answer = answer;
-                answer.map_err(|refusal| anyhow!("an append was refused: {}", refusal.message))?;
-                times.push(took);
+                answer.map_err(|refusal| anyhow!("append refused: {}", refusal.message))?;
+                times.push(elapsed);
                 progress.add(1);
             }
             Some(due) = due.recv(), if pending.len() < IN_FLIGHT_MAX => {
@@ -193,48 +194,48 @@ async fn wait_for(reached: &mut watch::Receiver<Option<u64>>, offset: u64) -> an
     while reached.borrow_and_update().is_none_or(|reached| reached < offset) {
         let changed = timeout(PUSH_TIMEOUT, reached.changed()).await;
         let changed = changed.with_context(|| {
-            let so_far = reached.borrow().unwrap_or(0);
+            let received = reached.borrow().unwrap_or(0);
             format!(
-                "nothing was pushed for {} s, {so_far} of {offset} records before; the Writer's log \
-                 may say why",
+                "no push for {} s after receiving {received} of {offset} records; check the \
+                 Writer's log",
                 PUSH_TIMEOUT.as_secs()
             )
         });
-        changed?.context("the application has ended")?;
+        changed?.context("the application stopped")?;
     }
     Ok(())
 }
 
-/// Keeps its position as every application does, and when each record came.
+/// An application that tracks its position and records when each record arrived.
 #[derive(Clone)]
 struct Application {
-    seen: Arc<Mutex<Seen>>,
+    state: Arc<Mutex<ApplicationState>>,
     reached: watch::Sender<Option<u64>>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct ApplicationState {
     position: Option<pb::Position>,
-    /// By offset.
+    /// The arrival times, indexed by offset.
     times: Vec<Instant>,
 }
 
 impl Application {
-    /// With the offset that it has reached, once it has one.
+    /// Also returns a receiver of the application's offset, which is `None` before the first push.
     fn new() -> (Self, watch::Receiver<Option<u64>>) {
         let (reached, receiver) = watch::channel(None);
-        (Self { seen: Arc::default(), reached }, receiver)
+        (Self { state: Arc::default(), reached }, receiver)
     }
 
-    /// How long after it was due each record came.
+    /// Returns the time from each record's due time to its arrival.
     fn latencies(&self, schedule: Schedule) -> Vec<Duration> {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let times = (0..).zip(&seen.times);
+        let state = self.state.lock();
+        let times = (0..).zip(&state.times);
         times.map(|(record, time)| time.duration_since(schedule.due(record))).collect()
     }
 }
 
-impl Seen {
+impl ApplicationState {
     fn push(&mut self, push: PushRequest, now: Instant) -> anyhow::Result<Answer> {
         if self.position != push.base {
             return Ok(Answer::WrongOffset(pb::WrongOffset { stored: self.position }));
@@ -252,10 +253,10 @@ impl Seen {
 impl Consumer for Application {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let now = Instant::now();
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let answer = seen.push(request.into_inner(), now);
+        let mut state = self.state.lock();
+        let answer = state.push(request.into_inner(), now);
         let answer = answer.map_err(|error| Status::internal(format!("{error:#}")))?;
-        self.reached.send_replace(seen.position.map(|position| position.offset));
+        self.reached.send_replace(state.position.map(|position| position.offset));
         Ok(Response::new(PushResponse { answer: Some(answer) }))
     }
 }

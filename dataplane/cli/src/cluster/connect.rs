@@ -1,16 +1,17 @@
-//! A certificate of a service account, for a token that the API server gives the caller.
+//! Connections into a cluster, authenticated as a service account.
 //!
-//! It lies in the caller's cache, for as long as it lives: the issuer gives one a second to an
-//! account, and scripts call the command more often. Its key is readable by its owner only.
+//! The CLI requests a token from the API server and exchanges it for a certificate. It caches the
+//! certificate until it is due for renewal, because the issuer allows only one per second and
+//! account, and scripts run the CLI more often. Only the owner can read the cached key.
 //!
-//! [`Forward`]: connections into Pods by way of the API server. `kubectl port-forward` makes the
-//! same, but with a port of this machine that others could use, too.
+//! Connections to Pods are tunneled through the API server. Unlike `kubectl port-forward`, this
+//! opens no local port that other users could connect to.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -18,6 +19,7 @@ use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::Api;
 use kube::api::{DynamicObject, ListParams, PostParams};
+use parking_lot::Mutex;
 use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE, WriterAddress};
 use pyramid_protocol::net::{BoxIo, Connect};
 use pyramid_protocol::pb::v1::Reason;
@@ -27,35 +29,35 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Cluster, Known, Right, explain};
-use crate::connection::{Target, Way};
+use super::{Cluster, Discovery, Role, explain};
+use crate::connection::{ClusterRoute, Target};
 
-/// Life of a token. The API server gives out none that lives shorter. Unit: seconds.
+/// The shortest token lifetime that the API server allows.
 const TOKEN_LIFE_SECONDS: i64 = 600;
-/// How often a command that goes on looks whether its certificate is due.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// How often a long-running command checks whether its certificate needs renewal.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A replica of the operator may hear of a new stream a moment later than the one that leads, and one
-/// that has just started refuses everybody.
-const ATTEMPTS: u32 = 4;
-const ATTEMPT_EVERY: Duration = Duration::from_secs(1);
+/// Refusals are retried: a follower replica of the operator may see a new stream slightly later
+/// than the leader, and a replica that has just started refuses all requests.
+const ISSUE_ATTEMPTS: u32 = 4;
+const ISSUE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A service account, and what it takes to be it.
+/// A service account and the means to obtain its certificate.
 struct Account {
     cluster: Cluster,
     issuer: Issuer,
-    forward: Arc<Forward>,
+    forward: Arc<PortForwarder>,
     bundle_sha256: String,
-    /// Of its certificate.
+    /// The directory that caches the certificate.
     directory: PathBuf,
 }
 
-/// The service account is in no list of the namespace's streams, so it gets no certificate.
+/// The issuer refused a certificate because no stream in the namespace lists the service account.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; or choose another account with --service-account")]
-pub(crate) struct NotNamed(String);
+pub(crate) struct AccountNotAllowed(String);
 
-/// Connections as a service account. Its certificate is renewed as long as this lives.
+/// A connector that renews its certificate in the background until it is dropped.
 struct Connector {
     tls: TlsConnect,
     _renewal: JoinSet<()>,
@@ -68,9 +70,12 @@ impl Connect for Connector {
     }
 }
 
-/// Connections into the cluster as its service account.
-pub(super) async fn connect(cluster: &Cluster, known: &Known) -> anyhow::Result<Arc<dyn Connect>> {
-    let account = Account::new(cluster, known)?;
+/// Returns a connector that authenticates as the cluster's service account.
+pub(super) async fn connect(
+    cluster: &Cluster,
+    discovery: &Discovery,
+) -> anyhow::Result<Arc<dyn Connect>> {
+    let account = Account::new(cluster, discovery)?;
     let tls = account.tls().await?;
     let connect = tls.connect(Arc::clone(&account.forward) as Arc<dyn Connect>);
     let mut renewal = JoinSet::new();
@@ -78,25 +83,24 @@ pub(super) async fn connect(cluster: &Cluster, known: &Known) -> anyhow::Result<
     Ok(Arc::new(Connector { tls: connect, _renewal: renewal }))
 }
 
-/// Gets a certificate, whatever lies in the cache.
-///
-/// # Errors
-///
-/// Why there is none.
-pub(crate) async fn try_issuer(cluster: &Cluster, known: &Known) -> anyhow::Result<()> {
-    let account = Account::new(cluster, known)?;
+/// Requests a new certificate, ignoring the cache.
+pub(crate) async fn try_issuer(cluster: &Cluster, discovery: &Discovery) -> anyhow::Result<()> {
+    let account = Account::new(cluster, discovery)?;
     let _lock = account.lock().await?;
     account.issue().await
 }
 
 impl Account {
-    fn new(cluster: &Cluster, Known { bundle_pem, bootstrap }: &Known) -> anyhow::Result<Self> {
+    fn new(
+        cluster: &Cluster,
+        Discovery { bundle_pem, bootstrap }: &Discovery,
+    ) -> anyhow::Result<Self> {
         let Cluster { namespace, account, cache, .. } = cluster;
         let identity = SpiffeId::service_account(&bootstrap.trust_domain, namespace, account)
-            .with_context(|| format!("{account:?} is no name of a service account"))?;
+            .with_context(|| format!("invalid service account name {account:?}"))?;
         let digest = bundle::digest(bundle_pem)
-            .with_context(|| format!("the ConfigMap {CONFIG_MAP} in {namespace}"))?;
-        let forward = Arc::new(Forward::new(cluster.clone()));
+            .with_context(|| format!("parse ConfigMap {CONFIG_MAP} in {namespace}"))?;
+        let forward = Arc::new(PortForwarder::new(cluster.clone()));
         let issuer = Issuer {
             address: bootstrap.issuer.clone(),
             trust_domain: bootstrap.trust_domain.clone(),
@@ -110,15 +114,15 @@ impl Account {
             issuer,
             forward,
             bundle_sha256: bundle::hex(&digest),
-            directory: place(cache, &identity),
+            directory: certificate_dir(cache, &identity),
         })
     }
 
-    /// The certificate that is there, or a new one.
+    /// Returns the cached certificate, or requests a new one if it is missing or stale.
     async fn tls(&self) -> anyhow::Result<Tls> {
         let _lock = self.lock().await?;
         if let Ok(tls) = self.open().await
-            && self.is_good(&tls.status())
+            && self.is_fresh(&tls.status())
         {
             return Ok(tls);
         }
@@ -126,15 +130,15 @@ impl Account {
         Ok(self.open().await?)
     }
 
-    /// Others may look for a certificate at the same time, and one writes at a time.
+    /// Locks the cache entry against concurrent CLI processes.
     async fn lock(&self) -> anyhow::Result<File> {
-        let keep = || {
+        let describe = || {
             format!(
-                "keep a certificate in {}, a place that XDG_CACHE_HOME can change",
+                "cache the certificate in {} (set XDG_CACHE_HOME to use another directory)",
                 self.directory.display()
             )
         };
-        lock(&self.directory).await.with_context(keep)
+        lock(&self.directory).await.with_context(describe)
     }
 
     async fn issue(&self) -> anyhow::Result<()> {
@@ -145,11 +149,11 @@ impl Account {
                 Ok(_) => return Ok(()),
                 Err(error) => error,
             };
-            if attempt == ATTEMPTS || !matches!(error, IssuerError::Refused { .. }) {
+            if attempt == ISSUE_ATTEMPTS || !matches!(error, IssuerError::Refused { .. }) {
                 return Err(self.explain(error));
             }
             attempt += 1;
-            sleep(ATTEMPT_EVERY).await;
+            sleep(ISSUE_RETRY_DELAY).await;
         }
     }
 
@@ -159,19 +163,20 @@ impl Account {
         opened.expect("reading a directory does not panic")
     }
 
-    /// Whether it is of this cluster, and has at least half of its life before it.
-    fn is_good(&self, status: &Status) -> bool {
+    /// Returns whether the certificate is for this cluster and has at least half its lifetime left.
+    fn is_fresh(&self, status: &Status) -> bool {
         let validity = status.validity();
         status.bundle_sha256 == self.bundle_sha256
             && !validity.is_due(validity.renewal_ms(), self.issuer.clock.wall_ms())
     }
 
-    /// Renews the certificate in time, for ever.
+    /// Renews the certificate whenever it is due. Never returns.
     async fn renew(self, tls: Tls) {
         loop {
-            sleep(LOOK_EVERY).await;
-            // What fails is tried again; a connection that comes too late says so itself.
-            if !self.is_good(&tls.status()) && self.tls().await.is_ok() {
+            sleep(RENEWAL_CHECK_INTERVAL).await;
+            // Failures are retried on the next tick. If the certificate expires first, the next
+            // connection reports the error.
+            if !self.is_fresh(&tls.status()) && self.tls().await.is_ok() {
                 drop(tls.reload().await);
             }
         }
@@ -186,46 +191,47 @@ impl Account {
             expiration_seconds: Some(TOKEN_LIFE_SECONDS),
         };
         let request = TokenRequest { spec, ..TokenRequest::default() };
-        let given = accounts.create_token_request(account, &PostParams::default(), &request).await;
-        match given {
+        let created =
+            accounts.create_token_request(account, &PostParams::default(), &request).await;
+        match created {
             Ok(TokenRequest { status: Some(status), .. }) => Ok(status.token),
-            Ok(TokenRequest { status: None, .. }) => bail!("the API server gave no token"),
+            Ok(TokenRequest { status: None, .. }) => bail!("the API server returned no token"),
             Err(kube::Error::Api(status)) if status.is_not_found() => bail!(
-                "there is no service account {account} in namespace {namespace}; choose another \
+                "service account {account} not found in namespace {namespace}; choose another \
                  with --service-account"
             ),
-            Err(error) => Err(explain(&self.cluster, &error, &Right::USE, namespace).await),
+            Err(error) => Err(explain(&self.cluster, &error, &Role::USE, namespace).await),
         }
     }
 
     fn explain(&self, error: IssuerError) -> anyhow::Error {
-        if let Some(why) = self.forward.take_failure() {
+        if let Some(reason) = self.forward.take_failure() {
             return anyhow!(
-                "the issuer of certificates cannot be reached: {why}; `pyramid install-check` looks \
-                 for the cause"
+                "cannot reach the certificate issuer: {reason}; run `pyramid install-check` to \
+                 diagnose"
             );
         }
         if let IssuerError::Refused { refusal, .. } = &error
             && refusal.reason() == Reason::Denied
         {
-            return NotNamed(refusal.message.clone()).into();
+            return AccountNotAllowed(refusal.message.clone()).into();
         }
         error.into()
     }
 }
 
-/// Where the certificate of an identity is kept.
-fn place(cache: &Path, identity: &SpiffeId) -> PathBuf {
+/// Returns the cache directory for the certificate of an identity.
+fn certificate_dir(cache: &Path, identity: &SpiffeId) -> PathBuf {
     let name = identity.as_str().trim_start_matches("spiffe://");
     cache.join("pyramid").join("certificates").join(name)
 }
 
-/// Waits for its turn with a directory.
+/// Takes an exclusive lock on a directory, waiting for it if necessary.
 async fn lock(directory: &Path) -> io::Result<File> {
     let path = directory.with_added_extension("lock");
     let locked = tokio::task::spawn_blocking(move || {
-        if let Some(folder) = path.parent() {
-            DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        if let Some(dir) = path.parent() {
+            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
         let file =
             OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
@@ -235,69 +241,69 @@ async fn lock(directory: &Path) -> io::Result<File> {
     locked.await.expect("opening a file does not panic")
 }
 
-/// Has the name of the program that a Service leads to, which is that of the Service.
+/// The label that selects the Pods of a Service. Its value equals the Service name.
 const NAME_LABEL: &str = "app.kubernetes.io/name";
-/// Name of the port of the issuer in its Pods. The issuer is the only program that the command calls by a
-/// Service.
+/// The name of the issuer's container port. The issuer is the only component that the CLI reaches
+/// through a Service.
 const ISSUER_PORT: &str = "issuer";
 
-/// Opens connections to the addresses that Pods use among each other.
-pub(super) struct Forward {
+/// Connects to cluster-internal addresses by port forwarding.
+pub(super) struct PortForwarder {
     cluster: Cluster,
-    /// Why the last one that failed did. Whoever calls over such a connection is told less.
+    /// The most recent connection error. gRPC clients only see a less detailed version.
     failure: Mutex<Option<String>>,
 }
 
-/// Who is meant by a name of the cluster's DNS.
+/// A parsed cluster DNS name and port.
 #[derive(Debug, PartialEq, Eq)]
-struct Place<'a> {
+struct ClusterAddress<'a> {
     namespace: &'a str,
     port: u16,
-    who: Who<'a>,
+    host: Host<'a>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Who<'a> {
+enum Host<'a> {
     Pod(&'a str),
-    /// Any of them.
+    /// Any ready Pod of the Service.
     Service(&'a str),
 }
 
-impl<'a> Place<'a> {
-    /// Reads `POD.SERVICE.NAMESPACE.svc:PORT` or `SERVICE.NAMESPACE.svc:PORT`, which may have the
-    /// cluster's domain behind them.
-    fn read(address: &'a str) -> Option<Self> {
-        let (host, port) = address.rsplit_once(':')?;
+impl<'a> ClusterAddress<'a> {
+    /// Parses `POD.SERVICE.NAMESPACE.svc:PORT` or `SERVICE.NAMESPACE.svc:PORT`. The cluster domain
+    /// may follow `svc`.
+    fn parse(address: &'a str) -> Option<Self> {
+        let (name, port) = address.rsplit_once(':')?;
         let port = port.parse().ok()?;
-        let labels: Vec<&str> = host.split('.').collect();
+        let labels: Vec<&str> = name.split('.').collect();
         match labels[..] {
             [service, namespace, "svc", ..] => {
-                Some(Self { namespace, port, who: Who::Service(service) })
+                Some(Self { namespace, port, host: Host::Service(service) })
             }
-            [pod, _, namespace, "svc", ..] => Some(Self { namespace, port, who: Who::Pod(pod) }),
+            [pod, _, namespace, "svc", ..] => Some(Self { namespace, port, host: Host::Pod(pod) }),
             _ => None,
         }
     }
 }
 
-impl Forward {
+impl PortForwarder {
     pub(super) fn new(cluster: Cluster) -> Self {
         Self { cluster, failure: Mutex::default() }
     }
 
-    /// Why the last connection that failed did.
+    /// Returns and clears the most recent connection error.
     pub(super) fn take_failure(&self) -> Option<String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.failure.lock().take()
     }
 
     async fn open(&self, address: &str) -> anyhow::Result<BoxIo> {
-        let place = Place::read(address);
-        let Some(Place { namespace, port, who }) = place else {
-            anyhow::bail!("{address} is no address of a Pod or Service");
+        let parsed = ClusterAddress::parse(address);
+        let Some(ClusterAddress { namespace, port, host }) = parsed else {
+            anyhow::bail!("{address} is not a Pod or Service address");
         };
-        let (pod, port) = match who {
-            Who::Pod(name) => (name.to_owned(), port),
-            Who::Service(name) => {
+        let (pod, port) = match host {
+            Host::Pod(name) => (name.to_owned(), port),
+            Host::Service(name) => {
                 let params = ListParams::default().labels(&format!("{NAME_LABEL}={name}"));
                 let pods = self.cluster.untyped::<Pod>(namespace);
                 let found = match pods.list(&params).await {
@@ -307,7 +313,7 @@ impl Forward {
                 let ready = found.items.into_iter().find(is_ready).ok_or_else(|| {
                     anyhow::anyhow!("no Pod of {name} in namespace {namespace} is ready")
                 })?;
-                // A connection to a Pod does not pass the Service, which translates its own port.
+                // Port forwarding bypasses the Service, so its port mapping has to be applied here.
                 let port = issuer_port(&ready).unwrap_or(port);
                 (ready.metadata.name.unwrap_or_default(), port)
             }
@@ -318,26 +324,26 @@ impl Forward {
             Err(error) => return Err(self.explain(&error, namespace).await),
         };
         let stream = forwarded.take_stream(port);
-        Ok(Box::new(stream.expect("a port that was asked for has a stream, once")))
+        Ok(Box::new(stream.expect("a forwarded port has exactly one stream")))
     }
 
     async fn explain(&self, error: &kube::Error, namespace: &str) -> anyhow::Error {
-        explain(&self.cluster, error, &Right::CONNECT, namespace).await
+        explain(&self.cluster, error, &Role::CONNECT, namespace).await
     }
 }
 
 #[tonic::async_trait]
-impl Connect for Forward {
+impl Connect for PortForwarder {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         self.open(address).await.map_err(|error| {
-            let why = format!("{error:#}");
-            *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(why.clone());
-            io::Error::other(why)
+            let reason = format!("{error:#}");
+            *self.failure.lock() = Some(reason.clone());
+            io::Error::other(reason)
         })
     }
 }
 
-/// Where the issuer listens in this Pod: the chart has a value for it.
+/// Returns the issuer's port in this Pod, which is configurable in the chart.
 fn issuer_port(pod: &DynamicObject) -> Option<u16> {
     let containers = pod.data.pointer("/spec/containers")?.as_array()?;
     let mut ports = containers.iter().filter_map(|one| one.get("ports")?.as_array()).flatten();
@@ -355,18 +361,18 @@ fn is_ready(pod: &DynamicObject) -> bool {
 }
 
 impl Cluster {
-    /// A Writer, as the service account reaches it.
+    /// Returns a target that connects to the Writer as the service account.
     pub(crate) async fn target(
         &self,
-        known: &Known,
+        discovery: &Discovery,
         address: &WriterAddress,
     ) -> anyhow::Result<Target> {
-        let way = Way {
-            connect: connect(self, known).await?,
-            // What has authorities of its own, or none, is in the cluster, where we are not.
-            reaches_chunks: !address.object_store_http && address.object_store_ca.is_none(),
+        let route = ClusterRoute {
+            connect: connect(self, discovery).await?,
+            // An object store with a private CA or without TLS is assumed to be cluster-internal.
+            can_reach_store: !address.object_store_http && address.object_store_ca.is_none(),
         };
-        Ok(Target::of_cluster(address.replicas.clone(), way))
+        Ok(Target::for_cluster(address.replicas.clone(), route))
     }
 }
 
@@ -377,17 +383,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_account_of_each_cluster_has_a_place_below_the_cache() {
+    fn certificates_are_cached_per_cluster_and_account() {
         let identity = SpiffeId::service_account("cluster.local-x", "shop", "web").unwrap();
         let expected = "cache/pyramid/certificates/cluster.local-x/ns/shop/sa/web";
-        assert_eq!(place(Path::new("cache"), &identity), Path::new(expected));
+        assert_eq!(certificate_dir(Path::new("cache"), &identity), Path::new(expected));
         for account in ["../web", "..", ".", ""] {
             assert!(SpiffeId::service_account("td", "shop", account).is_err(), "{account}");
         }
     }
 
     #[test]
-    fn the_port_of_the_issuer_is_that_of_its_pod() {
+    fn issuer_port_is_read_from_the_pod() {
         let port = |ports: Value| {
             let pod = json!({"metadata": {}, "spec": {"containers": [{}, {"ports": ports}]}});
             issuer_port(&serde_json::from_value(pod).unwrap())
@@ -399,17 +405,23 @@ mod tests {
     }
 
     #[test]
-    fn an_address_names_a_pod_or_a_service() {
+    fn pod_and_service_addresses_are_parsed() {
         let pod = "default-writer-0.default-writer-peers.pyramid-system.svc";
-        let place = |port, who| Some(Place { namespace: "pyramid-system", port, who });
+        let parsed = |port, host| Some(ClusterAddress { namespace: "pyramid-system", port, host });
         for domain in ["", ".cluster.local"] {
             let address = format!("{pod}{domain}:7400");
-            assert_eq!(Place::read(&address), place(7400, Who::Pod("default-writer-0")));
+            assert_eq!(
+                ClusterAddress::parse(&address),
+                parsed(7400, Host::Pod("default-writer-0"))
+            );
             let address = format!("pyramid-operator.pyramid-system.svc{domain}:8443");
-            assert_eq!(Place::read(&address), place(8443, Who::Service("pyramid-operator")));
+            assert_eq!(
+                ClusterAddress::parse(&address),
+                parsed(8443, Host::Service("pyramid-operator"))
+            );
         }
         for address in ["10.0.0.1:7400", "writer:7400", "a.b.svc", "a.b.svc:x", "svc:1", ""] {
-            assert_eq!(Place::read(address), None, "{address}");
+            assert_eq!(ClusterAddress::parse(address), None, "{address}");
         }
     }
 }

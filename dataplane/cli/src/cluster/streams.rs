@@ -1,4 +1,4 @@
-//! Stream objects: which streams a namespace has, and what is declared of them.
+//! Lists, creates, updates and deletes Stream objects.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,19 +16,18 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::connect::NotNamed;
-use super::{Cluster, Right, explain};
+use super::connect::AccountNotAllowed;
+use super::{Cluster, Role, explain};
 use crate::connection::Target;
-use crate::output::{Output, remark};
+use crate::output::{Output, print_notice};
 
-/// How long a new stream may take. The first one of a cluster waits for a Writer and its volume.
+/// How long to wait for a new stream. The first one in a cluster waits for a Writer and its volume.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long people wait without being told for what.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// How often it is looked at.
-const LOOK: Duration = Duration::from_millis(500);
+/// How long to wait before printing the reason for the delay.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Units of sizes in Kubernetes, with their bytes.
+/// The Kubernetes quantity suffixes and their sizes in bytes.
 const UNITS: [(&str, u64); 8] = [
     ("Ti", 1 << 40),
     ("Gi", 1 << 30),
@@ -40,29 +39,25 @@ const UNITS: [(&str, u64); 8] = [
     ("k", 1_000),
 ];
 
-/// The Streams of a namespace, in the order of their names.
-///
-/// # Errors
-///
-/// The cluster has no Pyramid, or the caller may not see them.
+/// Returns the Streams of a namespace, sorted by name.
 pub(crate) async fn list(cluster: &Cluster, namespace: &str) -> anyhow::Result<Vec<Stream>> {
     select(cluster, namespace, &ListParams::default()).await
 }
 
-/// One Stream, if it is there.
 async fn get(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result<Option<Stream>> {
-    Ok(select(cluster, namespace, &named(name)).await?.pop())
+    Ok(select(cluster, namespace, &by_name(name)).await?.pop())
 }
 
-/// Lists one object: for a missing object that is read alone, the API server answers the same as for
-/// a missing kind.
-fn named(name: &str) -> ListParams {
+/// Selects one object by name. A plain GET returns 404 both for a missing object and for a missing
+/// CRD, whereas a list distinguishes the two.
+fn by_name(name: &str) -> ListParams {
     ListParams::default().fields(&format!("metadata.name={name}"))
 }
 
-/// Whether no Writer has the stream yet. A caller who may not see Streams gets the Writer's answer.
-pub(super) async fn is_undeclared(cluster: &Cluster, namespace: &str, name: &str) -> bool {
-    let found = api(cluster, namespace).list(&named(name)).await;
+/// Returns whether the stream does not exist on a Writer yet. Returns `false` if the caller cannot
+/// list Streams, so that the Writer decides.
+pub(super) async fn is_unprovisioned(cluster: &Cluster, namespace: &str, name: &str) -> bool {
+    let found = api(cluster, namespace).list(&by_name(name)).await;
     let has_id =
         |stream: &Stream| stream.status.as_ref().is_some_and(|status| status.stream_id.is_some());
     found.is_ok_and(|found| !found.items.iter().any(has_id))
@@ -75,7 +70,7 @@ async fn select(
 ) -> anyhow::Result<Vec<Stream>> {
     match api(cluster, namespace).list(params).await {
         Ok(found) => Ok(found.items),
-        Err(error) => Err(explain(cluster, &error, &Right::VIEW, namespace).await),
+        Err(error) => Err(explain(cluster, &error, &Role::VIEW, namespace).await),
     }
 }
 
@@ -83,53 +78,51 @@ fn api(cluster: &Cluster, namespace: &str) -> Api<Stream> {
     Api::namespaced(cluster.client.clone(), namespace)
 }
 
-/// Why the operator tells this namespace nothing of a stream.
-///
-/// # Errors
-///
-/// The API server does not say.
-pub(super) async fn why_not(cluster: &Cluster, name: &StreamName) -> anyhow::Result<String> {
-    let (namespace, own) = cluster.place(name);
-    let stream = get(cluster, namespace, own).await?;
+/// Explains why a stream is missing from the bootstrap ConfigMap of this namespace.
+pub(super) async fn unavailable_reason(
+    cluster: &Cluster,
+    name: &StreamName,
+) -> anyhow::Result<String> {
+    let (namespace, local_name) = cluster.split_name(name);
+    let stream = get(cluster, namespace, local_name).await?;
     Ok(match stream.as_ref().map(state) {
         None => format!(
-            "there is no stream {own} in namespace {namespace}; create it with `pyramid stream \
-             create {name}`, or see `pyramid stream ls`"
+            "stream {local_name} not found in namespace {namespace}; create it with `pyramid stream \
+             create {name}`, or list streams with `pyramid stream ls`"
         ),
-        Some(State::Waits(why)) => format!(
-            "the stream {namespace}/{own} is not ready: {why}; `pyramid install-check` looks for \
-             the cause"
+        Some(State::NotReady(reason_text)) => format!(
+            "stream {namespace}/{local_name} is not ready: {reason_text}; run `pyramid install-check` to \
+             diagnose"
         ),
         Some(State::Ready) => format!(
-            "the stream {namespace}/{own} names no service account of namespace {}; choose another \
-             one with --namespace",
+            "stream {namespace}/{local_name} allows no service account of namespace {}; choose another \
+             namespace with --namespace",
             cluster.namespace
         ),
     })
 }
 
-/// Whether a stream can be used.
+/// The readiness of a Stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Ready,
-    /// For what it waits.
-    Waits(String),
+    NotReady(String),
 }
 
-/// What its conditions say of the newest spec.
+/// Derives the readiness of the current generation from the Stream's conditions.
 pub(crate) fn state(stream: &Stream) -> State {
     let conditions = stream.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let Some(ready) = find(conditions, types::READY) else {
-        return State::Waits("no operator has looked at it".to_owned());
+        return State::NotReady("not yet reconciled by the operator".to_owned());
     };
-    let is_of_now = ready.observed_generation == stream.metadata.generation;
-    if is_of_now && condition::is_true(conditions, types::READY) {
+    let is_current = ready.observed_generation == stream.metadata.generation;
+    if is_current && condition::is_true(conditions, types::READY) {
         return State::Ready;
     }
-    State::Waits(reason(ready))
+    State::NotReady(reason(ready))
 }
 
-/// The reason of a condition, with its message.
+/// Formats a condition as `Reason: message`.
 pub(crate) fn reason(
     condition: &k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition,
 ) -> String {
@@ -138,34 +131,30 @@ pub(crate) fn reason(
 }
 
 impl Cluster {
-    /// The streams of the namespace whose names begin with `prefix`, as their Writers know them now.
-    /// Those that no Writer shows are printed on standard error, with the reason.
-    ///
-    /// # Errors
-    ///
-    /// The cluster has no Pyramid, the caller may not see them, or a Writer cannot be reached.
+    /// Queries the Writers for the streams of this namespace whose names start with `prefix`.
+    /// Streams that no Writer returns are reported on standard error, with the reason.
     pub(crate) async fn list_streams(&self, prefix: &str) -> anyhow::Result<Vec<pb::StreamInfo>> {
         let namespace = &self.namespace;
         let objects = list(self, namespace).await?;
         if objects.is_empty() {
-            remark(&format!("namespace {namespace} has no streams"));
+            print_notice(&format!("no streams found in namespace {namespace}"));
             return Ok(Vec::new());
         }
-        // With the namespace or without, as they are shown and as they are given.
+        // The prefix may include the namespace, as in the output, or omit it.
         let prefix = prefix.strip_prefix(&format!("{namespace}/")).unwrap_or(prefix);
         let prefix = format!("{namespace}/{prefix}");
         let mut found = Vec::new();
-        if let Some(known) = self.known().await? {
-            let Bootstrap { streams, writers, .. } = &known.bootstrap;
+        if let Some(discovery) = self.discovery().await? {
+            let Bootstrap { streams, writers, .. } = &discovery.bootstrap;
             let others = other_streams(namespace);
-            let of_these =
+            let matching =
                 streams.iter().filter(|(name, _)| name.starts_with(&prefix) || **name == others);
-            let used: BTreeSet<&String> = of_these.map(|(_, writer)| writer).collect();
+            let used: BTreeSet<&String> = matching.map(|(_, writer)| writer).collect();
             for address in used.into_iter().filter_map(|writer| writers.get(writer)) {
-                match self.target(&known, address).await {
+                match self.target(&discovery, address).await {
                     Ok(target) => found.extend(target.list_streams(&prefix).await?),
-                    // The caller reports each stream that is missing.
-                    Err(error) if error.is::<NotNamed>() => break,
+                    // The loop below reports each missing stream.
+                    Err(error) if error.is::<AccountNotAllowed>() => break,
                     Err(error) => return Err(error),
                 }
             }
@@ -177,21 +166,17 @@ impl Cluster {
             if !name.starts_with(&prefix) || found.iter().any(|info| info.name == name) {
                 continue;
             }
-            remark(&match state(object) {
-                State::Waits(why) => format!("{name} is not ready: {why}"),
-                State::Ready => format!(
-                    "{name} is not shown: it does not name the service account of this command"
-                ),
+            print_notice(&match state(object) {
+                State::NotReady(reason_text) => format!("{name} is not ready: {reason_text}"),
+                State::Ready => {
+                    format!("{name} is not shown: it does not allow the current service account")
+                }
             });
         }
         Ok(found)
     }
 
-    /// Declares a stream and waits until it is ready. Of `settings` only the retention counts.
-    ///
-    /// # Errors
-    ///
-    /// It is there already, is refused, or does not get ready.
+    /// Creates a Stream and waits until it is ready. Only the retention in `settings` is used.
     pub(crate) async fn create_stream(
         &self,
         name: &StreamName,
@@ -199,77 +184,71 @@ impl Cluster {
         if_missing: bool,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let (namespace, own) = self.place(name);
+        let (namespace, local_name) = self.split_name(name);
         let stream = Stream::new(
-            own,
+            local_name,
             StreamSpec { retention: retention(settings), ..StreamSpec::default() },
         );
         let created = api(self, namespace).create(&PostParams::default(), &stream).await;
         let done = match created {
             Ok(_) => "created stream",
             Err(kube::Error::Api(status)) if status.is_already_exists() && if_missing => {
-                "there is already the stream"
+                "found existing stream"
             }
             Err(kube::Error::Api(status)) if status.is_already_exists() => bail!(
-                "the stream {namespace}/{own} exists already; choose another name, or give --if-missing \
-                 if it is fine"
+                "stream {namespace}/{local_name} already exists; choose another name, or pass \
+                 --if-not-exists to ignore this"
             ),
-            Err(error) => return Err(explain(self, &error, &Right::EDIT, namespace).await),
+            Err(error) => return Err(explain(self, &error, &Role::EDIT, namespace).await),
         };
-        let stream = ready(self, namespace, own).await?;
-        output.say(&format!("{done} {namespace}/{own}"), &to_json(&stream))
+        let stream = ready(self, namespace, local_name).await?;
+        output.print(&format!("{done} {namespace}/{local_name}"), &to_json(&stream))
     }
 
-    /// Declares how long the records of a stream are kept. Returns its full name.
-    ///
-    /// # Errors
-    ///
-    /// It is not there, or the API server refuses.
+    /// Sets the retention of a Stream and returns its qualified name.
     pub(crate) async fn set_retention(
         &self,
         name: &StreamName,
         settings: &pb::StreamSettings,
     ) -> anyhow::Result<String> {
-        let (namespace, own) = self.place(name);
-        if get(self, namespace, own).await?.is_none() {
-            bail!("{}", why_not(self, name).await?);
+        let (namespace, local_name) = self.split_name(name);
+        if get(self, namespace, local_name).await?.is_none() {
+            bail!("{}", unavailable_reason(self, name).await?);
         }
-        let change = Patch::Merge(kept(retention(settings).as_ref()));
-        match api(self, namespace).patch(own, &PatchParams::default(), &change).await {
-            Ok(_) => Ok(format!("{namespace}/{own}")),
-            Err(error) => Err(explain(self, &error, &Right::EDIT, namespace).await),
+        let change = Patch::Merge(retention_patch(retention(settings).as_ref()));
+        match api(self, namespace).patch(local_name, &PatchParams::default(), &change).await {
+            Ok(_) => Ok(format!("{namespace}/{local_name}")),
+            Err(error) => Err(explain(self, &error, &Role::EDIT, namespace).await),
         }
     }
 
-    /// Takes a stream back. What becomes of its records is declared in it.
-    ///
-    /// # Errors
-    ///
-    /// It is not there, or the caller may not.
+    /// Deletes a Stream. Its `deletionPolicy` determines what happens to the records.
     pub(crate) async fn remove_stream(
         &self,
         name: &StreamName,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let (namespace, own) = self.place(name);
-        let Some(stream) = get(self, namespace, own).await? else {
-            bail!("{}", why_not(self, name).await?);
+        let (namespace, local_name) = self.split_name(name);
+        let Some(stream) = get(self, namespace, local_name).await? else {
+            bail!("{}", unavailable_reason(self, name).await?);
         };
-        if let Err(error) = api(self, namespace).delete(own, &DeleteParams::default()).await {
-            return Err(explain(self, &error, &Right::EDIT, namespace).await);
+        if let Err(error) = api(self, namespace).delete(local_name, &DeleteParams::default()).await
+        {
+            return Err(explain(self, &error, &Role::EDIT, namespace).await);
         }
         let (policy, records) = match stream.spec.deletion_policy {
             Fate::Retain => (
                 "Retain",
-                "its Writer keeps the records, closed to appends, and a new stream of this name goes on \
-                 with them",
+                "the Writer keeps the records and refuses appends until a stream with this name \
+                 is created again",
             ),
-            Fate::Delete => ("Delete", "its records are deleted from the Writer and the bucket"),
+            Fate::Delete => ("Delete", "the records are deleted from the Writer and the bucket"),
         };
-        let json = json!({ "removed": format!("{namespace}/{own}"), "deletion_policy": policy });
-        output.say(
+        let json =
+            json!({ "removed": format!("{namespace}/{local_name}"), "deletion_policy": policy });
+        output.print(
             &format!(
-                "removed stream {namespace}/{own}; as its deletionPolicy is {policy}, {records}"
+                "removed stream {namespace}/{local_name} (deletionPolicy {policy}): {records}"
             ),
             &json,
         )
@@ -277,50 +256,53 @@ impl Cluster {
 }
 
 async fn ready(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result<Stream> {
-    let begin = Instant::now();
-    let mut told = String::new();
+    let start = Instant::now();
+    let mut last_notice = String::new();
     loop {
         let Some(stream) = get(cluster, namespace, name).await? else {
-            bail!("somebody has removed the stream {namespace}/{name} again");
+            bail!("stream {namespace}/{name} was deleted before it became ready");
         };
         match state(&stream) {
             State::Ready => return Ok(stream),
-            State::Waits(why) if begin.elapsed() >= READY_TIMEOUT => bail!(
-                "the stream {namespace}/{name} is there, but not ready yet: {why}; `pyramid \
-                 install-check` looks for the cause"
+            State::NotReady(reason_text) if start.elapsed() >= READY_TIMEOUT => bail!(
+                "stream {namespace}/{name} was created, but is not ready yet: {reason_text}; run `pyramid \
+                 install-check` to diagnose"
             ),
-            State::Waits(why) if begin.elapsed() >= PATIENCE && why != told => {
-                remark(&format!("{namespace}/{name} is there, but not ready yet: {why}"));
-                told = why;
+            State::NotReady(reason_text)
+                if start.elapsed() >= NOTICE_DELAY && reason_text != last_notice =>
+            {
+                print_notice(&format!(
+                    "waiting for {namespace}/{name} to become ready: {reason_text}"
+                ));
+                last_notice = reason_text;
             }
-            State::Waits(_) => {}
+            State::NotReady(_) => {}
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// How long records are kept, as a Stream object has it. `None`: forever.
+/// Converts retention settings to the CRD type. `None` means that records are kept forever.
 fn retention(settings: &pb::StreamSettings) -> Option<Retention> {
     let pb::StreamSettings { retention_ms, retention_bytes, .. } = *settings;
     if retention_ms == 0 && retention_bytes == 0 {
         return None;
     }
-    let seconds =
-        i64::try_from(retention_ms / 1_000).expect("a thousandth of any number has a place");
+    let seconds = i64::try_from(retention_ms / 1_000).expect("u64::MAX / 1000 fits into i64");
     Some(Retention {
         max_age_seconds: (retention_ms > 0).then_some(seconds),
         max_bytes: (retention_bytes > 0).then(|| quantity(retention_bytes)),
     })
 }
 
-/// A size as Kubernetes writes it, in the largest unit that gives a whole number.
+/// Formats a size as a Kubernetes quantity, in the largest unit that divides it.
 fn quantity(bytes: u64) -> String {
     let whole = UNITS.iter().find(|(_, one)| bytes.is_multiple_of(*one));
     whole.map_or_else(|| bytes.to_string(), |(unit, one)| format!("{}{unit}", bytes / one))
 }
 
-/// What changes in the object. A limit that is not given goes, and that takes a null.
-fn kept(retention: Option<&Retention>) -> Value {
+/// Builds the merge patch. A limit that is not set becomes `null`, which removes it.
+fn retention_patch(retention: Option<&Retention>) -> Value {
     let retention = retention.map(|Retention { max_age_seconds, max_bytes }| {
         json!({ "maxAgeSeconds": max_age_seconds, "maxBytes": max_bytes })
     });
@@ -337,26 +319,22 @@ fn to_json(stream: &Stream) -> Value {
 }
 
 impl Cluster {
-    /// The Writer of a stream, as the service account of this namespace reaches it, and the name
-    /// that the stream has there.
-    ///
-    /// # Errors
-    ///
-    /// There is no such stream, or not yet, or not for this caller.
+    /// Returns the Writer of a stream and the qualified stream name. Fails if the stream does not
+    /// exist, is not ready, or is not accessible to the caller.
     pub(crate) async fn target_of(
         &self,
         name: &StreamName,
     ) -> anyhow::Result<(Target, StreamName)> {
-        let (namespace, own) = self.place(name);
-        let full: StreamName = format!("{namespace}/{own}").parse()?;
-        if let Some(known) = self.known().await?
-            && let Some(writer) = known.bootstrap.writer_of(full.as_str())
-            && let Some(address) = known.bootstrap.writers.get(writer)
-            && !is_undeclared(self, namespace, own).await
+        let (namespace, local_name) = self.split_name(name);
+        let full_name: StreamName = format!("{namespace}/{local_name}").parse()?;
+        if let Some(discovery) = self.discovery().await?
+            && let Some(writer) = discovery.bootstrap.writer_of(full_name.as_str())
+            && let Some(address) = discovery.bootstrap.writers.get(writer)
+            && !is_unprovisioned(self, namespace, local_name).await
         {
-            return Ok((self.target(&known, address).await?, full));
+            return Ok((self.target(&discovery, address).await?, full_name));
         }
-        bail!("{}", why_not(self, name).await?)
+        bail!("{}", unavailable_reason(self, name).await?)
     }
 }
 
@@ -383,18 +361,18 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_ready_by_what_is_said_of_its_newest_spec() {
+    fn readiness_refers_to_the_current_generation() {
         assert_eq!(state(&stream(&ready("True", 2))), State::Ready);
         for conditions in [ready("False", 2), ready("True", 1)] {
-            let waits = State::Waits("Because: of this".to_owned());
-            assert_eq!(state(&stream(&conditions)), waits, "{conditions}");
+            let not_ready = State::NotReady("Because: of this".to_owned());
+            assert_eq!(state(&stream(&conditions)), not_ready, "{conditions}");
         }
-        let unseen = State::Waits("no operator has looked at it".to_owned());
-        assert_eq!(state(&stream(&json!([]))), unseen);
+        let unreconciled = State::NotReady("not yet reconciled by the operator".to_owned());
+        assert_eq!(state(&stream(&json!([]))), unreconciled);
     }
 
     #[test]
-    fn retention_has_the_units_of_the_object() {
+    fn retention_is_converted_to_crd_units() {
         let spec = |retention_ms, retention_bytes| {
             retention(&pb::StreamSettings { retention_ms, retention_bytes, ..Default::default() })
         };
@@ -412,15 +390,15 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_not_given_is_taken_away() {
+    fn unset_limit_is_removed_by_the_patch() {
         let week = Retention { max_age_seconds: Some(604_800), max_bytes: None };
         let expected = json!({"spec": {"retention": {"maxAgeSeconds": 604_800, "maxBytes": null}}});
-        assert_eq!(kept(Some(&week)), expected);
-        assert_eq!(kept(None), json!({"spec": {"retention": null}}));
+        assert_eq!(retention_patch(Some(&week)), expected);
+        assert_eq!(retention_patch(None), json!({"spec": {"retention": null}}));
     }
 
     #[test]
-    fn programs_are_told_name_and_id_of_a_stream() {
+    fn json_has_the_stream_name_and_id() {
         let expected = json!({"name": "shop/orders", "stream_id": 7});
         assert_eq!(to_json(&stream(&json!([]))), expected);
     }

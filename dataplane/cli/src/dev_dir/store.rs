@@ -1,8 +1,7 @@
-//! Where a `pyramid dev` keeps its chunks: a directory of its own, or what a flag names.
+//! Selects the object store of `pyramid dev`: a local directory by default, or `--object-store`.
 //!
-//! The file `object-store` of the data directory remembers which one it is. A data directory whose
-//! chunks lie elsewhere than it is told would look for them in vain, so that is an error before
-//! anything is served.
+//! The choice is recorded in the `object-store` file. Starting with a different store would make
+//! existing chunks unreadable, so it is rejected before anything is served.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,34 +14,32 @@ use pyramid_storage::object_store::{Error, ProbeError, probe};
 use pyramid_writer::config::ObjectArgs;
 use tokio::time::timeout;
 
-use super::{Folder, IDENTITY};
+use super::{DevDir, IDENTITY};
 use crate::dev_dir;
-use crate::output::remark;
+use crate::output::print_notice;
 
-/// How long a store may take for its first word before the start goes on without.
+/// How long startup waits for the object store to respond before continuing without it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REMEMBERED: &str = "object-store";
-/// What is remembered of the directory that lies in the data directory and moves with it.
-const OWN: &str = "file:objects";
+const STORE_FILE: &str = "object-store";
+/// The recorded name of the default store. It is relative, so that the data directory can be moved.
+const DEFAULT_STORE: &str = "file:objects";
 
-/// The store that a data directory keeps its chunks in, if that is not its own directory.
-///
-/// # Errors
-///
-/// The file that remembers it cannot be read.
-pub(crate) fn elsewhere(data_dir: &Path) -> anyhow::Result<Option<String>> {
-    Ok(remembered(data_dir)?.filter(|known| !is_own(known)))
+/// Returns the recorded object store, unless it is the default one inside the data directory.
+pub(crate) fn external_store(data_dir: &Path) -> anyhow::Result<Option<String>> {
+    Ok(recorded(data_dir)?.filter(|previous| !is_default(previous)))
 }
 
-/// With a prefix, the objects lie in the same directory.
-fn is_own(known: &str) -> bool {
-    known.strip_prefix(OWN).is_some_and(|rest| rest.is_empty() || rest.starts_with(" below "))
+/// Returns whether the name refers to the default store, with or without a prefix.
+fn is_default(previous: &str) -> bool {
+    previous
+        .strip_prefix(DEFAULT_STORE)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(" below "))
 }
 
-/// What the file of the data directory says; `None` if there is none.
-fn remembered(data_dir: &Path) -> anyhow::Result<Option<String>> {
-    let path = data_dir.join(REMEMBERED);
+/// Reads the recorded object store, or returns `None` if there is none.
+fn recorded(data_dir: &Path) -> anyhow::Result<Option<String>> {
+    let path = data_dir.join(STORE_FILE);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -50,8 +47,9 @@ fn remembered(data_dir: &Path) -> anyhow::Result<Option<String>> {
     }
 }
 
-/// The same with the whole path of a directory: the next start may be in another folder.
-fn whole(url: &str) -> anyhow::Result<String> {
+/// Makes the path of a `file:` URL absolute, because the next start may use another working
+/// directory.
+fn absolute_url(url: &str) -> anyhow::Result<String> {
     match url.strip_prefix("file:").filter(|path| !path.is_empty()) {
         Some(path) => {
             let path = std::path::absolute(path).context("--object-store")?;
@@ -61,14 +59,14 @@ fn whole(url: &str) -> anyhow::Result<String> {
     }
 }
 
-/// What is remembered of the store that the flags name.
+/// Returns the name under which the store from the flags is recorded.
 fn name(object_store: Option<&str>, prefix: &str) -> anyhow::Result<String> {
-    let url = object_store.map_or_else(|| Ok(OWN.to_owned()), whole)?;
+    let url = object_store.map_or_else(|| Ok(DEFAULT_STORE.to_owned()), absolute_url)?;
     Ok(if prefix.is_empty() { url } else { format!("{url} below {prefix}") })
 }
 
-/// Remembers the store that the flags name.
-pub(crate) fn remember(
+/// Records the store from the flags in the data directory.
+pub(crate) fn record(
     data_dir: &Path,
     object_store: Option<&str>,
     prefix: &str,
@@ -77,17 +75,17 @@ pub(crate) fn remember(
 }
 
 fn write(data_dir: &Path, name: &str) -> anyhow::Result<()> {
-    let path = data_dir.join(REMEMBERED);
+    let path = data_dir.join(STORE_FILE);
     dev_dir::write(&path, format!("{name}\n").as_bytes())
         .with_context(|| format!("write {}", path.display()))
 }
 
-/// How the object store is named.
+/// The flags that select the object store.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct Args {
-    /// Where chunks are kept: `s3://BUCKET` or `file:DIR`. Default: the directory objects of the
-    /// data directory.
+    /// Object store for chunks: `s3://BUCKET` or `file:DIR`. Default: the objects directory inside
+    /// the data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
@@ -95,93 +93,87 @@ pub(crate) struct Args {
     objects: ObjectArgs,
 }
 
-/// The object store that is meant.
+/// The selected object store.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
-    /// As the Writer takes it.
+    /// The URL in the form that the Writer expects.
     pub(crate) url: String,
     pub(crate) objects: ObjectArgs,
-    /// The directory, if it is one.
+    /// The path, if the store is a local directory.
     pub(crate) directory: Option<PathBuf>,
-    /// Whether places of chunks are URLs without TLS.
+    /// Whether chunk URLs use plain HTTP.
     pub(crate) is_plain_http: bool,
-    /// What is remembered of it.
-    remembered: String,
+    /// The name that is recorded in the data directory.
+    recorded: String,
 }
 
 impl Store {
-    /// With `take_over` it may be a copy of the store that the data directory has used.
-    ///
-    /// # Errors
-    ///
-    /// The data directory keeps its chunks elsewhere.
-    pub(crate) fn choose(args: Args, folder: &Folder, take_over: bool) -> anyhow::Result<Self> {
+    /// Selects the store and fails if it differs from the recorded one. `take_over` skips this
+    /// check, so that a copy of the store can be used.
+    pub(crate) fn choose(args: Args, dir: &DevDir, take_over: bool) -> anyhow::Result<Self> {
         let Args { object_store, objects } = args;
-        let remembered = name(object_store.as_deref(), &objects.object_prefix)?;
-        let url = object_store.unwrap_or_else(|| format!("file:{}", folder.objects.display()));
-        let url = whole(&url)?;
+        let recorded = name(object_store.as_deref(), &objects.object_prefix)?;
+        let url = object_store.unwrap_or_else(|| format!("file:{}", dir.objects.display()));
+        let url = absolute_url(&url)?;
         let directory = url.strip_prefix("file:").map(PathBuf::from);
         let is_plain_http =
             objects.s3_endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-        let store = Self { url, objects, directory, is_plain_http, remembered };
+        let store = Self { url, objects, directory, is_plain_http, recorded };
         if !take_over {
-            store.compare(&folder.path)?;
+            store.ensure_unchanged(&dir.path)?;
         }
         Ok(store)
     }
 
-    fn compare(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let known = match remembered(data_dir)? {
-            Some(known) => known,
+    fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let previous = match recorded(data_dir)? {
+            Some(previous) => previous,
             None if !data_dir.join(IDENTITY).exists() => return Ok(()),
-            // From before there was a choice.
-            None => OWN.to_owned(),
+            // The directory predates the `object-store` file.
+            None => DEFAULT_STORE.to_owned(),
         };
-        // An earlier version remembered a path as it was given.
-        if known == self.remembered || (!is_own(&known) && whole(&known)? == self.remembered) {
+        // An earlier version recorded relative paths unchanged.
+        if previous == self.recorded
+            || (!is_default(&previous) && absolute_url(&previous)? == self.recorded)
+        {
             return Ok(());
         }
-        let flag = if known == OWN {
-            "leave --object-store out"
-        } else if is_own(&known) {
-            "leave --object-store out and give --object-prefix"
+        let flag = if previous == DEFAULT_STORE {
+            "omit --object-store"
+        } else if is_default(&previous) {
+            "omit --object-store and pass --object-prefix"
         } else {
-            "give --object-store"
+            "pass --object-store"
         };
         bail!(
-            "--object-store {}: the data directory {} keeps its chunks in {known}, and they would \
-             be missing here; {flag} as before, begin with another --data-dir, or add --take-over \
-             if they were copied",
-            self.remembered,
+            "--object-store {}: data directory {} stores its chunks in {previous}; {flag} as before, \
+             choose another --data-dir, or add --take-over if the chunks were copied",
+            self.recorded,
             data_dir.display()
         );
     }
 
-    /// Remembers it, once it is known to be the right one.
-    pub(crate) fn remember(&self, data_dir: &Path) -> anyhow::Result<()> {
-        write(data_dir, &self.remembered)
+    /// Records the store. Call this only after it has been validated.
+    pub(crate) fn record(&self, data_dir: &Path) -> anyhow::Result<()> {
+        write(data_dir, &self.recorded)
     }
 
-    /// Asks a store for a first word. One that cannot be reached now may come back, and until then
-    /// the log holds what is appended; one that refuses needs a person.
-    ///
-    /// # Errors
-    ///
-    /// It refuses.
-    pub(crate) async fn ask(&self, store: &dyn ObjectStore, shown: &str) -> anyhow::Result<()> {
+    /// Checks that the store accepts requests. An unreachable store is only a warning, because the
+    /// WAL holds appends until it returns. A refusal is an error, because it needs manual action.
+    pub(crate) async fn probe(&self, store: &dyn ObjectStore, label: &str) -> anyhow::Result<()> {
         if self.directory.is_some() {
             return Ok(());
         }
-        let asked = timeout(PROBE_TIMEOUT, probe(store, &self.objects.object_prefix)).await;
-        let why = match asked {
+        let probed = timeout(PROBE_TIMEOUT, probe(store, &self.objects.object_prefix)).await;
+        let reason = match probed {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(ProbeError::Store(Error::Unavailable { reason, .. }))) => reason,
-            Ok(Err(error)) => return Err(error).with_context(|| format!("--object-store {shown}")),
-            Err(_elapsed) => format!("no answer in {} s", PROBE_TIMEOUT.as_secs()),
+            Ok(Err(error)) => return Err(error).with_context(|| format!("--object-store {label}")),
+            Err(_elapsed) => format!("no response within {} s", PROBE_TIMEOUT.as_secs()),
         };
-        remark(&format!(
-            "--object-store {shown} cannot be reached: {why}; it is tried again, and appends go on \
-             as long as there is room in the log"
+        print_notice(&format!(
+            "--object-store {label} is unreachable: {reason}; retrying, and accepting appends until \
+             the log is full"
         ));
         Ok(())
     }
@@ -191,59 +183,59 @@ impl Store {
 mod tests {
     use super::*;
 
-    fn choose(folder: &Folder, url: Option<&str>, prefix: &str) -> anyhow::Result<Store> {
+    fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<Store> {
         let objects = ObjectArgs { object_prefix: prefix.to_owned(), ..ObjectArgs::default() };
-        Store::choose(Args { object_store: url.map(str::to_owned), objects }, folder, false)
+        Store::choose(Args { object_store: url.map(str::to_owned), objects }, dir, false)
     }
 
     #[tokio::test]
-    async fn a_data_directory_stays_with_its_object_store() {
+    async fn changing_the_object_store_is_rejected() {
         let temporary = tempfile::tempdir().unwrap();
-        let folder = Folder::open(temporary.path()).await.unwrap();
+        let dir = DevDir::open(temporary.path()).await.unwrap();
         for (url, prefix) in [(Some("s3://orders"), "a"), (None, ""), (Some("s3://orders"), "")] {
-            // Nothing is remembered yet.
-            choose(&folder, url, prefix).unwrap();
+            // No store has been recorded yet.
+            choose(&dir, url, prefix).unwrap();
         }
-        choose(&folder, Some("s3://orders"), "").unwrap().remember(&folder.path).unwrap();
-        choose(&folder, Some("s3://orders"), "").unwrap();
+        choose(&dir, Some("s3://orders"), "").unwrap().record(&dir.path).unwrap();
+        choose(&dir, Some("s3://orders"), "").unwrap();
         for (url, prefix) in [(Some("s3://other"), ""), (Some("s3://orders"), "a"), (None, "")] {
-            let error = choose(&folder, url, prefix).unwrap_err().to_string();
-            assert!(error.contains("keeps its chunks in s3://orders"), "{error}");
-            assert!(error.contains("give --object-store as before"), "{error}");
+            let error = choose(&dir, url, prefix).unwrap_err().to_string();
+            assert!(error.contains("stores its chunks in s3://orders"), "{error}");
+            assert!(error.contains("pass --object-store as before"), "{error}");
         }
         let args = Args { object_store: None, objects: ObjectArgs::default() };
-        Store::choose(args, &folder, true).unwrap();
+        Store::choose(args, &dir, true).unwrap();
     }
 
     #[tokio::test]
-    async fn a_directory_of_objects_is_remembered_with_its_whole_path() {
+    async fn directory_store_is_recorded_with_an_absolute_path() {
         let temporary = tempfile::tempdir().unwrap();
-        let folder = Folder::open(temporary.path()).await.unwrap();
-        let store = choose(&folder, Some("file:chunks"), "").unwrap();
-        store.remember(&folder.path).unwrap();
+        let dir = DevDir::open(temporary.path()).await.unwrap();
+        let store = choose(&dir, Some("file:chunks"), "").unwrap();
+        store.record(&dir.path).unwrap();
         let here = std::env::current_dir().unwrap().join("chunks");
         let expected = Some(format!("file:{}", here.display()));
         assert_eq!(
-            (Some(store.url), elsewhere(&folder.path).unwrap()),
+            (Some(store.url), external_store(&dir.path).unwrap()),
             (expected.clone(), expected)
         );
-        fs::write(temporary.path().join(REMEMBERED), "file:chunks\n").unwrap();
-        choose(&folder, Some("file:chunks"), "").unwrap();
-        choose(&folder, Some("file:other"), "").unwrap_err();
-        // Not the directory of this name in the current folder.
-        fs::write(temporary.path().join(REMEMBERED), "file:objects below eu\n").unwrap();
-        choose(&folder, None, "eu").unwrap();
-        let error = choose(&folder, Some("file:objects"), "eu").unwrap_err().to_string();
-        assert!(error.contains("and give --object-prefix as before"), "{error}");
+        fs::write(temporary.path().join(STORE_FILE), "file:chunks\n").unwrap();
+        choose(&dir, Some("file:chunks"), "").unwrap();
+        choose(&dir, Some("file:other"), "").unwrap_err();
+        // This refers to the default store, not to `objects` in the working directory.
+        fs::write(temporary.path().join(STORE_FILE), "file:objects below eu\n").unwrap();
+        choose(&dir, None, "eu").unwrap();
+        let error = choose(&dir, Some("file:objects"), "eu").unwrap_err().to_string();
+        assert!(error.contains("and pass --object-prefix as before"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_data_directory_from_before_the_choice_has_its_own_store() {
+    async fn directory_without_a_record_uses_the_default_store() {
         let temporary = tempfile::tempdir().unwrap();
-        let folder = Folder::open(temporary.path()).await.unwrap();
+        let dir = DevDir::open(temporary.path()).await.unwrap();
         fs::write(temporary.path().join(IDENTITY), "").unwrap();
-        choose(&folder, None, "").unwrap();
-        let error = choose(&folder, Some("s3://orders"), "").unwrap_err().to_string();
-        assert!(error.contains("leave --object-store out as before"), "{error}");
+        choose(&dir, None, "").unwrap();
+        let error = choose(&dir, Some("s3://orders"), "").unwrap_err().to_string();
+        assert!(error.contains("omit --object-store as before"), "{error}");
     }
 }

@@ -1,8 +1,5 @@
-//! `pyramid stream append`: lines → records → batches, several on their way at once.
-//!
-//! Lines → batches of records, each for one append.
-//!
-//! The headers that each record of an append gets, and how much room they leave for its value.
+//! `pyramid stream append`: turns input lines into records, batches them, and pipelines the
+//! appends.
 
 use std::collections::VecDeque;
 use std::io::IsTerminal;
@@ -18,72 +15,78 @@ use pyramid_client::producer::Resume;
 use pyramid_client::{AppendSession, Client, Producer};
 use pyramid_protocol::limits::RECORD_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Effect};
-use pyramid_protocol::{Records, StreamName, checksum, records};
+use pyramid_protocol::{Records, StreamName, checksum, millis, records};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::control::existing;
-use super::input::{Check, Input, Line, Source};
-use crate::backend::Places;
-use crate::connection::{Remedy, explain, explain_refusal};
-use crate::output::{self, Output, Progress, counted, remark};
+use super::control::get_stream;
+use super::input::{Input, Line, LineRules, Source};
+use crate::backend::BackendArgs;
+use crate::connection::{Access, explain, explain_refusal};
+use crate::output::{self, Output, Progress, pluralize, print_notice};
 use crate::signals::{Interrupt, Interrupted};
 
-/// After Ctrl-C people wait so long for answers without being told.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for acknowledgements after Ctrl-C before printing a notice.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// On its way at once. What waits behind it for a slow connection would be given up unsent. Unit: bytes.
+/// The maximum number of bytes in flight. On a slow connection, anything queued beyond this would
+/// time out before it is sent.
 const IN_FLIGHT_BYTES: u32 = 2 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream append orders tea coffee      two records
-  pyramid stream append orders < orders.txt    each line one record
+  pyramid stream append orders tea coffee      # Append two records
+  pyramid stream append orders < orders.txt    # Append one record per line
   pyramid stream append orders --file orders.jsonl --jsonl --header source=shop
   pyramid stream append orders --file day-7.jsonl --producer day-7
-      Each line is written exactly once, however often the same command is repeated, also when the
-      file has grown: what the producer day-7 has written is skipped. A last line that no newline
-      ends waits for the next run. Another input is refused; it needs a producer of its own. Repeat
-      it within a day: a stream with more than 1024 producers forgets those that are idle for longer.
 
-A line that is too long or, with --jsonl, empty or not JSON is an error, and so is an input that is
-compressed or in UTF-16. A file is checked before anything of it is appended; of standard input,
-what comes before the bad line is written. With --jsonl the carriage return of a Windows file (CRLF)
-is left out; without it, it is a part of the record.")]
+With --producer, each line is written exactly once, even if the command is repeated or the file has
+grown: lines that the producer already wrote are skipped. A last line without a newline is left for the
+next run. Each input needs its own producer name. Repeat the command within a day, because a stream
+with more than 1024 producers expires those that are idle for longer.
+
+Compressed input, UTF-16 input and lines that are too long are errors, as are empty or invalid lines
+with --jsonl. A file is validated before anything is appended; from standard input, the lines before
+the invalid one are written. --jsonl strips the carriage return of CRLF line endings; otherwise it
+becomes part of the record.")]
 pub(super) struct Args {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Records. Default: the lines of standard input.
+    /// Record values. Default: one record per line of standard input.
     #[arg(value_name = "RECORD", conflicts_with = "file")]
     records: Vec<String>,
 
-    /// Append the lines of this file; - is standard input.
+    /// Append one record per line of this file. Use - for standard input.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// Refuse lines that are not JSON: a file as a whole, standard input from the bad line on.
+    /// Require every line to be valid JSON. An invalid line rejects a whole file, or the rest of
+    /// standard input.
     #[arg(long)]
     jsonl: bool,
 
-    /// A header of each record. May be given several times.
+    /// Header to add to every record. Can be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
 
-    /// Write each line of this input exactly once: repeated after a failure, it goes on where it was.
+    /// Producer name for exactly-once appends. A repeated run resumes where the last one stopped.
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     producer: Option<String>,
 }
 
-/// Appends all of the input.
-pub(super) async fn run(args: Args, places: Places, output: &mut Output) -> anyhow::Result<()> {
+pub(super) async fn run(
+    args: Args,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
     let Args { name, records, file, jsonl, headers, producer } = args;
-    let headers = Headers::check(headers)?;
+    let headers = Headers::new(headers)?;
     let file = file.filter(|file| file != Path::new("-"));
-    let (target, name) = places.target_of(name).await?;
-    let (remedy, client) = (target.remedy(), target.client().await?);
+    let (target, name) = backend.target_of(name).await?;
+    let (access, client) = (target.access(), target.client().await?);
     let progress = progress(file.as_ref(), records.is_empty());
     let source = match file {
         Some(file) => Source::File(file),
@@ -91,65 +94,65 @@ pub(super) async fn run(args: Args, places: Places, output: &mut Output) -> anyh
         None => Source::Lines(records),
     };
     if matches!(source, Source::StandardInput) && std::io::stdin().is_terminal() {
-        remark("each line becomes a record; end with Ctrl-D");
+        print_notice("reading one record per line; press Ctrl-D to finish");
     }
-    let (len_max, needs_end) = (headers.value_len_max(), producer.is_some());
-    let check = Check { json: jsonl, len_max, needs_end };
-    let input = Input::open(source, check).await?;
-    let (door, written) = Door::open(&client, &name, producer.as_deref(), remedy).await?;
+    let (len_max, needs_newline) = (headers.value_len_max(), producer.is_some());
+    let rules = LineRules { json: jsonl, len_max, needs_newline };
+    let input = Input::open(source, rules).await?;
+    let (appender, written) = Appender::open(&client, &name, producer.as_deref(), access).await?;
     let mut batches = Batches::new(input, headers, written);
     let start = Instant::now();
-    let mut done = Done::default();
-    let outcome = append_all(&mut batches, door, &name, &mut done, &progress, remedy).await;
+    let mut totals = AppendTotals::default();
+    let outcome = append_all(&mut batches, appender, &name, &mut totals, &progress, access).await;
     drop(progress);
-    let (next_offset, counted_records) = (done.next_offset, counted(done.records, "record"));
-    outcome.map_err(|stopped| match (stopped, next_offset) {
-        // All that was sent is answered.
-        (Stopped::Input(error), Some(next)) => error.context(format!(
-            "{counted_records} written, {name} has reached offset {next}; nothing behind was sent"
+    let (next_offset, records_text) = (totals.next_offset, pluralize(totals.records, "record"));
+    outcome.map_err(|failure| match (failure, next_offset) {
+        // Every batch that was sent has been acknowledged.
+        (AppendError::Input(error), Some(next)) => error.context(format!(
+            "{records_text} written, {name} is at offset {next}; no further records were sent"
         )),
-        (Stopped::Input(error), None) => error.context("nothing is written"),
-        (Stopped::Refused(error), Some(next)) => error.context(format!(
-            "{counted_records} written, {name} has reached offset {next}; those behind are not \
-             known to be written"
+        (AppendError::Input(error), None) => error.context("no records were written"),
+        (AppendError::Refused(error), Some(next)) => error.context(format!(
+            "{records_text} written, {name} is at offset {next}; later records may or may not \
+             have been written"
         )),
-        (Stopped::Refused(error), None) => error.context(format!("append to {name}")),
+        (AppendError::Refused(error), None) => error.context(format!("append to {name}")),
     })?;
-    report(&name, &done, &batches, start.elapsed(), output)
+    report(&name, &totals, &batches, start.elapsed(), output)
 }
 
-/// Prints what was written, and what of the input was not or looks odd.
+/// Prints the totals, and notes about skipped or suspicious lines.
 fn report(
     name: &StreamName,
-    done: &Done,
+    totals: &AppendTotals,
     batches: &Batches,
     elapsed: Duration,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let Done { records, bytes: len, first_offset, next_offset } = *done;
-    let (skipped, unfinished) = (batches.skipped(), batches.unfinished_line());
-    let counted_records = counted(records, "record");
+    let AppendTotals { records, bytes: len, first_offset, next_offset } = *totals;
+    let (skipped, unfinished) = (batches.skipped, batches.input.unfinished());
+    let records_text = pluralize(records, "record");
     let rate = u128::from(records) * 1_000_000 / elapsed.as_micros().max(1);
     let mut text = match (first_offset, next_offset) {
         (Some(first), Some(next)) => format!(
-            "appended {counted_records} ({}) to {name}, first offset {first}, next offset {next}: \
+            "appended {records_text} ({}) to {name}, first offset {first}, next offset {next}: \
              {rate} records/s",
             output::bytes(len)
         ),
-        _ => format!("appended {counted_records} to {name}"),
+        _ => format!("appended {records_text} to {name}"),
     };
     if skipped > 0 {
-        text.push_str(&format!("; skipped {skipped} that this producer had written before"));
+        text.push_str(&format!("; skipped {skipped} already written by this producer"));
     }
     if let Some(line) = unfinished {
         text.push_str(&format!(
-            "; line {line} waits for the next run, because no newline ends it yet"
+            "; line {line} has no trailing newline and is left for the next run"
         ));
     }
-    if let Some((line, oddity)) = batches.odd_line() {
-        remark(&format!(
-            "line {line} {oddity}, which is a part of its record now; `dos2unix` removes it from a \
-             file"
+    if let Some((line, anomaly)) = batches.anomalous_line {
+        print_notice(&format!(
+            "line {line} {anomaly}, which is now part of the record; use `dos2unix` to remove it \
+             from a file"
         ));
     }
     let json = json!({
@@ -160,46 +163,46 @@ fn report(
         "unfinished_line": unfinished,
         "first_offset": first_offset,
         "next_offset": next_offset,
-        "elapsed_ms": u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
+        "elapsed_ms": millis(elapsed),
         "records_per_second": u64::try_from(rate).unwrap_or(u64::MAX),
     });
-    output.say(&text, &json)
+    output.print(&text, &json)
 }
 
-/// What is known to be written.
+/// The totals of the acknowledged appends.
 #[derive(Debug, Default)]
-struct Done {
+struct AppendTotals {
     records: u64,
-    /// Of encoded records.
+    /// The encoded size of the records.
     bytes: u64,
     first_offset: Option<u64>,
     next_offset: Option<u64>,
 }
 
-/// Why an append ended before its input did.
-enum Stopped {
-    /// The input has a bad line, cannot be read, or was cut short by Ctrl-C.
+/// The reason why appending stopped before the end of the input.
+enum AppendError {
+    /// The input is invalid or unreadable, or the user pressed Ctrl-C.
     Input(anyhow::Error),
-    /// The Writer has not taken a batch, as far as it is known.
+    /// A batch was refused, or its outcome is unknown.
     Refused(anyhow::Error),
 }
 
-/// Sends batches while there are any, and takes answers.
+/// Sends all batches and collects their responses.
 async fn append_all(
     batches: &mut Batches,
-    mut door: Door,
+    mut appender: Appender,
     name: &StreamName,
-    done: &mut Done,
+    totals: &mut AppendTotals,
     progress: &Progress,
-    remedy: Remedy,
-) -> Result<(), Stopped> {
-    let (start, interrupt) = (Instant::now(), Interrupt::listen().map_err(Stopped::Input)?);
+    access: Access,
+) -> Result<(), AppendError> {
+    let (start, interrupt) = (Instant::now(), Interrupt::listen().map_err(AppendError::Input)?);
     let mut waiting: VecDeque<(Batch, Pending)> = VecDeque::new();
-    // Waits for a place in the session.
+    // The batch that is waiting for an in-flight slot.
     let mut next: Option<Batch> = None;
     let mut is_interrupted = false;
-    let mut tell_at = None;
-    // What is read before a line that is no record is still appended, and answered.
+    let mut notice_at = None;
+    // After an input error, the preceding lines are still appended and acknowledged.
     let mut input_end = None;
     loop {
         if waiting.is_empty()
@@ -210,57 +213,57 @@ async fn append_all(
         }
         tokio::select! {
             biased;
-            answer = first(&mut waiting), if !waiting.is_empty() => {
+            response = oldest_response(&mut waiting), if !waiting.is_empty() => {
                 let appended =
-                    answer.map_err(|refusal| Stopped::Refused(refused(&door, name, remedy, &refusal)))?;
+                    response.map_err(|refusal| AppendError::Refused(refusal_error(&appender, name, access, &refusal)))?;
                 let Some((batch, _)) = waiting.pop_front() else { continue };
-                done.add(&batch, &appended);
+                totals.add(&batch, &appended);
                 progress.add(batch.input_bytes);
             }
-            () = interrupt.asked(), if !is_interrupted => {
+            () = interrupt.requested(), if !is_interrupted => {
                 is_interrupted = true;
-                tell_at = Some(Instant::now() + PATIENCE);
+                notice_at = Some(Instant::now() + NOTICE_DELAY);
                 if next.take().is_some() || input_end.is_none() {
-                    input_end = Some(Err(Stopped::Input(Interrupted.into())));
+                    input_end = Some(Err(AppendError::Input(Interrupted.into())));
                 }
             }
-            () = sleep_until(tell_at.unwrap_or(start)), if tell_at.is_some() => {
-                tell_at = None;
+            () = sleep_until(notice_at.unwrap_or(start)), if notice_at.is_some() => {
+                notice_at = None;
                 let records = waiting.iter().map(|(batch, _)| u64::from(batch.records.count())).sum();
-                remark(&format!(
-                    "waiting for the answer to {}; Ctrl-C again ends at once",
-                    counted(records, "record")
+                print_notice(&format!(
+                    "waiting for {} to be acknowledged; press Ctrl-C again to exit immediately",
+                    pluralize(records, "record")
                 ));
             }
-            pending = send(&mut door, next.as_ref()) => {
+            pending = send(&mut appender, next.as_ref()) => {
                 waiting.extend(next.take().map(|batch| (batch, pending)));
             }
             batch = batches.next(), if next.is_none() && input_end.is_none() => match batch {
                 Ok(Some(batch)) => next = Some(batch),
                 Ok(None) => input_end = Some(Ok(())),
-                Err(error) => input_end = Some(Err(Stopped::Input(error))),
+                Err(error) => input_end = Some(Err(AppendError::Input(error))),
             }
         }
     }
 }
 
-/// Sends a batch on its way once there is a place for it.
-async fn send(door: &mut Door, batch: Option<&Batch>) -> Pending {
+/// Sends the batch once there is an in-flight slot. Never completes without a batch.
+async fn send(appender: &mut Appender, batch: Option<&Batch>) -> Pending {
     match batch {
-        Some(batch) => door.append(&batch.records).await,
+        Some(batch) => appender.append(&batch.records).await,
         None => std::future::pending().await,
     }
 }
 
-/// The answer to the append that waits longest.
-async fn first(waiting: &mut VecDeque<(Batch, Pending)>) -> append::Answer {
+/// Waits for the response to the oldest pending append.
+async fn oldest_response(waiting: &mut VecDeque<(Batch, Pending)>) -> append::Answer {
     match waiting.front_mut() {
         Some((_, pending)) => pending.await,
         None => std::future::pending().await,
     }
 }
 
-impl Done {
+impl AppendTotals {
     fn add(&mut self, batch: &Batch, appended: &pb::Appended) {
         self.records += u64::from(batch.records.count());
         self.bytes += u64::try_from(batch.records.bytes().len()).unwrap_or(0);
@@ -269,56 +272,59 @@ impl Done {
     }
 }
 
-fn refused(door: &Door, name: &StreamName, remedy: Remedy, refusal: &pb::Refusal) -> anyhow::Error {
-    let error = explain_refusal(name, remedy, refusal);
-    match (refusal.effect(), door) {
-        (Effect::Unknown, Door::Once { .. }) => anyhow!(
-            "{error:#}: `pyramid stream tail` shows it. The same command would append all of it again; \
-             with --producer from the first time on it can be repeated"
+fn refusal_error(
+    appender: &Appender,
+    name: &StreamName,
+    access: Access,
+    refusal: &pb::Refusal,
+) -> anyhow::Error {
+    let error = explain_refusal(name, access, refusal);
+    match (refusal.effect(), appender) {
+        (Effect::Unknown, Appender::Plain { .. }) => anyhow!(
+            "{error:#}: check with `pyramid stream tail`. Rerunning this command would append \
+             everything again; use --producer from the start to make it safe to repeat"
         ),
-        (Effect::Unknown, Door::ExactlyOnce(_)) => {
-            anyhow!(
-                "{error:#}: the same command goes on where this one was, and writes nothing twice"
-            )
+        (Effect::Unknown, Appender::ExactlyOnce(_)) => {
+            anyhow!("{error:#}: rerun this command to resume without duplicates")
         }
         _ => error,
     }
 }
 
-/// How records get in.
-enum Door {
-    Once { session: AppendSession, stream: StreamName, stream_id: u64 },
+/// Appends records through a plain session or an exactly-once producer.
+enum Appender {
+    Plain { session: AppendSession, stream: StreamName, stream_id: u64 },
     ExactlyOnce(Producer),
 }
 
-impl Door {
-    /// With what this producer has written already of this input.
+impl Appender {
+    /// Opens the appender. Also returns what the producer wrote in earlier runs.
     async fn open(
         client: &Client,
         name: &StreamName,
         producer: Option<&str>,
-        remedy: Remedy,
-    ) -> anyhow::Result<(Self, Written)> {
+        access: Access,
+    ) -> anyhow::Result<(Self, PriorProgress)> {
         let options =
             append::Options { in_flight_bytes_max: IN_FLIGHT_BYTES, ..append::Options::default() };
         let Some(producer) = producer else {
-            let stream_id = existing(client, name, remedy).await?.stream_id;
+            let stream_id = get_stream(client, name, access).await?.stream_id;
             let session = AppendSession::new(client.clone(), options);
-            let once = Self::Once { session, stream: name.clone(), stream_id };
-            return Ok((once, Written::default()));
+            let plain = Self::Plain { session, stream: name.clone(), stream_id };
+            return Ok((plain, PriorProgress::default()));
         };
         let producer = Producer::open(client, name.clone(), producer, Resume::New, options).await;
-        let producer = producer.map_err(|error| explain(name, remedy, error))?;
+        let producer = producer.map_err(|error| explain(name, access, error))?;
         let written =
-            Written { records: producer.next_sequence(), crc32c: producer.written_crc32c() };
+            PriorProgress { records: producer.next_sequence(), crc32c: producer.written_crc32c() };
         Ok((Self::ExactlyOnce(producer), written))
     }
 
-    /// Waits for a place.
+    /// Sends the records once there is an in-flight slot.
     async fn append(&mut self, records: &Records) -> Pending {
         match self {
             Self::ExactlyOnce(producer) => producer.append(records).await,
-            Self::Once { session, stream, stream_id } => {
+            Self::Plain { session, stream, stream_id } => {
                 let request = pb::AppendRequest {
                     stream: stream.to_string(),
                     stream_id: Some(*stream_id),
@@ -332,7 +338,7 @@ impl Door {
     }
 }
 
-/// For a file or a pipe; what a person types needs none.
+/// Returns a progress bar for a file or a pipe, and a hidden one for interactive input.
 fn progress(file: Option<&PathBuf>, is_standard_input: bool) -> Progress {
     if let Some(file) = file {
         let progress = Progress::bytes();
@@ -345,62 +351,62 @@ fn progress(file: Option<&PathBuf>, is_standard_input: bool) -> Progress {
     }
 }
 
-/// What one append holds at most, so that a retry repeats little.
+/// Limits the size of an append, so that a retry resends little.
 const BATCH_RECORDS_MAX: usize = 1000;
-/// Unit: bytes of encoded records. A larger record is sent alone.
+/// The maximum encoded size of a batch. A larger record is sent in a batch of its own.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// How long a batch waits for more lines before it is sent as it is.
+/// How long a partial batch waits for more lines.
 const LINGER: Duration = Duration::from_millis(5);
 
-/// Records of one append.
+/// The records of one append.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) records: Records,
-    /// What they and those left out before them were in the input, ends of lines included.
+    /// The input bytes consumed for this batch, including newlines and skipped lines.
     pub(super) input_bytes: u64,
 }
 
-/// What a producer has written of an input before.
+/// The part of the input that a producer wrote in earlier runs.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct PriorProgress {
     pub(super) records: u64,
-    /// CRC-32C over them, encoded, one behind the other. `None` if nobody knows it.
+    /// The CRC-32C of the concatenated encoded records, if the Writer knows it.
     pub(super) crc32c: Option<u32>,
 }
 
-/// Cuts an input into batches.
+/// Groups input lines into batches.
 pub(super) struct Batches {
     input: Input,
     headers: Headers,
-    /// Left out at the front of the input.
-    written: Written,
+    /// The lines to skip at the start of the input.
+    written: PriorProgress,
     skipped: u64,
-    /// CRC-32C over those.
+    /// The CRC-32C of the skipped records.
     skipped_crc32c: u32,
-    /// The first line with an [oddity](Line::oddity), and what that is.
-    odd_line: Option<(u64, &'static str)>,
-    /// Lines that are not in a batch yet.
+    /// The number of the first line with an [anomaly](Line::anomaly), and its description.
+    anomalous_line: Option<(u64, &'static str)>,
+    /// The lines that are not in a batch yet.
     lines: VecDeque<Line>,
     open: Vec<pb::Record>,
-    /// Unit: bytes of encoded records.
+    /// The encoded size of the open batch.
     open_bytes: usize,
     open_input_bytes: u64,
-    /// When the open batch is sent, whatever it holds.
+    /// The deadline at which the open batch is sent even if it is not full.
     due: Option<Instant>,
-    /// The input has ended, and how.
+    /// Set once the input has ended or failed.
     end: Option<anyhow::Result<()>>,
 }
 
 impl Batches {
-    /// Of lines that fit into a record with these headers.
-    pub(super) fn new(input: Input, headers: Headers, written: Written) -> Self {
+    /// The caller must ensure that every line fits into a record with these headers.
+    pub(super) fn new(input: Input, headers: Headers, written: PriorProgress) -> Self {
         Self {
             input,
             headers,
             written,
             skipped: 0,
             skipped_crc32c: 0,
-            odd_line: None,
+            anomalous_line: None,
             lines: VecDeque::new(),
             open: Vec::new(),
             open_bytes: 0,
@@ -409,32 +415,10 @@ impl Batches {
             end: None,
         }
     }
-
-    /// How many records of the input were left out.
-    pub(super) fn skipped(&self) -> u64 {
-        self.skipped
-    }
-
-    /// The number of the first line that became a record with an oddity, and what that is.
-    pub(super) fn odd_line(&self) -> Option<(u64, &'static str)> {
-        self.odd_line
-    }
-
-    /// As [`Input::unfinished`].
-    pub(super) fn unfinished_line(&self) -> Option<u64> {
-        self.input.unfinished()
-    }
-
-    /// The next batch: full, or what has come within [`LINGER`]. `None` at the end.
+    /// Returns the next batch once it is full or [`LINGER`] has passed, or `None` at the end.
     ///
-    /// # Errors
-    ///
-    /// A line is no record, the input cannot be read, or it is not the one that was written before.
-    /// All before it was handed out.
-    ///
-    /// # Cancel safety
-    ///
-    /// Safe to drop at any time.
+    /// Fails if a line is invalid, the input is unreadable, or it differs from what the producer
+    /// wrote earlier. All preceding lines are returned first. This method is cancel safe.
     pub(super) async fn next(&mut self) -> anyhow::Result<Option<Batch>> {
         loop {
             while let Some(line) = self.lines.pop_front() {
@@ -461,19 +445,19 @@ impl Batches {
         }
     }
 
-    /// Puts the line into the open batch. Returns the batch before it if that is full.
+    /// Adds the line to the open batch. If that batch was full, returns it and opens a new one.
     fn take(&mut self, line: &Line) -> Option<anyhow::Result<Batch>> {
         let input_bytes = u64::try_from(line.value.len()).unwrap_or(0) + 1;
         if self.skipped < self.written.records {
             self.open_input_bytes += input_bytes;
             return self.skip(line).err().map(Err);
         }
-        if self.odd_line.is_none() {
-            self.odd_line = line.oddity().map(|oddity| (line.number, oddity));
+        if self.anomalous_line.is_none() {
+            self.anomalous_line = line.anomaly().map(|anomaly| (line.number, anomaly));
         }
         let record = self.headers.record(line.value.clone());
         let len = record.encoded_len();
-        // With its tag and its length before it.
+        // Add the field tag and the length prefix.
         let len = 1 + length_delimiter_len(len) + len;
         let is_full = self.open.len() >= BATCH_RECORDS_MAX
             || (!self.open.is_empty() && self.open_bytes + len > BATCH_BYTES_MAX);
@@ -487,31 +471,31 @@ impl Batches {
         full
     }
 
-    /// All that was written before must have been there.
+    /// Checks that the input was at least as long as what the producer had already written.
     fn check_end(&self) -> anyhow::Result<()> {
         let (skipped, written) = (self.skipped, self.written.records);
         ensure!(
             skipped == written,
-            "this producer has already written {}, but the input has only {skipped}; another input \
-             needs another producer",
-            counted(written, "record")
+            "this producer has already written {}, but the input has only {skipped}; use a new \
+             producer name for a different input",
+            pluralize(written, "record")
         );
         Ok(())
     }
 
-    /// Leaves a line out. With the last one it shows whether all of them are what was written.
+    /// Skips a line. After the last one, checks that the skipped lines match what was written.
     fn skip(&mut self, line: &Line) -> anyhow::Result<()> {
         let record = Records::encode(&[self.headers.record(line.value.clone())])?;
         let len = u32::try_from(record.bytes().len())?;
         self.skipped_crc32c = checksum::combine(self.skipped_crc32c, record.crc32c(), len);
         self.skipped += 1;
-        let Written { records, crc32c } = self.written;
-        let is_other = crc32c.is_some_and(|written| written != self.skipped_crc32c);
+        let PriorProgress { records, crc32c } = self.written;
+        let differs = crc32c.is_some_and(|written| written != self.skipped_crc32c);
         ensure!(
-            self.skipped < records || !is_other,
-            "this producer has already written {}, and this input begins with others; another input, \
-             or other headers, need another producer",
-            counted(records, "record")
+            self.skipped < records || !differs,
+            "this producer has already written {}, but the input starts with different ones; use \
+             a new producer name for a different input or different headers",
+            pluralize(records, "record")
         );
         Ok(())
     }
@@ -525,15 +509,13 @@ impl Batches {
     }
 }
 
-/// Headers that a record may have.
+/// The validated headers that are added to every record.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Headers(Vec<pb::Header>);
 
 impl Headers {
-    /// # Errors
-    ///
-    /// They are too many, or too long together.
-    pub(super) fn check(headers: Vec<(String, String)>) -> anyhow::Result<Self> {
+    /// Fails if there are too many headers, or if they are too large in total.
+    pub(super) fn new(headers: Vec<(String, String)>) -> anyhow::Result<Self> {
         let headers = headers.into_iter();
         let headers = headers.map(|(name, value)| pb::Header { name, value: value.into() });
         let headers = Self(headers.collect());
@@ -541,26 +523,27 @@ impl Headers {
         Ok(headers)
     }
 
-    /// A record with this value.
+    /// Builds a record with these headers.
     pub(super) fn record(&self, value: bytes::Bytes) -> pb::Record {
         pb::Record { value, headers: self.0.clone() }
     }
 
-    /// The longest value that fits. Unit: bytes.
+    /// Returns the maximum length of a value that fits into a record with these headers.
     pub(super) fn value_len_max(&self) -> usize {
-        let room = RECORD_BYTES_MAX.saturating_sub(self.record(Vec::new().into()).encoded_len());
-        // Before a value stand its tag and its length, which is the shorter the shorter the value.
+        let available =
+            RECORD_BYTES_MAX.saturating_sub(self.record(Vec::new().into()).encoded_len());
+        // The value has a tag and a varint length prefix, whose size depends on the value's length.
         let fits = |length: usize| {
-            let value = room.saturating_sub(1 + length);
+            let value = available.saturating_sub(1 + length);
             (length_delimiter_len(value) <= length).then_some(value)
         };
         (1..=length_delimiter_len(RECORD_BYTES_MAX)).find_map(fits).unwrap_or(0)
     }
 }
 
-/// `NAME=VALUE`.
+/// Parses `NAME=VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     let header = (name.to_owned(), value.to_owned());
     let record = pb::Record {
         value: Vec::new().into(),
@@ -569,12 +552,12 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     match Records::encode(&[record]) {
         Ok(_) => Ok(header),
         Err(records::Error::HeaderName { .. }) if name.is_empty() => {
-            Err("the name before the = is empty; give NAME=VALUE".to_owned())
+            Err("the header name is empty; expected NAME=VALUE".to_owned())
         }
         Err(records::Error::HeaderName { .. }) => {
-            Err(format!("the name {name:?} is reserved; give another one"))
+            Err(format!("header name {name:?} is reserved; choose another"))
         }
-        Err(_) => Err(format!("the header {name:?} is too long")),
+        Err(_) => Err(format!("header {name:?} is too long")),
     }
 }
 
@@ -585,9 +568,9 @@ mod tests {
     async fn cut(lines: Vec<String>, records: u64) -> (Vec<Batch>, anyhow::Result<()>) {
         let headers = Headers::default();
         let len_max = headers.value_len_max();
-        let check = Check { json: false, len_max, needs_end: false };
-        let input = Input::open(Source::Lines(lines), check).await.unwrap();
-        let mut batches = Batches::new(input, headers, Written { records, crc32c: None });
+        let rules = LineRules { json: false, len_max, needs_newline: false };
+        let input = Input::open(Source::Lines(lines), rules).await.unwrap();
+        let mut batches = Batches::new(input, headers, PriorProgress { records, crc32c: None });
         let mut all = Vec::new();
         loop {
             match batches.next().await {
@@ -603,7 +586,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_has_at_most_1000_records() {
+    async fn batch_has_at_most_1000_records() {
         let (batches, end) = cut(vec!["x".to_owned(); 2001], 0).await;
         end.unwrap();
         assert_eq!(counts(&batches), [1000, 1000, 1]);
@@ -611,7 +594,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_is_cut_by_bytes_and_a_large_record_goes_alone() {
+    async fn batches_are_split_by_size() {
         let third = "x".repeat(100 << 10);
         let large = "x".repeat(300 << 10);
         let lines = vec![third.clone(), third.clone(), third.clone(), large, third];
@@ -621,7 +604,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_at_the_front_are_left_out() {
+    async fn already_written_records_are_skipped() {
         for (skip, expected) in [(0, vec![3]), (2, vec![1]), (3, vec![]), (4, vec![])] {
             let (batches, end) = cut(vec!["x".to_owned(); 3], skip).await;
             assert_eq!((counts(&batches), end.is_ok()), (expected, skip < 4), "{skip}");
@@ -629,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_refused_by_its_name() {
+    fn invalid_headers_are_rejected() {
         assert_eq!(parse_header("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
         assert_eq!(parse_header("a="), Ok(("a".to_owned(), String::new())));
         assert!(parse_header("=x").unwrap_err().contains("is empty"));
@@ -639,15 +622,15 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_value_fits_and_one_byte_more_does_not() {
+    fn value_len_max_is_exact() {
         let long = || ("long".to_owned(), "x".repeat(32_000));
         for headers in [vec![], vec![("a".to_owned(), "b".to_owned())], vec![long()]] {
-            let headers = Headers::check(headers).unwrap();
+            let headers = Headers::new(headers).unwrap();
             let len = headers.value_len_max();
             let encode = |len| Records::encode(&[headers.record(vec![b'x'; len].into())]);
             encode(len).unwrap();
             encode(len + 1).unwrap_err();
         }
-        Headers::check(vec![long(), long()]).unwrap_err();
+        Headers::new(vec![long(), long()]).unwrap_err();
     }
 }

@@ -1,8 +1,4 @@
-//! `pyramid stream create`, `seal`, `trim` and `rm`.
-//!
-//! `pyramid stream ls` and `info`.
-//!
-//! `pyramid stream keep`: how long records are kept.
+//! `pyramid stream create`, `ls`, `info`, `set-retention`, `seal`, `trim` and `rm`.
 
 use std::time::Duration;
 
@@ -14,46 +10,44 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::read::offset;
-use super::rights::{Listed, redeclare};
-use crate::admin::{Put, own_rights};
-use crate::backend::{Place, Places};
+use super::rights::{PermissionArgs, update_stream};
+use crate::admin::{PutOutcome, add, create_request, grant_to_creator};
+use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
-use crate::connection::{Remedy, explain, explain_missing};
-use crate::output::{
-    self, Format, Output, bytes, counted, format_time, shortened, table, unless_closed,
-};
+use crate::connection::{Access, explain, explain_missing};
+use crate::output::{Output, bytes, format_time, ignore_closed, pluralize, shortened, table};
 
-/// Streams that are declared in one call.
-const CREATED_AT_ONCE: usize = 1_000;
+/// The maximum number of streams that one Admin call creates.
+const CREATE_BATCH_LEN: usize = 1_000;
 
-/// How long `seal --wait` waits for the next chunk to reach the object store.
+/// How long `seal --wait` waits for the next chunk to be uploaded.
 const SHIP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often it looks.
-const SHIP_LOOK: Duration = Duration::from_millis(50);
+const SHIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid stream create orders
-  pyramid stream create invoices payments      two streams
+  pyramid stream create invoices payments      # Create two streams
   pyramid stream create clicks --chunk-bytes 1048576 --chunk-age-ms 60000
-  pyramid stream create audit --append reports --no-own-rights
+  pyramid stream create audit --append reports --no-default-permissions
   pyramid stream create visits --max-age 7d --max-bytes 10GiB
 
-Whoever creates a stream may append to it, read and manage it; `pyramid stream grant` gives rights to
-others later. Under `pyramid dev` applications that use the pusher may append and read, too.")]
+The creator of a stream can append to, read and manage it. With `pyramid dev`, applications that use
+the pusher can also append and read. Use `pyramid stream grant` to add permissions later.")]
 pub(super) struct CreateArgs {
-    /// Their names, each 1 to 512 bytes of UTF-8 without control characters, and without a space at
-    /// the start or end.
+    /// Stream names. Each is 1 to 512 bytes of UTF-8, without control characters and without
+    /// leading or trailing spaces.
     #[arg(value_name = "STREAM", required = true)]
     names: Vec<StreamName>,
 
-    /// Seal a chunk at this many bytes of records: 1 to 67108864 (64 MiB). Default: the Writer's.
+    /// Seal a chunk when it reaches this size, from 1 to 67108864 (64 MiB). Default: the Writer's
+    /// setting.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=64 << 20))]
     chunk_bytes: Option<u64>,
 
-    /// Seal a chunk when its oldest record is this old: 1 or more milliseconds. Default: the
-    /// Writer's.
+    /// Seal a chunk when its oldest record reaches this age in milliseconds. Default: the Writer's
+    /// setting.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
     chunk_age_ms: Option<u64>,
 
@@ -61,20 +55,20 @@ pub(super) struct CreateArgs {
     retention: Retention,
 
     #[command(flatten)]
-    rights: Listed,
+    rights: PermissionArgs,
 
-    /// Only those that are named get rights.
+    /// Grant permissions only to the listed identities, not to the creator.
     #[arg(long)]
-    no_own_rights: bool,
+    no_default_permissions: bool,
 
-    /// It is fine if there is a stream of this name; its settings and rights stay as they are.
+    /// Succeed if the stream already exists, and leave it unchanged.
     #[arg(long)]
-    if_missing: bool,
+    if_not_exists: bool,
 }
 
 pub(super) async fn create(
     args: CreateArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let CreateArgs {
@@ -83,8 +77,8 @@ pub(super) async fn create(
         chunk_age_ms,
         retention,
         rights,
-        no_own_rights,
-        if_missing,
+        no_default_permissions,
+        if_not_exists,
     } = args;
     let settings = pb::StreamSettings {
         chunk_bytes: chunk_bytes.unwrap_or(0),
@@ -92,91 +86,92 @@ pub(super) async fn create(
         retention_ms: retention.age_ms(),
         retention_bytes: retention.bytes(),
     };
-    let target = match places.place()? {
-        Place::Writer(target) => target,
-        Place::Cluster(cluster) => {
-            let has_settings = chunk_bytes.is_some() || chunk_age_ms.is_some() || no_own_rights;
+    let target = match backend.resolve()? {
+        Backend::Writer(target) => target,
+        Backend::Cluster(cluster) => {
+            let has_settings =
+                chunk_bytes.is_some() || chunk_age_ms.is_some() || no_default_permissions;
             if has_settings || !rights.is_empty() {
                 let all = names.iter().map(StreamName::as_str).collect::<Vec<_>>().join(" ");
                 bail!(
-                    "on a cluster a stream is created without rights and settings of its chunks; who \
-                     may use it is in its object: `kubectl edit pstr {all}`"
+                    "permissions and chunk settings cannot be set by flags on a Kubernetes \
+                     cluster; create the stream without them, then run `kubectl edit pstr {all}`"
                 );
             }
-            return create_objects(cluster, &names, &settings, if_missing, output).await;
+            return create_objects(cluster, &names, &settings, if_not_exists, output).await;
         }
     };
     let mut admin = target.admin().await?;
     let mut rights = rights.resolve(&admin)?;
-    if !no_own_rights {
-        own_rights(&mut rights, admin.caller())?;
+    if !no_default_permissions {
+        grant_to_creator(&mut rights, admin.caller())?;
     }
-    let declared = |name| {
+    let request_for = |name| {
         let uid = format!("pyramid-stream-create-{:016x}", SystemEntropy.u64());
-        new(uid, name, settings, rights.clone())
+        create_request(uid, name, settings, rights.clone())
     };
     let mut refusals = Vec::new();
-    for names in names.chunks(CREATED_AT_ONCE) {
-        let put = admin.put_streams(names.iter().map(declared).collect()).await;
+    for names in names.chunks(CREATE_BATCH_LEN) {
+        let put = admin.put_streams(names.iter().map(request_for).collect()).await;
         let put = put.context("create streams")?;
         for (name, put) in names.iter().zip(put) {
             let refusal = match put {
-                Put::Done { info, created: _ } => {
+                PutOutcome::Applied { info, created: _ } => {
                     let created = format!("created stream {name}");
-                    unless_closed(output.say(&created, &to_json(&info)))?;
+                    ignore_closed(output.print(&created, &to_json(&info)))?;
                     continue;
                 }
-                Put::Refused(refusal) => refusal,
+                PutOutcome::Refused(refusal) => refusal,
             };
             if refusal.reason() != Reason::AlreadyExists {
                 refusals.push(format!("create stream {name}: {}", refusal.message));
-            } else if !if_missing {
+            } else if !if_not_exists {
                 refusals.push(format!(
-                    "stream {name} exists already; choose another name, or give --if-missing if \
-                     it is fine"
+                    "stream {name} already exists; choose another name, or pass --if-not-exists \
+                     to ignore this"
                 ));
             } else {
-                let existing = admin.stream_config(name).await?.and_then(|found| found.stream);
-                let info = existing.ok_or_else(|| explain_missing(name))?;
-                let exists = format!("stream {name} exists already");
-                unless_closed(output.say(&exists, &to_json(&info)))?;
+                let found = admin.stream_config(name).await?.and_then(|found| found.stream);
+                let info = found.ok_or_else(|| explain_missing(name))?;
+                let exists = format!("stream {name} already exists");
+                ignore_closed(output.print(&exists, &to_json(&info)))?;
             }
         }
     }
-    all_done(&refusals)
+    join_errors(&refusals)
 }
 
-/// The same on a cluster.
+/// Creates the streams as Stream objects on a cluster.
 async fn create_objects(
     cluster: cluster::Args,
     names: &[StreamName],
     settings: &pb::StreamSettings,
-    if_missing: bool,
+    if_not_exists: bool,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let cluster = cluster.open().await?;
     let mut refusals = Vec::new();
     for name in names {
-        let created = cluster.create_stream(name, settings, if_missing, output).await;
-        if let Err(error) = unless_closed(created) {
+        let created = cluster.create_stream(name, settings, if_not_exists, output).await;
+        if let Err(error) = ignore_closed(created) {
             refusals.push(format!("{error:#}"));
         }
     }
-    all_done(&refusals)
+    join_errors(&refusals)
 }
 
-fn all_done(refusals: &[String]) -> anyhow::Result<()> {
+fn join_errors(refusals: &[String]) -> anyhow::Result<()> {
     if refusals.is_empty() { Ok(()) } else { bail!("{}", refusals.join("\n")) }
 }
 
-/// The stream of this name, which must exist.
-pub(super) async fn existing(
+/// Fetches a stream, and fails with a hint if it does not exist.
+pub(super) async fn get_stream(
     client: &Client,
     name: &StreamName,
-    remedy: Remedy,
+    access: Access,
 ) -> anyhow::Result<pb::StreamInfo> {
     let request = pb::GetStreamRequest { stream: name.to_string(), min_next_offset: None };
-    client.get_stream(request).await.map_err(|error| explain(name, remedy, error))
+    client.get_stream(request).await.map_err(|error| explain(name, access, error))
 }
 
 #[derive(Debug, clap::Args)]
@@ -184,50 +179,49 @@ pub(super) async fn existing(
 Example:
   pyramid stream seal orders --wait")]
 pub(super) struct SealArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Wait until the chunks are in the object store.
+    /// Wait until the chunks are uploaded to the object store.
     #[arg(long)]
     wait: bool,
 }
 
 pub(super) async fn seal(
     args: SealArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let SealArgs { name, wait } = args;
-    let (target, name) = places.target_of(name).await?;
-    let (remedy, client) = (target.remedy(), target.client().await?);
-    let sealed = cut(&client, &name, remedy, wait).await?;
+    let (target, name) = backend.target_of(name).await?;
+    let (access, client) = (target.access(), target.client().await?);
+    let sealed = seal_stream(&client, &name, access, wait).await?;
     let text = if wait {
-        format!("all of {name} below offset {sealed} is sealed and in the object store")
+        format!("sealed and uploaded {name} up to offset {sealed}")
     } else {
-        format!("sealed all of {name} below offset {sealed}")
+        format!("sealed {name} up to offset {sealed}")
     };
-    output.say(&text, &json!({ "stream": name.as_str(), "sealed_offset": sealed }))
+    output.print(&text, &json!({ "stream": name.as_str(), "sealed_offset": sealed }))
 }
 
-/// Cuts what is in no chunk into one and, if asked, waits until it is in the object store. Returns
-/// the offset below which all is sealed.
-pub(crate) async fn cut(
+/// Seals the open chunk and, with `wait`, waits until it is uploaded. Returns the sealed offset.
+pub(crate) async fn seal_stream(
     client: &Client,
     name: &StreamName,
-    remedy: Remedy,
+    access: Access,
     wait: bool,
 ) -> anyhow::Result<u64> {
-    let stream_id = existing(client, name, remedy).await?.stream_id;
+    let stream_id = get_stream(client, name, access).await?.stream_id;
     let request = pb::SealRequest { stream: name.to_string(), stream_id: Some(stream_id) };
-    let sealed = client.seal(request).await.map_err(|error| explain(name, remedy, error))?;
+    let sealed = client.seal(request).await.map_err(|error| explain(name, access, error))?;
     let sealed = sealed.sealed_offset;
     if !wait {
         return Ok(sealed);
     }
     let (mut shipped, mut deadline) = (None, Instant::now() + SHIP_TIMEOUT);
     loop {
-        let info = existing(client, name, remedy).await?;
+        let info = get_stream(client, name, access).await?;
         if info.stream_id != stream_id || info.shipped_offset >= sealed {
             return Ok(sealed);
         }
@@ -236,50 +230,49 @@ pub(crate) async fn cut(
         }
         if Instant::now() >= deadline {
             bail!(
-                "all of {name} below offset {sealed} is sealed, but only what is below {} has \
-                 reached the object store; the Writer goes on trying, see its log",
+                "sealed {name} up to offset {sealed}, but the upload is stuck at offset {}; the \
+                 Writer keeps retrying, check its log",
                 info.shipped_offset
             );
         }
-        sleep(SHIP_LOOK).await;
+        sleep(SHIP_POLL_INTERVAL).await;
     }
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
-  pyramid stream trim orders 1000              records 0 to 999 are no longer read
+  pyramid stream trim orders 1000              # Discard records 0 to 999
 
-Trimmed records can no longer be read, and this cannot be taken back. Chunks that hold nothing else
-leave the object store as soon as no reader can have a URL of them any more (--delete-wait-seconds of
-the Writer), and no snapshot is from before.")]
+Trimming cannot be undone. A chunk that contains only trimmed records is deleted from the object store
+once its URLs have expired (the Writer's --delete-wait-seconds) and no older snapshot remains.")]
 pub(super) struct TrimArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// The oldest record that stays.
+    /// Offset of the oldest record to keep.
     #[arg(value_name = "OFFSET", value_parser = offset, allow_negative_numbers = true)]
     first_offset: u64,
 }
 
 pub(super) async fn trim(
     args: TrimArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let TrimArgs { name, first_offset } = args;
-    let (target, name) = places.target_of(name).await?;
-    let (remedy, client) = (target.remedy(), target.client().await?);
-    let stream_id = existing(&client, &name, remedy).await?.stream_id;
+    let (target, name) = backend.target_of(name).await?;
+    let (access, client) = (target.access(), target.client().await?);
+    let stream_id = get_stream(&client, &name, access).await?.stream_id;
     let request =
         pb::TrimRequest { stream: name.to_string(), stream_id: Some(stream_id), first_offset };
-    let trimmed = client.trim(request).await.map_err(|error| explain(&name, remedy, error))?;
+    let trimmed = client.trim(request).await.map_err(|error| explain(&name, access, error))?;
     let first_offset = trimmed.first_offset;
-    output.say(
+    output.print(
         &format!(
-            "stream {name} now begins at offset {first_offset}; older records can no longer be read, and \
-             a chunk leaves the object store once all of its records are older"
+            "trimmed {name} to offset {first_offset}; older records are no longer readable, and \
+             chunks that contain only older records will be deleted"
         ),
         &json!({ "stream": name.as_str(), "first_offset": first_offset }),
     )
@@ -290,92 +283,83 @@ pub(super) async fn trim(
 Example:
   pyramid stream rm orders --yes
 
-The records can no longer be read through the Writer, and this cannot be taken back. The Writer also
-deletes their encrypted chunks, and the key object that opens them, from the object store: as soon as
-no reader can have a URL of them any more (--delete-wait-seconds of the Writer). On a cluster the
-deletionPolicy of the Stream object decides, and by default keeps the records.")]
+Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object store
+once their URLs have expired (the Writer's --delete-wait-seconds). On a Kubernetes cluster, the
+deletionPolicy of the Stream object applies instead, which retains the records by default.")]
 pub(super) struct RemoveArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Yes, nobody shall read its records through the Writer again.
+    /// Confirm that the stream should be removed.
     #[arg(long, required = true)]
     yes: bool,
 }
 
 pub(super) async fn remove(
     args: RemoveArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    // Without it the command line is refused.
+    // clap has already enforced `--yes`.
     let RemoveArgs { name, yes: _ } = args;
-    let target = match places.place()? {
-        Place::Writer(target) => target,
-        Place::Cluster(cluster) => {
+    let target = match backend.resolve()? {
+        Backend::Writer(target) => target,
+        Backend::Cluster(cluster) => {
             return cluster.open().await?.remove_stream(&name, output).await;
         }
     };
     let mut admin = target.admin().await?;
     let found = admin.stream_config(&name).await?.and_then(|found| found.stream);
     let stream_id = found.ok_or_else(|| explain_missing(&name))?.stream_id;
-    let left = admin.delete_stream(&name, stream_id).await?;
-    let json = json!({ "removed": name.as_str(), "stream_id": stream_id, "objects_left": left });
+    let remaining = admin.delete_stream(&name, stream_id).await?;
+    let json =
+        json!({ "removed": name.as_str(), "stream_id": stream_id, "objects_left": remaining });
     let mut objects = "it has no objects in the object store".to_owned();
-    if left > 0 {
+    if remaining > 0 {
         objects = format!(
-            "what it has in the object store ({}) is deleted as soon as no reader needs it",
-            counted(left, "object")
+            "its {} will be deleted from the object store once no reader needs them",
+            pluralize(remaining, "object")
         );
         if !target.has_object_directory() {
             objects.push_str(
-                ". A bucket with versioning keeps old versions until one of its lifecycle rules \
-                 deletes them",
+                ". A versioned bucket keeps old versions until a lifecycle rule deletes them",
             );
         }
     }
-    output.say(
-        &format!(
-            "removed stream {name}; its records can no longer be read through the Writer, {objects}"
-        ),
+    output.print(
+        &format!("removed stream {name}; its records are no longer readable, and {objects}"),
         &json,
     )
 }
 
-/// How much of a name the table shows, so that the numbers stay in sight. Unit: characters.
+/// Longer names are truncated in the table, so that the other columns stay visible.
 const NAME_CHARS_MAX: usize = 60;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream ls                            long names are cut; --output json has all of them
+  pyramid stream ls                            # Long names are truncated, except in JSON
   pyramid stream ls --prefix orders --output json | jq .next_offset")]
 pub(super) struct ListArgs {
-    /// Only streams whose names begin so.
+    /// List only streams whose names start with this prefix.
     #[arg(long, default_value = "", value_name = "TEXT")]
     prefix: String,
 }
 
 pub(super) async fn list(
     args: ListArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let ListArgs { prefix } = args;
-    let streams = match places.place()? {
-        Place::Writer(target) => target.list_streams(&prefix).await?,
-        Place::Cluster(cluster) => cluster.open().await?.list_streams(&prefix).await?,
+    let streams = match backend.resolve()? {
+        Backend::Writer(target) => target.list_streams(&prefix).await?,
+        Backend::Cluster(cluster) => cluster.open().await?.list_streams(&prefix).await?,
     };
-    match output.format() {
-        Format::Json => streams.iter().try_for_each(|info| output.json(&to_json(info)))?,
-        Format::Text => {
-            let heading = ["NAME", "FIRST", "NEXT", "CHUNKS", "IN CHUNKS", "LIVE"];
-            let rows: Vec<_> = streams.iter().map(row).collect();
-            table(1, &heading, &rows).iter().try_for_each(|line| output.line(line))?;
-        }
-    }
-    output.flush()
+    let heading = ["NAME", "FIRST", "NEXT", "CHUNKS", "SHIPPED", "UNSHIPPED"];
+    let rows: Vec<_> = streams.iter().map(row).collect();
+    output.print_all(table(1, &heading, &rows), streams.iter().map(to_json))
 }
 
 fn row(info: &pb::StreamInfo) -> Vec<String> {
@@ -395,27 +379,26 @@ fn row(info: &pb::StreamInfo) -> Vec<String> {
 Example:
   pyramid stream info orders")]
 pub(super) struct InfoArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 }
 
-/// One stream.
 pub(super) async fn info(
     args: InfoArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let InfoArgs { name } = args;
-    let (target, name) = places.target_of(name).await?;
-    let info = existing(&target.client().await?, &name, target.remedy()).await?;
-    output.say(&to_text(&info), &to_json(&info))
+    let (target, name) = backend.target_of(name).await?;
+    let info = get_stream(&target.client().await?, &name, target.access()).await?;
+    output.print(&to_text(&info), &to_json(&info))
 }
 
 fn to_text(info: &pb::StreamInfo) -> String {
     let settings = info.settings.unwrap_or_default();
     let or_default = |value: u64, text: String| match value {
-        0 => "the Writer's default".to_owned(),
+        0 => "Writer default".to_owned(),
         _ => text,
     };
     let last = match info.last_time_ms {
@@ -430,18 +413,17 @@ fn to_text(info: &pb::StreamInfo) -> String {
         ("first offset", info.first_offset.to_string()),
         ("next offset", info.next_offset.to_string()),
         ("last append", last),
-        ("in chunks", format!("all below offset {}", info.shipped_offset)),
+        ("shipped", format!("up to offset {}", info.shipped_offset)),
         ("chunks", format!("{}, {}", info.chunk_count, bytes(info.chunk_bytes))),
-        ("live", bytes(info.live_bytes)),
+        ("unshipped", bytes(info.live_bytes)),
         ("chunk size", or_default(settings.chunk_bytes, bytes(settings.chunk_bytes))),
         ("chunk age", or_default(settings.chunk_age_ms, format!("{} ms", settings.chunk_age_ms))),
-        ("kept", retention_text(&settings)),
+        ("retention", retention_text(&settings)),
     ];
     let lines = rows.iter().map(|(name, value)| format!("{name:<14}{value}"));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// All that is known of a stream.
 pub(super) fn to_json(info: &pb::StreamInfo) -> Value {
     let settings = info.settings.unwrap_or_default();
     json!({
@@ -465,10 +447,10 @@ pub(super) fn to_json(info: &pb::StreamInfo) -> Value {
     })
 }
 
-/// Units of time and of size, with what they stand for: milliseconds and bytes.
-const AGES: [(&str, u64); 5] =
+/// The duration suffixes and their lengths in milliseconds.
+const AGE_UNITS: [(&str, u64); 5] =
     [("w", 604_800_000), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-const SIZES: [(&str, u64); 8] = [
+const SIZE_UNITS: [(&str, u64); 8] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -479,28 +461,28 @@ const SIZES: [(&str, u64); 8] = [
     ("kB", 1_000),
 ];
 
-/// How long records are kept.
+/// The flags that limit retention.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(super) struct Retention {
-    /// Trim records that are older: a number with w, d, h, m or s. Only time in which the Writer runs
-    /// counts. Default: never.
-    #[arg(long, value_name = "AGE", value_parser = age)]
+    /// Trim records older than this: a number followed by w, d, h, m or s. Time during which the
+    /// Writer is stopped does not count. Default: unlimited.
+    #[arg(long, value_name = "AGE", value_parser = parse_age)]
     max_age: Option<u64>,
 
-    /// Trim the oldest records when those behind them take this much room in the object store: a
-    /// number with KiB, MiB, GiB, TiB, kB, MB, GB or TB. Default: never.
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    /// Trim the oldest records once the newer ones occupy this much space in the object store: a
+    /// number followed by KiB, MiB, GiB, TiB, kB, MB, GB or TB. Default: unlimited.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_bytes: Option<u64>,
 }
 
 impl Retention {
-    /// Unit: milliseconds; 0: for ever.
+    /// Returns the age limit in milliseconds, or 0 for unlimited.
     pub(super) fn age_ms(&self) -> u64 {
         self.max_age.unwrap_or(0)
     }
 
-    /// 0: any number.
+    /// Returns the size limit, or 0 for unlimited.
     pub(super) fn bytes(&self) -> u64 {
         self.max_bytes.unwrap_or(0)
     }
@@ -509,54 +491,54 @@ impl Retention {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream keep orders --max-age 7d
-  pyramid stream keep orders --max-age 7d --max-bytes 10GiB      what is reached first counts
-  pyramid stream keep orders --forever
+  pyramid stream set-retention orders --max-age 7d
+  pyramid stream set-retention orders --max-age 7d --max-bytes 10GiB  # Whichever comes first
+  pyramid stream set-retention orders --forever
 
-Records go in whole chunks, the oldest first, so a little more is kept than is said here. What is gone
-does not come back. On a cluster this is spec.retention of the Stream object, with 60 seconds and 1 MiB
-as the least.")]
-pub(super) struct KeepArgs {
-    /// Which stream.
+Records are trimmed in whole chunks, oldest first, so slightly more than the limit may be retained.
+Trimming cannot be undone. On a Kubernetes cluster, this sets spec.retention of the Stream object,
+which requires at least 60 seconds and 1 MiB.")]
+pub(super) struct SetRetentionArgs {
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
     #[command(flatten)]
     retention: Retention,
 
-    /// Trim nothing any more.
+    /// Retain all records indefinitely.
     #[arg(long, conflicts_with_all = ["max_age", "max_bytes"])]
     forever: bool,
 }
 
-pub(super) async fn keep(
-    args: KeepArgs,
-    places: Places,
+pub(super) async fn set_retention(
+    args: SetRetentionArgs,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let KeepArgs { name, retention, forever } = args;
+    let SetRetentionArgs { name, retention, forever } = args;
     let is_limited = retention.max_age.is_some() || retention.max_bytes.is_some();
     if !is_limited && !forever {
-        bail!("say how long: --max-age, --max-bytes or both, or --forever");
+        bail!("specify --max-age, --max-bytes or both, or --forever");
     }
     let change = |settings: &mut pb::StreamSettings| {
         settings.retention_ms = retention.age_ms();
         settings.retention_bytes = retention.bytes();
     };
-    let (name, settings) = match places.place()? {
-        Place::Writer(target) => {
+    let (name, settings) = match backend.resolve()? {
+        Backend::Writer(target) => {
             let mut admin = target.admin().await?;
-            let declared = redeclare(&mut admin, &name, |settings, _| change(settings)).await?;
-            (name.to_string(), declared.0)
+            let updated = update_stream(&mut admin, &name, |settings, _| change(settings)).await?;
+            (name.to_string(), updated.0)
         }
-        Place::Cluster(cluster) => {
+        Backend::Cluster(cluster) => {
             let mut settings = pb::StreamSettings::default();
             change(&mut settings);
             (cluster.open().await?.set_retention(&name, &settings).await?, settings)
         }
     };
-    output.say(
-        &format!("records of {name} are kept {}", retention_text(&settings)),
+    output.print(
+        &format!("set retention of {name} to {}", retention_text(&settings)),
         &json!({
             "stream": name,
             "retention_ms": settings.retention_ms,
@@ -565,40 +547,37 @@ pub(super) async fn keep(
     )
 }
 
-/// Reads on behind "kept".
-pub(super) fn retention_text(settings: &pb::StreamSettings) -> String {
-    let age =
-        (settings.retention_ms > 0).then(|| format!("for {}", age_text(settings.retention_ms)));
-    let size = (settings.retention_bytes > 0)
-        .then(|| format!("up to {}", bytes(settings.retention_bytes)));
-    match (age, size) {
-        (None, None) => "for ever".to_owned(),
-        (Some(one), None) | (None, Some(one)) => one,
-        (Some(age), Some(size)) => format!("{age}, {size}"),
+/// Formats the retention limits, for example as `1w, at most 10.0 GiB`.
+fn retention_text(settings: &pb::StreamSettings) -> String {
+    match (settings.retention_ms, settings.retention_bytes) {
+        (0, 0) => "unlimited".to_owned(),
+        (ms, 0) => age_text(ms),
+        (0, len) => format!("at most {}", bytes(len)),
+        (ms, len) => format!("{}, at most {}", age_text(ms), bytes(len)),
     }
 }
 
-/// In the largest unit that gives a whole number.
+/// Formats an age in the largest unit that divides it.
 fn age_text(age_ms: u64) -> String {
-    let whole = AGES.iter().find(|(_, ms)| age_ms.is_multiple_of(*ms));
+    let whole = AGE_UNITS.iter().find(|(_, ms)| age_ms.is_multiple_of(*ms));
     whole.map_or_else(|| format!("{age_ms} ms"), |(unit, ms)| format!("{}{unit}", age_ms / ms))
 }
 
-fn age(text: &str) -> Result<u64, String> {
-    scaled(text, &AGES)
-        .ok_or_else(|| "give a number from 1 on with a unit, as in 7d or 12h".to_owned())
+fn parse_age(text: &str) -> Result<u64, String> {
+    scaled(text, &AGE_UNITS)
+        .ok_or_else(|| "expected a positive number with a unit, such as 7d or 12h".to_owned())
 }
 
-fn size(text: &str) -> Result<u64, String> {
-    scaled(text, &SIZES)
-        .ok_or_else(|| "give a number from 1 on with a unit, as in 10GiB or 500MB".to_owned())
+fn parse_size(text: &str) -> Result<u64, String> {
+    scaled(text, &SIZE_UNITS)
+        .ok_or_else(|| "expected a positive number with a unit, such as 10GiB or 500MB".to_owned())
 }
 
 fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (number, one) =
-        units.iter().find_map(|(unit, one)| Some((text.strip_suffix(unit)?, *one)))?;
+    let (number, factor) =
+        units.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, *factor)))?;
     let number: u64 = number.trim_end().parse().ok()?;
-    number.checked_mul(one).filter(|all| *all > 0)
+    number.checked_mul(factor).filter(|all| *all > 0)
 }
 
 #[cfg(test)]
@@ -607,21 +586,21 @@ mod tests {
 
     #[test]
     fn ages_and_sizes_are_numbers_with_a_unit() {
-        let ages = ["90s", "5m", "12h", "7d", "2 w"].map(|text| age(text).unwrap());
+        let ages = ["90s", "5m", "12h", "7d", "2 w"].map(|text| parse_age(text).unwrap());
         assert_eq!(ages, [90_000, 300_000, 43_200_000, 604_800_000, 1_209_600_000]);
         let sizes = ["1KiB", "3MiB", "2GiB", "1TiB", "5kB", "5MB", "5GB", "5TB"];
-        let sizes = sizes.map(|text| size(text).unwrap());
+        let sizes = sizes.map(|text| parse_size(text).unwrap());
         let thousand = |power| 5 * 1_000_u64.pow(power);
         let decimal = [1, 2, 3, 4].map(thousand);
         assert_eq!(sizes[..4], [1 << 10, 3 << 20, 2 << 30, 1 << 40]);
         assert_eq!(sizes[4..], decimal);
         for bad in ["", "7", "d", "0d", "-1d", "1.5h", "7days", "99999999999999999999d"] {
-            assert!(age(bad).is_err() && size(bad).is_err(), "{bad}");
+            assert!(parse_age(bad).is_err() && parse_size(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn what_is_kept_is_said_as_it_was_given() {
+    fn retention_is_formatted_with_units() {
         let text = |retention_ms, retention_bytes| {
             retention_text(&pb::StreamSettings {
                 retention_ms,
@@ -629,10 +608,10 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert_eq!(text(0, 0), "for ever");
-        assert_eq!(text(604_800_000, 0), "for 1w");
-        assert_eq!(text(90_000, 10 << 30), "for 90s, up to 10.0 GiB");
-        assert_eq!(text(0, 1), "up to 1 B");
-        assert_eq!(text(1, 0), "for 1 ms");
+        assert_eq!(text(0, 0), "unlimited");
+        assert_eq!(text(604_800_000, 0), "1w");
+        assert_eq!(text(90_000, 10 << 30), "90s, at most 10.0 GiB");
+        assert_eq!(text(0, 1), "at most 1 B");
+        assert_eq!(text(1, 0), "1 ms");
     }
 }

@@ -1,11 +1,11 @@
-//! Records from lines: of a file, or of standard input.
+//! Reads input lines from arguments, a file or standard input.
 //!
-//! A thread reads blocks and cuts them into lines, so that a slow input holds up nothing else; it
-//! waits while [`QUEUE_LEN_MAX`] blocks are not taken. A file is read twice: only when all its lines
-//! are good is the first one handed out.
+//! A blocking thread reads blocks and splits them into lines, so slow input does not stall the
+//! runtime. It pauses when [`QUEUE_LEN_MAX`] blocks are queued. A regular file is read twice, so
+//! that no line is returned unless all of them are valid.
 //!
-//! Input that is nearly text is refused, or cleaned where the result is certain: JSON has no use for a
-//! byte order mark or a carriage return.
+//! Input that is not plain text is rejected. In JSON mode, byte order marks and carriage returns
+//! are stripped, because they are never significant there.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -15,28 +15,27 @@ use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-/// Unit: bytes.
+/// The size of the read buffer in bytes.
 const BLOCK_LEN: usize = 256 << 10;
 const QUEUE_LEN_MAX: usize = 8;
 
-/// Some editors write it at the start of a file in UTF-8.
+/// Some editors write this at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// A byte order mark, and the end of a line as Windows writes it. Unit: bytes.
-const AROUND_LEN_MAX: usize = BYTE_ORDER_MARK.len() + b"\r\n".len();
+/// The maximum number of bytes around a line's content: a byte order mark and CRLF.
+const FRAMING_LEN_MAX: usize = BYTE_ORDER_MARK.len() + b"\r\n".len();
 
-/// How files start that have no lines of text: what they are, and the command that prints their text.
-/// Cut at each newline byte, no part of them could be read again.
-const OTHER_FORMS: [(&[u8], &str, &str); 7] = [
+/// The magic bytes of non-text formats, each with a description and a command that converts it to
+/// text. Splitting such a file at newline bytes would produce unreadable records.
+const BINARY_FORMATS: [(&[u8], &str, &str); 7] = [
     (b"\x1f\x8b", "compressed with gzip", "gzip -dc"),
     (b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
     (b"\xfd7zXZ\0", "compressed with xz", "xz -dc"),
     (b"BZh91AY&SY", "compressed with bzip2", "bzip2 -dc"),
     (b"PK\x03\x04", "a zip archive", "unzip -p"),
-    (b"\xff\xfe", "text in UTF-16", "iconv -f UTF-16 -t UTF-8"),
-    (b"\xfe\xff", "text in UTF-16", "iconv -f UTF-16 -t UTF-8"),
+    (b"\xff\xfe", "UTF-16 text", "iconv -f UTF-16 -t UTF-8"),
+    (b"\xfe\xff", "UTF-16 text", "iconv -f UTF-16 -t UTF-8"),
 ];
 
-/// Where lines come from.
 #[derive(Debug)]
 pub(super) enum Source {
     Lines(Vec<String>),
@@ -44,28 +43,28 @@ pub(super) enum Source {
     StandardInput,
 }
 
-/// What a line has to be.
+/// The requirements for each input line.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Check {
-    /// A JSON value.
+pub(super) struct LineRules {
+    /// Whether each line must be a JSON value.
     pub(super) json: bool,
-    /// Unit: bytes, without the end of the line.
+    /// The maximum length in bytes, excluding the newline.
     pub(super) len_max: usize,
-    /// A last line without its end is left out: the program that writes it may not be done.
-    pub(super) needs_end: bool,
+    /// Whether to leave out a last line without a newline, which may still be being written.
+    pub(super) needs_newline: bool,
 }
 
-/// One line without its end.
+/// One line without its newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
-    /// From 1.
+    /// The line number, starting at 1.
     pub(super) number: u64,
     pub(super) value: Bytes,
 }
 
 impl Line {
-    /// What the record has because of the form of its file, and probably should not have.
-    pub(super) fn oddity(&self) -> Option<&'static str> {
+    /// Describes an encoding artifact that the user probably did not want in the record.
+    pub(super) fn anomaly(&self) -> Option<&'static str> {
         if self.value.ends_with(b"\r") {
             Some("ends with a carriage return")
         } else if self.number == 1 && self.value.starts_with(BYTE_ORDER_MARK) {
@@ -76,60 +75,61 @@ impl Line {
     }
 }
 
-/// Lines in order, some at a time. Ends after the first error.
+/// A stream of lines, delivered in blocks. It ends after the first error.
 pub(super) struct Input {
-    parts: mpsc::Receiver<anyhow::Result<Part>>,
+    messages: mpsc::Receiver<anyhow::Result<Message>>,
     unfinished: Option<u64>,
 }
 
-/// What the thread has read.
-enum Part {
+/// A message from the reader thread.
+enum Message {
     Lines(Vec<Line>),
-    /// The last line has this number and no end, and is left out.
+    /// The last line, which has this number, lacks a newline and was left out.
     Unfinished(u64),
 }
 
 impl Input {
-    /// # Errors
-    ///
-    /// The file cannot be read, or one of its lines or of the arguments is bad.
-    pub(super) async fn open(source: Source, check: Check) -> anyhow::Result<Self> {
-        let (sender, parts) = mpsc::channel(QUEUE_LEN_MAX);
+    /// Starts reading. Fails if a file is unreadable, or if a file or argument has an invalid line.
+    pub(super) async fn open(source: Source, rules: LineRules) -> anyhow::Result<Self> {
+        let (sender, messages) = mpsc::channel(QUEUE_LEN_MAX);
         let read: Box<dyn FnOnce() + Send> = match source {
             Source::Lines(lines) => {
-                // The arguments of a process are few and in memory already.
+                // Arguments are few and already in memory, so they are validated here.
                 let lines =
                     (1..).zip(lines).map(|(number, line)| Line { number, value: line.into() });
                 let lines: Vec<_> = lines.collect();
-                lines.iter().try_for_each(|line| check.line(line))?;
-                Box::new(move || drop(sender.blocking_send(Ok(Part::Lines(lines)))))
+                lines.iter().try_for_each(|line| rules.line(line))?;
+                Box::new(move || drop(sender.blocking_send(Ok(Message::Lines(lines)))))
             }
             Source::File(path) => {
                 let name = path.display().to_string();
                 let file = File::open(&path).with_context(|| format!("open {name}"))?;
-                // What is no regular file, like a pipe, can be read only once.
+                // A pipe or other special file can only be read once.
                 if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
                     let first = File::open(&path).with_context(|| format!("open {name}"))?;
                     let named = name.clone();
-                    let checked = tokio::task::spawn_blocking(move || check_all(first, check));
-                    checked.await?.with_context(|| format!("read {named}; nothing is appended"))?;
+                    let validated = tokio::task::spawn_blocking(move || validate_all(first, rules));
+                    validated
+                        .await?
+                        .with_context(|| format!("read {named}; no records were appended"))?;
                 }
-                Box::new(move || send(file, &name, check, &sender))
+                Box::new(move || send(file, &name, rules, &sender))
             }
             Source::StandardInput => {
-                Box::new(move || send(io::stdin().lock(), "standard input", check, &sender))
+                Box::new(move || send(io::stdin().lock(), "standard input", rules, &sender))
             }
         };
-        // It ends with its input, or when nobody takes its lines; `main` does not wait for it.
+        // The thread exits at the end of the input or when the receiver is dropped. `main` does not
+        // wait for it.
         drop(tokio::task::spawn_blocking(read));
-        Ok(Self { parts, unfinished: None })
+        Ok(Self { messages, unfinished: None })
     }
 
-    /// Safe to drop at any time: nothing is lost.
+    /// Returns the next block of lines. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Option<anyhow::Result<Vec<Line>>> {
-        match self.parts.recv().await? {
-            Ok(Part::Lines(lines)) => Some(Ok(lines)),
-            Ok(Part::Unfinished(number)) => {
+        match self.messages.recv().await? {
+            Ok(Message::Lines(lines)) => Some(Ok(lines)),
+            Ok(Message::Unfinished(number)) => {
                 self.unfinished = Some(number);
                 None
             }
@@ -137,31 +137,36 @@ impl Input {
         }
     }
 
-    /// The number of the last line if it was left out because it has no end. Known when [`Self::next`]
-    /// has returned `None`.
+    /// Returns the number of the last line if it was left out for lacking a newline. This is only
+    /// known once [`Self::next`] has returned `None`.
     pub(super) fn unfinished(&self) -> Option<u64> {
         self.unfinished
     }
 }
 
-fn send(input: impl Read, name: &str, check: Check, to: &mpsc::Sender<anyhow::Result<Part>>) {
-    let mut lines = Lines::new(input, check);
+fn send(
+    input: impl Read,
+    name: &str,
+    rules: LineRules,
+    to: &mpsc::Sender<anyhow::Result<Message>>,
+) {
+    let mut lines = Lines::new(input, rules);
     loop {
         let (block, end) = lines.block();
-        if !block.is_empty() && to.blocking_send(Ok(Part::Lines(block))).is_err() {
+        if !block.is_empty() && to.blocking_send(Ok(Message::Lines(block))).is_err() {
             return;
         }
         match end {
             None => {}
             Some(Ok(())) => {
                 if let Some(number) = lines.unfinished {
-                    // The receiver has gone if the command was interrupted.
-                    drop(to.blocking_send(Ok(Part::Unfinished(number))));
+                    // The receiver is gone if the command was interrupted.
+                    drop(to.blocking_send(Ok(Message::Unfinished(number))));
                 }
                 return;
             }
             Some(Err(error)) => {
-                // Whoever does not take it any more needs no reason.
+                // If the receiver is gone, the error is no longer of interest.
                 drop(to.blocking_send(Err(error.context(format!("read {name}")))));
                 return;
             }
@@ -169,9 +174,9 @@ fn send(input: impl Read, name: &str, check: Check, to: &mpsc::Sender<anyhow::Re
     }
 }
 
-/// Reads all, and keeps nothing.
-fn check_all(input: impl Read, check: Check) -> anyhow::Result<()> {
-    let mut lines = Lines::new(input, check);
+/// Validates the whole input without keeping it.
+fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
+    let mut lines = Lines::new(input, rules);
     loop {
         if let (_, Some(end)) = lines.block() {
             return end;
@@ -179,45 +184,41 @@ fn check_all(input: impl Read, check: Check) -> anyhow::Result<()> {
     }
 }
 
-impl Check {
-    /// # Errors
-    ///
-    /// What is wrong with the line, by its number.
+impl LineRules {
+    /// Validates a line. The error includes the line number.
     fn line(self, line: &Line) -> anyhow::Result<()> {
         let Line { number, value } = line;
         if value.len() > self.len_max {
             let max = self.len_max;
-            return Err(anyhow!(
-                "line {number} is too long; at most {max} bytes fit into a record"
-            ));
+            return Err(anyhow!("line {number} is too long; a record holds at most {max} bytes"));
         }
         if !self.json {
             return Ok(());
         }
         if value.iter().all(u8::is_ascii_whitespace) {
-            return Err(anyhow!("line {number} is empty; with --jsonl each line is a JSON value"));
+            return Err(anyhow!(
+                "line {number} is empty; --jsonl requires a JSON value on every line"
+            ));
         }
         let Ok(text) = str::from_utf8(value) else {
-            return Err(anyhow!("line {number} is not JSON: it is not UTF-8"));
+            return Err(anyhow!("line {number} is not JSON: invalid UTF-8"));
         };
         if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
-            // For the parser each line is the first one; its number would only confuse.
+            // Strip the parser's line number, which is always 1 and would be confusing.
             let column = error.column();
             let error = error.to_string();
-            let why = error.split_once(" at line ").map_or(error.as_str(), |(why, _)| why);
-            return Err(anyhow!("line {number} is not JSON: {why}, at column {column}"));
+            let reason = error.split_once(" at line ").map_or(error.as_str(), |(reason, _)| reason);
+            return Err(anyhow!("line {number} is not JSON: {reason}, at column {column}"));
         }
         Ok(())
     }
 }
 
-/// # Errors
-///
-/// The input starts as a file that has no lines of text.
-fn refuse_other_forms(first_line: &[u8]) -> anyhow::Result<()> {
-    match OTHER_FORMS.iter().find(|(start, ..)| first_line.starts_with(start)) {
-        Some((_, form, command)) => {
-            Err(anyhow!("it is {form}, and has no lines; append what `{command}` prints of it"))
+/// Fails if the input starts with the magic bytes of a non-text format.
+fn reject_binary_formats(first_line: &[u8]) -> anyhow::Result<()> {
+    match BINARY_FORMATS.iter().find(|(start, ..)| first_line.starts_with(start)) {
+        Some((_, format_name, command)) => {
+            Err(anyhow!("the input is {format_name}; convert it with `{command}` first"))
         }
         None => Ok(()),
     }
@@ -225,20 +226,20 @@ fn refuse_other_forms(first_line: &[u8]) -> anyhow::Result<()> {
 
 struct Lines<R> {
     input: BufReader<R>,
-    check: Check,
+    rules: LineRules,
     number: u64,
-    /// The last line, if it was left out.
+    /// The number of the last line, if it was left out.
     unfinished: Option<u64>,
 }
 
 impl<R: Read> Lines<R> {
-    fn new(input: R, check: Check) -> Self {
+    fn new(input: R, rules: LineRules) -> Self {
         let input = BufReader::with_capacity(BLOCK_LEN, input);
-        Self { input, check, number: 0, unfinished: None }
+        Self { input, rules, number: 0, unfinished: None }
     }
 
-    /// All lines that are there: waits for the first one only. With the end, if it comes behind
-    /// them.
+    /// Waits for one line and returns it with all further buffered lines. Also returns the final
+    /// result if the input ends or fails after them.
     fn block(&mut self) -> (Vec<Line>, Option<anyhow::Result<()>>) {
         let mut lines = Vec::new();
         while lines.is_empty() || self.input.buffer().contains(&b'\n') {
@@ -252,17 +253,17 @@ impl<R: Read> Lines<R> {
     }
 
     fn line(&mut self) -> anyhow::Result<Option<Line>> {
-        let Check { json, len_max, needs_end } = self.check;
+        let LineRules { json, len_max, needs_newline } = self.rules;
         let mut value = Vec::new();
-        // Enough to see that a line is too long, whatever is around it.
-        let read_max = u64::try_from(len_max.saturating_add(AROUND_LEN_MAX)).unwrap_or(u64::MAX);
+        // Read just enough to detect a line that is too long.
+        let read_max = u64::try_from(len_max.saturating_add(FRAMING_LEN_MAX)).unwrap_or(u64::MAX);
         let read = (&mut self.input).take(read_max).read_until(b'\n', &mut value)?;
         if read == 0 {
             return Ok(None);
         }
         self.number += 1;
         if self.number == 1 {
-            refuse_other_forms(&value)?;
+            reject_binary_formats(&value)?;
         }
         let is_finished = value.last() == Some(&b'\n');
         if is_finished {
@@ -274,12 +275,12 @@ impl<R: Read> Lines<R> {
         if json && self.number == 1 && value.starts_with(BYTE_ORDER_MARK) {
             value.drain(..BYTE_ORDER_MARK.len());
         }
-        if needs_end && !is_finished && value.len() <= len_max {
+        if needs_newline && !is_finished && value.len() <= len_max {
             self.unfinished = Some(self.number);
             return Ok(None);
         }
         let line = Line { number: self.number, value: value.into() };
-        self.check.line(&line)?;
+        self.rules.line(&line)?;
         Ok(Some(line))
     }
 }
@@ -292,15 +293,15 @@ mod tests {
 
     const LEN_MAX: usize = 24;
 
-    fn check(json: bool) -> Check {
-        Check { json, len_max: LEN_MAX, needs_end: false }
+    fn rules(json: bool) -> LineRules {
+        LineRules { json, len_max: LEN_MAX, needs_newline: false }
     }
 
-    /// What is handed out, and how it ends.
+    /// Returns the lines of the input and its final result.
     fn lines(input: &[u8], json: bool) -> (Vec<Line>, Result<(), String>) {
-        let check = check(json);
+        let rules = rules(json);
         let mut lines =
-            Lines { input: BufReader::with_capacity(8, input), ..Lines::new(input, check) };
+            Lines { input: BufReader::with_capacity(8, input), ..Lines::new(input, rules) };
         let mut all = Vec::new();
         loop {
             let (block, end) = lines.block();
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_one_record_also_the_empty_and_the_last() {
+    fn empty_and_unterminated_lines_are_records() {
         assert_eq!(lines(b"", false), (vec![], Ok(())));
         assert_eq!(lines(b"\n", false), (vec![line(1, b"")], Ok(())));
         let expected = vec![
@@ -329,58 +330,61 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_as_long_as_fits_and_what_is_before_a_longer_one_is_handed_out() {
+    fn too_long_line_fails_after_the_preceding_lines() {
         let longest = [b'x'; LEN_MAX];
         let input = [b"y\n", &longest[..], b"\nz"].concat();
         let expected = vec![line(1, b"y"), line(2, &longest), line(3, b"z")];
         assert_eq!(lines(&input, false), (expected, Ok(())));
         let input = [b"y\n", &longest[..], b"x\nz"].concat();
-        let error = "line 2 is too long; at most 24 bytes fit into a record".to_owned();
+        let error = "line 2 is too long; a record holds at most 24 bytes".to_owned();
         assert_eq!(lines(&input, false), (vec![line(1, b"y")], Err(error)));
     }
 
     #[test]
-    fn the_line_that_is_not_json_is_named_by_its_number_alone() {
+    fn invalid_json_is_reported_with_its_line_number() {
         let (good, end) = lines(b"{\"a\":[1,null]}\n3\n", true);
         assert_eq!((good.len(), end), (2, Ok(())));
         let (_, end) = lines(b"\"\xff\"\n", true);
-        assert_eq!(end, Err("line 1 is not JSON: it is not UTF-8".to_owned()));
+        assert_eq!(end, Err("line 1 is not JSON: invalid UTF-8".to_owned()));
         let cases = [
             ("{", "EOF while parsing an object, at column 1"),
             ("{} {}", "trailing characters, at column 4"),
             ("tea", "expected ident, at column 2"),
         ];
-        for (bad, why) in cases {
+        for (bad, reason) in cases {
             let input = format!("{{}}\n{bad}\n{{}}");
-            let error = format!("line 2 is not JSON: {why}");
+            let error = format!("line 2 is not JSON: {reason}");
             assert_eq!(lines(input.as_bytes(), true), (vec![line(1, b"{}")], Err(error)));
             assert_eq!(lines(input.as_bytes(), false).1, Ok(()));
         }
         for empty in ["", "\r", " \t"] {
             let input = format!("{{}}\n{empty}\n{{}}\n");
-            let error = "line 2 is empty; with --jsonl each line is a JSON value".to_owned();
+            let error = "line 2 is empty; --jsonl requires a JSON value on every line".to_owned();
             assert_eq!(lines(input.as_bytes(), true), (vec![line(1, b"{}")], Err(error)));
         }
     }
 
     #[test]
-    fn json_lines_from_windows_are_the_same_records() {
+    fn json_mode_strips_bom_and_carriage_returns() {
         let longest = format!("\"{}\"", "x".repeat(LEN_MAX - 2));
         let input = format!("\u{feff}{longest}\r\n{longest}\r\n{{}}\r");
         let longest = longest.as_bytes();
         let expected = vec![line(1, longest), line(2, longest), line(3, b"{}")];
         assert_eq!(lines(input.as_bytes(), true), (expected, Ok(())));
-        // Other lines are any bytes, and the command says what they have at their ends.
+        // Without JSON mode, the bytes are kept and reported as anomalies.
         let (plain, _) = lines(b"\xef\xbb\xbfa\nb\r\nc\n", false);
-        let odd = ["starts with a byte order mark", "ends with a carriage return"].map(Some);
-        assert_eq!(plain.iter().map(Line::oddity).collect::<Vec<_>>(), [odd[0], odd[1], None]);
+        let anomalies = ["starts with a byte order mark", "ends with a carriage return"].map(Some);
+        assert_eq!(
+            plain.iter().map(Line::anomaly).collect::<Vec<_>>(),
+            [anomalies[0], anomalies[1], None]
+        );
     }
 
     #[test]
-    fn a_file_that_is_not_text_is_refused_with_the_command_that_makes_text_of_it() {
+    fn binary_input_is_rejected_with_a_conversion_hint() {
         for (input, expected) in [
-            (&b"\x1f\x8b\x08\0\0\n"[..], "it is compressed with gzip, and has no lines; append"),
-            (b"\xff\xfea\0\n\0", "append what `iconv -f UTF-16 -t UTF-8` prints of it"),
+            (&b"\x1f\x8b\x08\0\0\n"[..], "the input is compressed with gzip; convert it"),
+            (b"\xff\xfea\0\n\0", "convert it with `iconv -f UTF-16 -t UTF-8` first"),
         ] {
             for json in [false, true] {
                 let (taken, end) = lines(input, json);
@@ -391,11 +395,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_last_line_without_its_end_waits_if_the_rest_may_come_later() {
+    async fn unterminated_last_line_can_be_deferred() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = || Source::File(file.path().to_owned());
-        let take_all = async |needs_end: bool| {
-            let mut input = Input::open(path(), Check { needs_end, ..check(true) }).await?;
+        let take_all = async |needs_newline: bool| {
+            let mut input = Input::open(path(), LineRules { needs_newline, ..rules(true) }).await?;
             let mut all = Vec::new();
             while let Some(lines) = input.next().await {
                 all.extend(lines?);
@@ -412,15 +416,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_of_a_file_with_a_bad_line_is_handed_out() {
+    async fn file_with_an_invalid_line_yields_nothing() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let open = || Input::open(Source::File(file.path().to_owned()), check(true));
+        let open = || Input::open(Source::File(file.path().to_owned()), rules(true));
         file.as_file().write_all(b"{}\n").unwrap();
         let mut input = open().await.unwrap();
         assert_eq!(input.next().await.unwrap().unwrap(), [line(1, b"{}")]);
         assert!(input.next().await.is_none());
         file.as_file().write_all(b"{\n").unwrap();
         let error = open().await.err().unwrap();
-        assert!(format!("{error:#}").contains("nothing is appended: line 2 is not JSON"));
+        assert!(format!("{error:#}").contains("no records were appended: line 2 is not JSON"));
     }
 }

@@ -12,40 +12,41 @@ use pyramid_protocol::{Batch, Offset, StreamName};
 use pyramid_storage::Fetcher;
 use serde_json::{Map, Value};
 
-use crate::backend::Places;
-use crate::connection::{ChunkArgs, Remedy, explain_refusal};
-use crate::output::{Closed, Format, Output, Progress, parse_time, put_bytes, remark};
+use crate::backend::BackendArgs;
+use crate::connection::{Access, ChunkArgs, explain_refusal};
+use crate::output::{Format, Output, OutputClosed, Progress, parse_time, print_notice, put_bytes};
 use crate::signals::{Interrupt, Interrupted};
 
-/// A read that does not follow gives up after so long without a connection.
+/// Without `--follow`, a read fails after being disconnected for this long.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream read orders                   all records, one a line
+  pyramid stream read orders                   # Print all records, one per line
   pyramid stream read orders --from 1000 --max-records 10
   pyramid stream read orders --from-time 2026-11-24T18:30:00Z --output json
   pyramid stream read orders --last 5")]
 pub(super) struct ReadArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Begin at this offset. Default: the oldest record.
+    /// Start at this offset. Default: the oldest record.
     #[arg(long, value_name = "OFFSET", value_parser = offset, allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
     from: Option<u64>,
 
-    /// Begin with what was appended at this time or later: RFC 3339, or milliseconds since 1970.
+    /// Start at the first record appended at or after this time: RFC 3339, or milliseconds since
+    /// the Unix epoch.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "last")]
     from_time: Option<u64>,
 
-    /// Begin so many records before the end.
+    /// Start this many records before the end.
     #[arg(long, value_name = "N")]
     last: Option<u64>,
 
-    /// Stop after so many records.
+    /// Stop after this many records.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_records: Option<u64>,
 
@@ -56,18 +57,18 @@ pub(super) struct ReadArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream tail orders                   the last 10 records
-  pyramid stream tail orders -n 1 -f           the last one, then whatever comes")]
+  pyramid stream tail orders                   # Print the last 10 records
+  pyramid stream tail orders -n 1 -f           # Print the last record, then follow")]
 pub(super) struct TailArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// How many records.
+    /// Number of records to print.
     #[arg(short = 'n', long = "lines", value_name = "N", default_value_t = 10)]
     lines: u64,
 
-    /// Go on with what is appended, until Ctrl-C.
+    /// Keep printing new records as they are appended, until Ctrl-C.
     #[arg(short, long)]
     follow: bool,
 
@@ -76,117 +77,118 @@ pub(super) struct TailArgs {
 }
 
 pub(super) fn offset(text: &str) -> Result<u64, String> {
-    let expected = "offsets are whole numbers from 0 on; `pyramid stream read --last N` has the last N records";
+    let expected = "an offset is a non-negative integer; use `pyramid stream read --last N` for the last N \
+         records";
     text.parse().map_err(|_| expected.to_owned())
 }
 
 pub(super) async fn read(
     args: ReadArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let ReadArgs { name, from, from_time, last, max_records, chunks } = args;
-    let (target, name) = places.target_of(name).await?;
+    let (target, name) = backend.target_of(name).await?;
     let client = target.client().await?;
     let start = match (from, from_time, last) {
         (Some(offset), _, _) => Start::Offset(Offset::new(offset)),
         (None, Some(time_ms), _) => Start::TimeMs(time_ms),
-        // More than there are: all of them.
+        // A count beyond the stream's length reads all records.
         (None, None, last) => Start::LastRecords(last.unwrap_or(u64::MAX)),
     };
     let options = Options {
         give_up_after: Some(GIVE_UP_AFTER),
         ..options(name, start, target.fetcher(chunks)?)
     };
-    print(client, options, max_records.unwrap_or(u64::MAX), target.remedy(), output).await
+    print_stream(client, options, max_records.unwrap_or(u64::MAX), target.access(), output).await
 }
 
 pub(super) async fn tail(
     args: TailArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let TailArgs { name, lines, follow, chunks } = args;
-    let (target, name) = places.target_of(name).await?;
+    let (target, name) = backend.target_of(name).await?;
     let client = target.client().await?;
     let options = Options {
         follow,
         give_up_after: (!follow).then_some(GIVE_UP_AFTER),
         ..options(name, Start::LastRecords(lines), target.fetcher(chunks)?)
     };
-    print(client, options, u64::MAX, target.remedy(), output).await
+    print_stream(client, options, u64::MAX, target.access(), output).await
 }
 
-/// Chunks are opened here, where that can be, so that they do not pass through the Writer.
+/// Fetches chunks directly if possible, so that they do not pass through the Writer.
 fn options(name: StreamName, start: Start, fetcher: Fetcher) -> Options {
     Options { fetcher: Some(fetcher), falls_back: true, ..Options::new(name, start) }
 }
 
-/// Prints what a read brings, at most `records_max` records.
-async fn print(
+/// Prints up to `records_max` records.
+async fn print_stream(
     client: Client,
     options: Options,
     records_max: u64,
-    remedy: Remedy,
+    access: Access,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let name = options.stream.clone();
     let follow = options.follow;
     let interrupt = Interrupt::listen()?;
     let mut next = None;
-    let mut left = records_max;
+    let mut remaining = records_max;
     let mut progress = None;
-    let mut is_begun = false;
-    // Each attempt to go on says why it failed; people need it once.
-    let mut is_told = false;
+    let mut has_started = false;
+    // Every reconnect attempt reports an error, but only the first one is printed.
+    let mut notice_printed = false;
     let mut reader = Reader::new(client, options);
     let mut closed = pin!(output.closed());
     loop {
         let item = tokio::select! {
             biased;
-            () = interrupt.asked() => break,
-            // Else it would end only with the next record, which may never come.
-            () = &mut closed, if follow => return Err(Closed.into()),
+            () = interrupt.requested() => break,
+            // Otherwise a closed pipe is only noticed at the next record, which may never come.
+            () = &mut closed, if follow => return Err(OutputClosed.into()),
             item = reader.next() => item,
         };
         let Some(item) = item else { return Ok(()) };
-        match item.map_err(|error| explain(&name, remedy, error))? {
-            // Again after each reconnect.
+        match item.map_err(|error| read_error(&name, access, error))? {
+            // This item is repeated after each reconnect.
             Item::Started { position, next_offset, .. } => {
                 next = Some(position.offset);
-                is_told = false;
-                if follow || std::mem::replace(&mut is_begun, true) {
+                notice_printed = false;
+                if follow || std::mem::replace(&mut has_started, true) {
                     continue;
                 }
-                // What comes meanwhile is for those who follow: else it might never end.
-                left = left.min(next_offset.get().saturating_sub(position.offset.get()));
-                if left == 0 {
+                // Stop at the current end, or the read might never finish on a busy stream.
+                remaining = remaining.min(next_offset.get().saturating_sub(position.offset.get()));
+                if remaining == 0 {
                     return Ok(());
                 }
-                // Only into a file: on a terminal it would get between the records.
-                progress = output.is_file().then(|| Progress::records(left));
+                // On a terminal, the progress bar would be mixed with the records.
+                progress = output.is_file().then(|| Progress::records(remaining));
             }
             Item::Batches(batches) => {
                 for batch in &batches.batches {
-                    let printed = print_batch(batch, left, output)?;
-                    left -= printed;
+                    let printed = print_batch(batch, remaining, output)?;
+                    remaining -= printed;
                     if let Some(progress) = &progress {
                         progress.add(printed);
                     }
                     next = Some(batch.next_offset());
                 }
                 output.flush()?;
-                if left == 0 {
+                if remaining == 0 {
                     return Ok(());
                 }
             }
-            Item::Interrupted(why) if !is_told => {
-                is_told = true;
-                let goes_on = match follow {
-                    true => "goes on by itself".to_owned(),
-                    false => format!("tries for {} seconds to go on", GIVE_UP_AFTER.as_secs()),
+            Item::Interrupted(reason) if !notice_printed => {
+                notice_printed = true;
+                let action = match follow {
+                    true => "reconnecting".to_owned(),
+                    false => format!("reconnecting for up to {} seconds", GIVE_UP_AFTER.as_secs()),
                 };
-                remark(&format!("interrupted, {goes_on}: {why}"));
+                print_notice(&format!("read interrupted, {action}: {reason}"));
             }
             Item::Interrupted(_) | Item::CaughtUp(_) => {}
         }
@@ -195,7 +197,7 @@ async fn print(
         return Ok(());
     }
     Err(match next {
-        Some(next) => anyhow!("read on with --from {next}").context(Interrupted),
+        Some(next) => anyhow!("resume with --from {next}").context(Interrupted),
         None => Interrupted.into(),
     })
 }
@@ -213,7 +215,7 @@ fn print_batch(batch: &Batch, records_max: u64, output: &mut Output) -> anyhow::
     Ok(printed)
 }
 
-/// A record: its value as a line, or all of it as JSON.
+/// Prints the value of a record as text, or the whole record as JSON.
 pub(crate) fn print_record(
     offset: Offset,
     time_ms: u64,
@@ -231,7 +233,7 @@ fn to_json(offset: Offset, time_ms: u64, record: &pb::Record) -> Value {
     object.insert("offset".to_owned(), offset.get().into());
     object.insert("time_ms".to_owned(), time_ms.into());
     put_bytes(&mut object, "value", &record.value);
-    // A list, because a name may come several times.
+    // Headers are a list, because a name can occur more than once.
     let headers = record.headers.iter().map(|pb::Header { name, value }| {
         let mut header = Map::new();
         header.insert("name".to_owned(), name.as_str().into());
@@ -242,18 +244,18 @@ fn to_json(offset: Offset, time_ms: u64, record: &pb::Record) -> Value {
     Value::Object(object)
 }
 
-fn explain(name: &StreamName, remedy: Remedy, error: Error) -> anyhow::Error {
+fn read_error(name: &StreamName, access: Access, error: Error) -> anyhow::Error {
     let Error::Refused(refusal) = error else { return error.into() };
     match (refusal.reason(), &refusal.detail) {
         (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
-            anyhow!("{}; read on with --from {first}", refusal.message)
+            anyhow!("{}; resume with --from {first}", refusal.message)
         }
         (Reason::BeyondNext, Some(refusal::Detail::NextOffset(next))) => {
             anyhow!(
-                "the stream {name} ends at {next}, the offset of the record that comes next; read on \
-                 from there with --from {next}"
+                "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
+                 --from {next} to start there"
             )
         }
-        _ => explain_refusal(name, remedy, &refusal),
+        _ => explain_refusal(name, access, &refusal),
     }
 }

@@ -1,37 +1,37 @@
-//! `pyramid stream rights`, `grant` and `revoke`: who may do what with a stream.
+//! `pyramid stream permissions`, `grant` and `revoke`.
 //!
-//! Rights are part of what is declared of a stream, so a change reads that, changes it and puts it
-//! back one generation higher, if nobody else was faster; else it begins again.
+//! Permissions are part of a stream's configuration. An update reads the configuration, modifies it
+//! and writes it back with the next generation, and retries if another client changed it first.
 
 use anyhow::{Context, bail};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::admin::{Admin, Put, add, again};
-use crate::backend::Places;
+use crate::admin::{Admin, PutOutcome, add, update_request};
+use crate::backend::BackendArgs;
 use crate::connection::explain_missing;
-use crate::dev_dir::certificates::Named;
-use crate::output::{Format, Output};
+use crate::dev_dir::certificates::IdentityArg;
+use crate::output::Output;
 
-/// How often a change begins again because somebody else was faster.
+/// The maximum number of attempts when updates conflict.
 const ATTEMPTS_MAX: usize = 16;
 
-/// Identities, each with one right.
+/// The flags that list identities by permission.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
-pub(super) struct Listed {
-    /// The right to append. May be given several times.
+pub(super) struct PermissionArgs {
+    /// Identity with permission to append. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
-    append: Vec<Named>,
+    append: Vec<IdentityArg>,
 
-    /// The right to read. May be given several times.
+    /// Identity with permission to read. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
-    read: Vec<Named>,
+    read: Vec<IdentityArg>,
 
-    /// The right to seal and trim. May be given several times.
+    /// Identity with permission to seal and trim. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
-    manage: Vec<Named>,
+    manage: Vec<IdentityArg>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -41,16 +41,16 @@ Examples:
   pyramid stream grant orders --append spiffe://example.org/ns/shop/sa/web \\
                               --append spiffe://example.org/ns/shop/sa/till
 
-An identity is what a certificate proves: spiffe://TRUST-DOMAIN/PATH. Under `pyramid dev` a name
-alone means the identity of that name that `pyramid certificate issue` makes. A right counts from
-the next request on, without a new connection.")]
+An identity is the SPIFFE ID in a client certificate: spiffe://TRUST-DOMAIN/PATH. With `pyramid dev`,
+you can use the short name from `pyramid certificate issue` instead. A grant takes effect on the next
+request, without reconnecting.")]
 pub(super) struct GrantArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
     #[command(flatten)]
-    rights: Listed,
+    rights: PermissionArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -59,39 +59,40 @@ Examples:
   pyramid stream revoke orders --read reports
   pyramid stream revoke orders --append reports --read reports --manage reports
 
-What runs ends too, within a minute. Keys of chunks that were given out before open these chunks for
-whoever has kept them.")]
+Running appends and reads are terminated within a minute. Chunk keys that a reader has already received
+remain valid for those chunks.")]
 pub(super) struct RevokeArgs {
-    /// Which stream.
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
     #[command(flatten)]
-    rights: Listed,
+    rights: PermissionArgs,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream rights orders
-  pyramid stream rights orders --output json | jq -r '.readers[]'")]
-pub(super) struct RightsArgs {
-    /// Which stream.
+  pyramid stream permissions orders
+  pyramid stream permissions orders --output json | jq -r '.readers[]'")]
+pub(super) struct PermissionsArgs {
+    /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 }
 
-impl Listed {
-    /// Three lists of whole identities.
+impl PermissionArgs {
+    /// Resolves the arguments to full SPIFFE IDs.
     pub(super) fn resolve(&self, admin: &Admin) -> anyhow::Result<pb::StreamRights> {
-        let whole = |names: &[Named]| -> anyhow::Result<Vec<String>> {
-            let ids = names.iter().map(|name| Ok(admin.identity_of(name)?.as_str().to_owned()));
+        let resolve_all = |names: &[IdentityArg]| -> anyhow::Result<Vec<String>> {
+            let ids =
+                names.iter().map(|name| Ok(admin.resolve_identity(name)?.as_str().to_owned()));
             ids.collect()
         };
         Ok(pb::StreamRights {
-            appenders: whole(&self.append)?,
-            readers: whole(&self.read)?,
-            managers: whole(&self.manage)?,
+            appenders: resolve_all(&self.append)?,
+            readers: resolve_all(&self.read)?,
+            managers: resolve_all(&self.manage)?,
         })
     }
 
@@ -101,141 +102,133 @@ impl Listed {
 
     fn check(&self) -> anyhow::Result<()> {
         if self.is_empty() {
-            bail!("say which right of whom: --append, --read or --manage with an identity");
+            bail!("specify at least one identity with --append, --read or --manage");
         }
         Ok(())
     }
 }
 
-/// What a change does to the rights of a stream.
+/// Adds identities to a permission list, or removes them from it.
 type Change = fn(&mut Vec<String>, &[String]);
 
-fn remove(list: &mut Vec<String>, gone: &[String]) {
-    list.retain(|identity| !gone.contains(identity));
+fn remove(list: &mut Vec<String>, revoked: &[String]) {
+    list.retain(|identity| !revoked.contains(identity));
 }
 
 pub(super) async fn grant(
     args: GrantArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let GrantArgs { name, rights } = args;
-    change(&name, &rights, add, places, output).await
+    change(&name, &rights, add, backend, output).await
 }
 
 pub(super) async fn revoke(
     args: RevokeArgs,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let RevokeArgs { name, rights } = args;
-    change(&name, &rights, remove, places, output).await
+    change(&name, &rights, remove, backend, output).await
 }
 
-pub(super) async fn rights(
-    args: RightsArgs,
-    places: Places,
+pub(super) async fn show(
+    args: PermissionsArgs,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let RightsArgs { name } = args;
-    let mut admin = places.admin().await?;
-    let declared = declared(&mut admin, &name).await?;
-    say(&name, &declared.rights.unwrap_or_default(), output)
+    let PermissionsArgs { name } = args;
+    let mut admin = backend.admin().await?;
+    let config = get_config(&mut admin, &name).await?;
+    print_permissions(&name, &config.rights.unwrap_or_default(), output)
 }
 
 async fn change(
     name: &StreamName,
-    listed: &Listed,
+    listed: &PermissionArgs,
     change: Change,
-    places: Places,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     listed.check()?;
-    let mut admin = places.admin().await?;
+    let mut admin = backend.admin().await?;
     let listed = listed.resolve(&admin)?;
-    let (_, rights) = redeclare(&mut admin, name, |_, rights| {
+    let (_, rights) = update_stream(&mut admin, name, |_, rights| {
         change(&mut rights.appenders, &listed.appenders);
         change(&mut rights.readers, &listed.readers);
         change(&mut rights.managers, &listed.managers);
     })
     .await?;
-    say(name, &rights, output)
+    print_permissions(name, &rights, output)
 }
 
-/// Reads what is declared of a stream, changes it and puts it back, until nobody else was faster.
-/// Returns what is declared now.
-pub(super) async fn redeclare(
+/// Updates a stream's configuration with compare-and-swap, and returns the new values.
+pub(super) async fn update_stream(
     admin: &mut Admin,
     name: &StreamName,
     change: impl Fn(&mut pb::StreamSettings, &mut pb::StreamRights),
 ) -> anyhow::Result<(pb::StreamSettings, pb::StreamRights)> {
     for _ in 0..ATTEMPTS_MAX {
-        let pb::GetStreamConfigResponse { stream, object, rights } = declared(admin, name).await?;
-        let stream = stream.context("the Writer gave an empty answer")?;
-        let object = object.context("the Writer does not say what has declared the stream")?;
+        let pb::GetStreamConfigResponse { stream, object, rights } =
+            get_config(admin, name).await?;
+        let stream = stream.context("the Writer returned no stream")?;
+        let object = object.context("the Writer returned no object reference for the stream")?;
         let before = (stream.settings.unwrap_or_default(), rights.unwrap_or_default());
         let mut after = before.clone();
         change(&mut after.0, &mut after.1);
         if after == before {
             return Ok(after);
         }
-        let put = again(name, Some(after.0), object, after.1.clone());
+        let put = update_request(name, Some(after.0), object, after.1.clone());
         match admin.put_stream(put).await? {
-            Put::Done { .. } => return Ok(after),
-            Put::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => {}
-            Put::Refused(refusal) => bail!("change the stream {name}: {}", refusal.message),
+            PutOutcome::Applied { .. } => return Ok(after),
+            PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => {}
+            PutOutcome::Refused(refusal) => bail!("update stream {name}: {}", refusal.message),
         }
     }
-    bail!("others change the stream {name} all the time; try again")
+    bail!("update of stream {name} keeps conflicting with other updates; try again")
 }
 
-async fn declared(
+async fn get_config(
     admin: &mut Admin,
     name: &StreamName,
 ) -> anyhow::Result<pb::GetStreamConfigResponse> {
     admin.stream_config(name).await?.ok_or_else(|| explain_missing(name))
 }
 
-fn say(name: &StreamName, rights: &pb::StreamRights, output: &mut Output) -> anyhow::Result<()> {
-    match output.format() {
-        Format::Json => output.json(&to_json(name, rights))?,
-        Format::Text => {
-            let pb::StreamRights { appenders, readers, managers } = rights;
-            output.line(format!("stream {name}"))?;
-            for (right, list) in [("append", appenders), ("read", readers), ("manage", managers)] {
-                let nobody = ["nobody".to_owned()];
-                let list = if list.is_empty() { &nobody[..] } else { list };
-                for (place, identity) in list.iter().enumerate() {
-                    let right = if place == 0 { right } else { "" };
-                    output.line(format!("  {right:<8}{identity}"))?;
-                }
-            }
-        }
-    }
-    output.flush()
-}
-
-fn to_json(name: &StreamName, rights: &pb::StreamRights) -> Value {
+fn print_permissions(
+    name: &StreamName,
+    rights: &pb::StreamRights,
+    output: &mut Output,
+) -> anyhow::Result<()> {
     let pb::StreamRights { appenders, readers, managers } = rights;
-    json!({
+    let mut lines = vec![format!("stream {name}")];
+    for (permission, list) in [("append", appenders), ("read", readers), ("manage", managers)] {
+        let identities =
+            if list.is_empty() { "<none>".to_owned() } else { list.join("\n          ") };
+        lines.push(format!("  {permission:<8}{identities}"));
+    }
+    let json = json!({
         "stream": name.as_str(),
         "appenders": appenders,
         "readers": readers,
         "managers": managers,
-    })
+    });
+    output.print_all(lines, [json])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::give_all;
+    use crate::admin::grant_all;
 
     fn ids(names: &[&str]) -> Vec<String> {
         names.iter().map(|name| format!("spiffe://td/{name}")).collect()
     }
 
     #[test]
-    fn a_right_is_held_once_and_gone_at_once() {
+    fn add_deduplicates_and_remove_ignores_unknown() {
         let mut list = ids(&["a"]);
         add(&mut list, &ids(&["b", "a", "b"]));
         assert_eq!(list, ids(&["a", "b"]));
@@ -244,18 +237,19 @@ mod tests {
     }
 
     #[test]
-    fn whoever_gets_all_rights_has_each_once() {
+    fn grant_all_adds_each_permission_once() {
         let mut rights = pb::StreamRights { readers: ids(&["a"]), ..pb::StreamRights::default() };
-        give_all(&mut rights, &"spiffe://td/a".parse().unwrap());
+        grant_all(&mut rights, &"spiffe://td/a".parse().unwrap());
         let (appenders, readers, managers) = (ids(&["a"]), ids(&["a"]), ids(&["a"]));
         assert_eq!(rights, pb::StreamRights { appenders, readers, managers });
     }
 
     #[test]
-    fn a_declaration_is_put_again_one_generation_higher_and_only_if_it_is_the_last() {
+    fn update_request_expects_the_current_generation() {
         let object =
             |generation| pb::ObjectRef { uid: "u".to_owned(), generation, ..Default::default() };
-        let put = again(&"a".parse().unwrap(), None, object(4), pb::StreamRights::default());
+        let put =
+            update_request(&"a".parse().unwrap(), None, object(4), pb::StreamRights::default());
         assert_eq!((put.object, put.expected), (Some(object(5)), Some(object(4))));
     }
 }

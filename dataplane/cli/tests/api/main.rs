@@ -1,7 +1,7 @@
-//! The command against a real API server.
+//! Tests of the CLI against a real API server.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
 mod cluster;
 #[path = "../command/harness.rs"]
-#[allow(dead_code, reason = "the other suite uses all of it")]
+#[allow(dead_code, reason = "the command suite uses all of it")]
 mod harness;

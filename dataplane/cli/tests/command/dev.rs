@@ -1,6 +1,4 @@
-//! `pyramid dev`: starts, stops, crashes, pushes.
-//!
-//! `pyramid dev --object-store`: what is wrong with a store is said at the start.
+//! Tests of `pyramid dev`: startup, shutdown, crashes, pushes and the object store.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -18,10 +16,10 @@ use pyramid_protocol::{Batch, Entropy, SeededEntropy};
 use serde_json::Value;
 use tonic::{Request, Response, Status};
 
-use crate::harness::{DEADLINE, Dev, Lines, Running, command, run, text};
+use crate::harness::{ChildGuard, DEADLINE, Dev, Lines, command, dev_command, run, text};
 
 #[test]
-fn what_was_acknowledged_outlives_kill_9() {
+fn acknowledged_records_survive_sigkill() {
     let mut dev = Dev::start();
     dev.run(["stream", "create", "orders"]).ok();
     let cluster_id = dev.ready["cluster_id"].clone();
@@ -38,10 +36,8 @@ fn what_was_acknowledged_outlives_kill_9() {
 }
 
 #[test]
-fn a_signal_ends_it_cleanly_and_the_next_one_goes_on() {
-    let mut dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    dev.run(["stream", "append", "orders", "tea"]).ok();
+fn signal_stops_cleanly_and_restart_resumes() {
+    let mut dev = Dev::start().with_orders(&["tea"]);
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         assert!(dev.data_dir().join("dev.json").exists());
         assert_eq!(dev.signal(signal), Some(0));
@@ -52,10 +48,8 @@ fn a_signal_ends_it_cleanly_and_the_next_one_goes_on() {
 }
 
 #[test]
-fn what_is_stored_is_read_also_when_the_file_for_other_commands_cannot_be_written() {
-    let mut dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    dev.run(["stream", "append", "orders", "tea"]).ok();
+fn data_is_readable_if_dev_json_cannot_be_written() {
+    let mut dev = Dev::start().with_orders(&["tea"]);
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::create_dir(dev.data_dir().join("dev.new")).unwrap();
     dev.restart();
@@ -64,51 +58,37 @@ fn what_is_stored_is_read_also_when_the_file_for_other_commands_cannot_be_writte
     let read = ["stream", "read", "orders", "--writer", writer, "--tls", text(&tls)];
     assert_eq!(dev.run(read).ok(), "tea\n");
     let error = dev.run(["stream", "read", "orders"]).failed(1);
-    assert!(error.contains("give --writer"), "{error}");
+    assert!(error.contains("pass --writer"), "{error}");
 }
 
 #[test]
-fn a_clean_end_says_so() {
+fn clean_shutdown_is_reported() {
     let other = tempfile::tempdir().unwrap();
-    let mut command = command();
-    command.arg("dev").arg("--data-dir").arg(other.path());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    for port in ["--listen", "--admin-listen", "--local-listen"] {
-        command.args([port, "127.0.0.1:0"]);
-    }
-    let mut child = command.spawn().unwrap();
+    let mut command = dev_command(other.path());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let lines = Lines::new(child.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let pid = nix::unistd::Pid::from_raw(child.id().try_into().unwrap());
     nix::sys::signal::kill(pid, Signal::SIGTERM).unwrap();
-    let ended = child.wait_with_output().unwrap();
-    let said = String::from_utf8(ended.stderr).unwrap();
-    assert!(said.ends_with("stopped; everything acknowledged is on disk\n"), "{said}");
+    let outcome = child.wait_with_output().unwrap();
+    let output = String::from_utf8(outcome.stderr).unwrap();
+    assert!(output.ends_with("stopped; all acknowledged records are on disk\n"), "{output}");
 }
 
 #[test]
-fn a_first_start_that_fails_reports_the_cause() {
+fn failed_first_start_reports_the_cause() {
     let other = tempfile::tempdir().unwrap();
     std::fs::write(other.path().join("dev.lock"), "").unwrap();
-    // The last file of a new directory cannot be written.
+    // Make the last write of the first start fail.
     std::fs::create_dir(other.path().join("identity.tmp")).unwrap();
-    let mut dev = command();
-    dev.arg("dev").arg("--data-dir").arg(other.path());
-    for port in ["--listen", "--admin-listen", "--local-listen"] {
-        dev.args([port, "127.0.0.1:0"]);
-    }
-    let error = run(&mut dev).failed(74);
+    let error = run(&mut dev_command(other.path())).failed(74);
     assert!(error.contains("open the data directory: write identity: "), "{error}");
 }
 
 #[test]
-fn the_soft_limit_of_open_files_is_raised_to_the_hard_one() {
+fn soft_open_file_limit_is_raised() {
     let other = tempfile::tempdir().unwrap();
-    let mut dev = command();
-    dev.arg("dev").arg("--data-dir").arg(other.path());
-    for port in ["--listen", "--admin-listen", "--local-listen"] {
-        dev.args([port, "127.0.0.1:0"]);
-    }
+    let dev = dev_command(other.path());
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -Sn 64 && exec \"$0\" \"$@\""]).stdout(Stdio::piped());
     limited.arg(dev.get_program()).args(dev.get_args());
@@ -118,7 +98,7 @@ fn the_soft_limit_of_open_files_is_raised_to_the_hard_one() {
             None => limited.env_remove(name),
         };
     }
-    let mut running = Running(limited.spawn().unwrap());
+    let mut running = ChildGuard(limited.spawn().unwrap());
     let lines = Lines::new(running.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", running.0.id())).unwrap();
@@ -128,25 +108,20 @@ fn the_soft_limit_of_open_files_is_raised_to_the_hard_one() {
 }
 
 #[tokio::test]
-async fn nobody_has_to_read_what_it_says() {
+async fn closed_stdout_does_not_stop_dev() {
     let other = tempfile::tempdir().unwrap();
-    let mut command = command();
-    command.arg("dev").arg("--data-dir").arg(other.path()).stdout(Stdio::piped());
-    for port in ["--listen", "--admin-listen", "--local-listen"] {
-        command.args([port, "127.0.0.1:0"]);
-    }
-    let mut running = Running(command.spawn().unwrap());
+    let mut running = ChildGuard(dev_command(other.path()).stdout(Stdio::piped()).spawn().unwrap());
     drop(running.0.stdout.take());
     let mut list = command();
     list.args(["stream", "ls", "--output", "json"]).env("PYRAMID_DATA_DIR", other.path());
     let ready = async {
-        let mut look = tokio::time::interval(Duration::from_millis(10));
+        let mut ticks = tokio::time::interval(Duration::from_millis(10));
         while !other.path().join("dev.json").exists() {
-            look.tick().await;
+            ticks.tick().await;
         }
     };
     tokio::time::timeout(DEADLINE, ready).await.unwrap();
-    // It answers also after it has found out that nobody reads.
+    // It keeps serving after it has noticed the closed pipe.
     for _ in 0..5 {
         assert_eq!(run(&mut list).ok(), "");
     }
@@ -154,17 +129,17 @@ async fn nobody_has_to_read_what_it_says() {
 }
 
 #[test]
-fn a_second_one_on_the_same_directory_is_refused() {
+fn second_instance_on_the_same_directory_fails() {
     let dev = Dev::start();
     let error = run(&mut dev.dev()).failed(1);
     let (pid, writer) = (&dev.ready["pid"], dev.ready["writer"].as_str().unwrap());
     assert!(error.contains(&format!("is in use by process {pid} at {writer}")), "{error}");
-    // The first one has noticed nothing.
+    // The first instance is unaffected.
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
+fn port_in_use_is_reported_with_its_flag() {
     let dev = Dev::start();
     let taken = dev.ready["writer"].as_str().unwrap();
     let other = tempfile::tempdir().unwrap();
@@ -180,8 +155,8 @@ fn a_port_that_is_taken_is_named() {
     }
 }
 
-/// Memory that only this process uses. The pages of its program are no part of it: a debug build has many
-/// more of them than a published program. Unit: bytes.
+/// Returns the anonymous memory of a process in bytes. Mapped code is excluded, because a debug
+/// build has much more of it than a release build.
 fn anonymous_bytes(pid: &Value) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -190,14 +165,14 @@ fn anonymous_bytes(pid: &Value) -> u64 {
 }
 
 #[tokio::test]
-async fn five_imports_and_six_readers_stay_within_the_smallest_memory_limit() {
+async fn load_stays_within_the_smallest_memory_limit() {
     const MEMORY_BYTES: u64 = 256 << 20;
-    /// Each import has three chunks.
+    /// Each import fills three chunks.
     const LINES: usize = 24_000;
     const LINE_BYTES: usize = 1_000;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut small = command();
-    small.arg("dev").arg("--data-dir").arg(folder.path().join("data"));
+    small.arg("dev").arg("--data-dir").arg(dir.path().join("data"));
     let less = (MEMORY_BYTES - 1).to_string();
     let error = run(small.args(["--memory-bytes-max", &less])).failed(1);
     assert!(error.contains(&format!("{less}: give at least {MEMORY_BYTES}")), "{error}");
@@ -205,11 +180,11 @@ async fn five_imports_and_six_readers_stay_within_the_smallest_memory_limit() {
     let mut text_bytes = vec![0; LINES * LINE_BYTES];
     SeededEntropy::new(1).fill(&mut text_bytes);
     for line in text_bytes.chunks_mut(LINE_BYTES) {
-        // Printable, and hard to compress.
+        // Make the data printable but hard to compress.
         line.iter_mut().for_each(|byte| *byte = b'0' + *byte % 64);
         line[LINE_BYTES - 1] = b'\n';
     }
-    let file = folder.path().join("lines");
+    let file = dir.path().join("lines");
     std::fs::write(&file, text_bytes).unwrap();
 
     let dev = Dev::start_with(&["--memory-bytes-max", &MEMORY_BYTES.to_string()]);
@@ -217,28 +192,29 @@ async fn five_imports_and_six_readers_stay_within_the_smallest_memory_limit() {
     for stream in streams {
         dev.run(["stream", "create", stream]).ok();
     }
-    let start =
-        |arguments: &[&str]| Running(dev.command(arguments).stdout(Stdio::null()).spawn().unwrap());
+    let start = |arguments: &[&str]| {
+        ChildGuard(dev.command(arguments).stdout(Stdio::null()).spawn().unwrap())
+    };
     let readers = ["a", "b", "c", "d", "e", "a"];
     let _readers = readers.map(|stream| start(&["tail", "--follow", stream]));
     let import = |stream| start(&["stream", "append", stream, "--file", text(&file)]);
     let mut imports = streams.map(import);
-    let (mut peak, mut look) = (0, tokio::time::interval(Duration::from_millis(10)));
+    let (mut peak, mut ticks) = (0, tokio::time::interval(Duration::from_millis(10)));
     for import in &mut imports {
-        let ended = loop {
+        let outcome = loop {
             peak = peak.max(anonymous_bytes(&dev.ready["pid"]));
-            if let Some(ended) = import.0.try_wait().unwrap() {
-                break ended;
+            if let Some(outcome) = import.0.try_wait().unwrap() {
+                break outcome;
             }
-            look.tick().await;
+            ticks.tick().await;
         };
-        assert!(ended.success(), "{ended}");
+        assert!(outcome.success(), "{outcome}");
     }
     assert!(peak <= MEMORY_BYTES, "{} MiB", peak >> 20);
 }
 
 #[test]
-fn wrong_flags_are_refused() {
+fn invalid_flags_are_rejected() {
     let dev = Dev::start();
     for flags in [
         ["--subscribe", "orders"],
@@ -253,7 +229,7 @@ fn wrong_flags_are_refused() {
     assert!(error.contains("twice"), "{error}");
 }
 
-/// Accepts all, and remembers the values.
+/// An application that accepts every push and records the values.
 struct Application(Arc<Mutex<Vec<String>>>);
 
 #[tonic::async_trait]
@@ -272,7 +248,7 @@ impl Consumer for Application {
 }
 
 #[tokio::test]
-async fn subscribed_streams_are_created_and_pushed_to_their_applications() {
+async fn subscribed_streams_are_created_and_pushed() {
     let mut tasks = tokio::task::JoinSet::new();
     let mut applications = Vec::new();
     for _ in 0..2 {
@@ -292,37 +268,34 @@ async fn subscribed_streams_are_created_and_pushed_to_their_applications() {
     dev.run(["stream", "append", "orders", "tea", "coffee"]).ok();
     dev.run(["stream", "append", "clicks", "left"]).ok();
     let pushed = async {
-        let mut look = tokio::time::interval(Duration::from_millis(10));
+        let mut ticks = tokio::time::interval(Duration::from_millis(10));
         loop {
             let values: Vec<_> =
                 applications.iter().map(|(_, values)| values.lock().unwrap().clone()).collect();
             if values.iter().map(Vec::len).sum::<usize>() >= 3 {
                 return values;
             }
-            look.tick().await;
+            ticks.tick().await;
         }
     };
     let pushed = tokio::time::timeout(DEADLINE, pushed).await.unwrap();
     assert_eq!(pushed, [vec!["tea", "coffee"], vec!["left"]]);
 }
 
-/// `pyramid dev` on a bucket at this endpoint.
-fn dev_at(folder: &Path, endpoint: &str) -> Command {
-    let credentials = folder.join("credentials");
+/// Returns `pyramid dev` with a bucket at this endpoint.
+fn dev_at(dir: &Path, endpoint: &str) -> Command {
+    let credentials = dir.join("credentials");
     std::fs::create_dir_all(&credentials).unwrap();
     std::fs::write(credentials.join("accessKeyId"), "a").unwrap();
     std::fs::write(credentials.join("secretAccessKey"), "b").unwrap();
-    let mut command = command();
-    command.args(["dev", "--object-store", "s3://orders", "--s3-endpoint", endpoint]);
-    command.args(["--s3-credentials", text(&credentials), "--data-dir"]).arg(folder.join("data"));
-    for port in ["--listen", "--admin-listen", "--local-listen"] {
-        command.args([port, "127.0.0.1:0"]);
-    }
+    let mut command = dev_command(&dir.join("data"));
+    command.args(["--object-store", "s3://orders", "--s3-endpoint", endpoint]);
+    command.args(["--s3-credentials", text(&credentials)]);
     command
 }
 
 #[test]
-fn a_store_that_refuses_ends_the_start_with_its_flag() {
+fn refusing_store_fails_startup() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -341,49 +314,49 @@ fn a_store_that_refuses_ends_the_start_with_its_flag() {
             );
         }
     });
-    let folder = tempfile::tempdir().unwrap();
-    let error = run(&mut dev_at(folder.path(), &endpoint)).failed(1);
+    let dir = tempfile::tempdir().unwrap();
+    let error = run(&mut dev_at(dir.path(), &endpoint)).failed(1);
     assert!(error.starts_with("error: --object-store s3://orders at http://127.0.0.1:"), "{error}");
     assert!(error.contains("bucket"), "{error}");
-    // It was the wrong one, and is not remembered.
-    assert!(!folder.path().join("data/object-store").exists());
+    // The rejected store is not recorded.
+    assert!(!dir.path().join("data/object-store").exists());
 }
 
 #[test]
-fn a_store_that_cannot_be_reached_is_said_and_appends_go_on() {
+fn unreachable_store_only_warns() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let mut command = dev_at(folder.path(), &format!("http://{free}"));
-    let mut dev = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut start = dev_at(dir.path(), &format!("http://{free}"));
+    let mut dev = ChildGuard(start.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let lines = Lines::new(dev.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
-    let mut said = String::new();
+    let mut output = String::new();
     for arguments in [&["create", "orders"][..], &["append", "orders", "tea"], &["read", "orders"]]
     {
         let mut command = command();
-        command.arg("stream").args(arguments).env("PYRAMID_DATA_DIR", folder.path().join("data"));
-        said = run(&mut command).ok();
+        command.arg("stream").args(arguments).env("PYRAMID_DATA_DIR", dir.path().join("data"));
+        output = run(&mut command).ok();
     }
-    assert_eq!(said, "tea\n");
+    assert_eq!(output, "tea\n");
     drop(dev.0.kill());
     let mut error = String::new();
     dev.0.stderr.take().unwrap().read_to_string(&mut error).unwrap();
     assert!(error.contains("--object-store s3://orders at http://127.0.0.1:"), "{error}");
-    assert!(error.contains("cannot be reached"), "{error}");
+    assert!(error.contains("is unreachable"), "{error}");
 }
 
 #[test]
-fn a_data_directory_stays_with_its_store() {
+fn changing_the_object_store_fails_startup() {
     let mut dev = Dev::start();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     let error = run(dev.dev().args(["--object-store", "s3://orders"])).failed(1);
-    assert!(error.contains("keeps its chunks in file:objects"), "{error}");
+    assert!(error.contains("stores its chunks in file:objects"), "{error}");
     dev.restart();
 }
 
 #[test]
-fn a_bucket_that_cannot_be_is_refused_before_anything_is_asked() {
-    let folder = tempfile::tempdir().unwrap();
+fn invalid_store_flags_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
     for (flags, expected) in [
         (&["--object-store", "s3://No"][..], "--object-store s3://No"),
         (&["--object-store", "s3://orders", "--s3-endpoint", "orders"], "--s3-endpoint orders"),
@@ -391,7 +364,7 @@ fn a_bucket_that_cannot_be_is_refused_before_anything_is_asked() {
         (&["--s3-region", "eu-west-1"], "--s3-region is for s3://BUCKET only"),
     ] {
         let mut dev = command();
-        dev.args(["dev", "--data-dir"]).arg(folder.path().join("data")).args(flags);
+        dev.args(["dev", "--data-dir"]).arg(dir.path().join("data")).args(flags);
         let error = run(&mut dev).failed(1);
         assert!(error.contains(expected), "{error}");
     }

@@ -1,16 +1,16 @@
-//! Errors say what to do, and end with the right code.
+//! Tests of error messages and exit codes.
 
 use std::net::TcpListener;
 
-use crate::harness::{Dev, Ended, command, run, text};
+use crate::harness::{Dev, Outcome, command, run, text};
 
 #[test]
-fn a_writer_that_does_not_run_is_named_with_the_command_that_starts_it() {
-    let folder = tempfile::tempdir().unwrap();
-    // Nobody listens on a port that was free a moment ago.
+fn unreachable_writer_suggests_pyramid_dev() {
+    let dir = tempfile::tempdir().unwrap();
+    // The port was free a moment ago, so nothing is listening on it.
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let expected = format!(
-        "error: nothing answers at {free}: Connection refused (os error 111); start it with \
+        "error: cannot connect to {free}: Connection refused (os error 111); start it with \
          `pyramid dev`"
     );
     for arguments in [
@@ -19,32 +19,32 @@ fn a_writer_that_does_not_run_is_named_with_the_command_that_starts_it() {
         &["stream", "read", "orders"],
     ] {
         let mut command = command();
-        command.args(arguments).args(["--writer", &free]).current_dir(folder.path());
+        command.args(arguments).args(["--writer", &free]).current_dir(dir.path());
         assert_eq!(run(&mut command).failed(1), format!("{expected}\n"), "{arguments:?}");
     }
-    for arguments in [&["stream", "create", "orders"][..], &["stream", "rights", "orders"]] {
+    for arguments in [&["stream", "create", "orders"][..], &["stream", "permissions", "orders"]] {
         let mut command = command();
-        command.args(arguments).args(["--admin", &free]).current_dir(folder.path());
+        command.args(arguments).args(["--admin", &free]).current_dir(dir.path());
         let error = run(&mut command).failed(1);
-        assert!(error.starts_with(&format!("{expected}, or give --admin")), "{error}");
+        assert!(error.starts_with(&format!("{expected}, or pass --admin")), "{error}");
     }
 }
 
 #[test]
-fn a_named_directory_without_a_dev_is_an_error_and_no_other_writer_is_asked() {
+fn stopped_dev_never_falls_back_to_another_writer() {
     let other = Dev::start();
     other.run(["stream", "create", "orders"]).ok();
     let mut killed = Dev::start();
     killed.signal(nix::sys::signal::Signal::SIGKILL);
-    // Another Writer has got the ports of the killed one.
-    let left = killed.data_dir().join("dev.json");
-    std::fs::copy(other.data_dir().join("dev.json"), left).unwrap();
+    // Simulate another Writer taking over the ports of the killed one.
+    let stale = killed.data_dir().join("dev.json");
+    std::fs::copy(other.data_dir().join("dev.json"), stale).unwrap();
     let empty = tempfile::tempdir().unwrap();
     for directory in [&killed.data_dir(), empty.path(), &empty.path().join("missing")] {
         let name = directory.display();
         let expected = format!(
-            "error: no `pyramid dev` runs on {name}; start it with `pyramid dev --data-dir \
-             {name}`, or give --writer, or --namespace for a stream of a cluster\n"
+            "error: `pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir \
+             {name}`, pass --writer, or pass --namespace to use a cluster\n"
         );
         let mut remove = command();
         remove.args(["stream", "rm", "orders", "--yes"]);
@@ -52,45 +52,49 @@ fn a_named_directory_without_a_dev_is_an_error_and_no_other_writer_is_asked() {
         remove.env_remove("PYRAMID_DATA_DIR").arg("--data-dir");
         assert_eq!([by_variable, run(remove.arg(directory)).failed(1)], [&*expected, &*expected]);
     }
-    let default = killed.folder.path().join(".pyramid");
+    let default = killed.dir.path().join(".pyramid");
     std::fs::rename(killed.data_dir(), default).unwrap();
     let mut remove = command();
-    remove.args(["stream", "rm", "orders", "--yes"]).current_dir(killed.folder.path());
+    remove.args(["stream", "rm", "orders", "--yes"]).current_dir(killed.dir.path());
     let error = run(&mut remove).failed(1);
-    assert!(error.starts_with("error: no `pyramid dev` runs on .pyramid;"), "{error}");
+    assert!(error.starts_with("error: `pyramid dev` is not running in .pyramid;"), "{error}");
     let file = empty.path().join("file");
     std::fs::write(&file, "").unwrap();
     let error = run(command().args(["stream", "ls", "--data-dir"]).arg(&file)).failed(1);
-    assert!(error.ends_with("is a file; give a directory\n"), "{error}");
-    // A Writer alone does not say whose Admin service is meant.
+    assert!(error.ends_with("is not a directory\n"), "{error}");
+    // `--writer` alone does not determine the Admin address.
     let writer = other.ready["writer"].as_str().unwrap();
     let remove = ["stream", "rm", "orders", "--yes", "--writer", writer];
     let error = run(command().args(remove)).failed(1);
-    assert!(error.contains("give --admin"), "{error}");
+    assert!(error.contains("pass --admin"), "{error}");
     other.run(["stream", "info", "orders"]).ok();
 }
 
 #[test]
-fn what_only_the_operator_of_a_cluster_may_ask_is_told_with_what_to_do_there() {
-    let folder = tempfile::tempdir().unwrap();
-    let kubeconfig = folder.path().join("kubeconfig");
+fn writer_only_commands_fail_on_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let kubeconfig = dir.path().join("kubeconfig");
     std::fs::write(&kubeconfig, "current-context: here\n").unwrap();
-    for (arguments, words) in [
-        (["keys", "status"], "`kubectl patch` adds one"),
-        (["bench", "append"], "it would be the API server that is measured"),
+    for (arguments, expected) in [
+        (["keys", "status"], "add one with `kubectl patch`"),
+        (["bench", "append"], "would measure and overload the API server"),
     ] {
         let mut command = command();
-        command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(folder.path());
+        command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
         let error = run(&mut command).failed(1);
-        assert!(error.starts_with("error: on a cluster ") && error.contains(words), "{error}");
+        assert!(
+            error.starts_with("error: not supported on a Kubernetes cluster: ")
+                && error.contains(expected),
+            "{error}"
+        );
     }
 }
 
 #[test]
-fn a_stream_that_does_not_exist_is_named_with_the_command_that_creates_it() {
+fn missing_stream_suggests_stream_create() {
     let dev = Dev::start();
-    let what_to_do = "; create it with `pyramid stream create orders`, or have the right given with \
-                      `pyramid stream grant orders --append NAME --read NAME`\n";
+    let hint = "; create it with `pyramid stream create orders`, or grant access with `pyramid stream \
+         grant orders --append NAME --read NAME`\n";
     for arguments in [
         &["info", "orders"][..],
         &["append", "orders", "tea"],
@@ -102,19 +106,19 @@ fn a_stream_that_does_not_exist_is_named_with_the_command_that_creates_it() {
     ] {
         let error = run(dev.command(["stream"]).args(arguments)).failed(1);
         assert!(error.starts_with("error: there is no stream "), "{arguments:?}: {error}");
-        assert!(error.ends_with(what_to_do), "{arguments:?}: {error}");
+        assert!(error.ends_with(hint), "{arguments:?}: {error}");
     }
-    // Operators see every stream.
-    let expected = "error: there is no stream orders; create it with `pyramid stream create \
-                    orders`, or see `pyramid stream ls`\n";
-    for arguments in [&["rm", "orders", "--yes"][..], &["rights", "orders"]] {
+    // The Admin service sees every stream, so it can be more specific.
+    let expected = "error: stream orders not found; create it with `pyramid stream create orders`, or list \
+         streams with `pyramid stream ls`\n";
+    for arguments in [&["rm", "orders", "--yes"][..], &["permissions", "orders"]] {
         let mut command = dev.command(["stream"]);
         assert_eq!(run(command.args(arguments)).failed(1), expected, "{arguments:?}");
     }
 }
 
 #[test]
-fn a_name_is_refused_before_anything_is_asked() {
+fn invalid_stream_name_is_a_usage_error() {
     let long = "n".repeat(513);
     for name in ["", "a\nb", &long] {
         let error = run(command().args(["stream", "create", name])).failed(2);
@@ -123,79 +127,72 @@ fn a_name_is_refused_before_anything_is_asked() {
     let dev = Dev::start();
     dev.run(["stream", "create", &long[1..]]).ok();
     let error = dev.run(["stream", "create", &long[1..]]).failed(1);
-    assert!(error.contains("exists already"), "{error}");
-    dev.run(["stream", "create", &long[1..], "--if-missing"]).ok();
+    assert!(error.contains("already exists"), "{error}");
+    dev.run(["stream", "create", &long[1..], "--if-not-exists"]).ok();
 }
 
 #[test]
-fn of_several_streams_those_are_created_that_can_be() {
+fn create_continues_after_a_failure() {
     let dev = Dev::start();
     dev.run(["stream", "create", "b"]).ok();
-    let ended = dev.run(["stream", "create", "a", "b", "c"]);
-    let expected = Ended {
+    let outcome = dev.run(["stream", "create", "a", "b", "c"]);
+    let expected = Outcome {
         code: Some(1),
         stdout: "created stream a\ncreated stream c\n".to_owned(),
-        stderr:
-            "error: stream b exists already; choose another name, or give --if-missing if it is \
-                 fine\n"
-                .to_owned(),
+        stderr: "error: stream b already exists; choose another name, or pass --if-not-exists to \
+             ignore this\n"
+            .to_owned(),
     };
-    assert_eq!(ended, expected);
-    let output = dev.run(["stream", "create", "a", "d", "--if-missing"]).ok();
-    assert_eq!(output, "stream a exists already\ncreated stream d\n");
+    assert_eq!(outcome, expected);
+    let output = dev.run(["stream", "create", "a", "d", "--if-not-exists"]).ok();
+    assert_eq!(output, "stream a already exists\ncreated stream d\n");
 }
 
 #[test]
-fn what_is_before_a_bad_line_is_written_and_counted() {
-    let dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
+fn stdin_lines_before_an_invalid_one_are_written() {
+    let dev = Dev::start().with_orders(&[]);
     let large = [b"1\n2\n".as_slice(), &vec![b'9'; (1 << 20) + 1], b"\n3\n"].concat();
     let error = dev.run_with_input(["stream", "append", "orders"], &large).failed(1);
-    let expected = "error: 2 records written, orders has reached offset 2; nothing behind was sent: \
-                    read standard input: line 3 is too long; at most 1048572 bytes fit into a \
-                    record\n";
+    let expected = "error: 2 records written, orders is at offset 2; no further records were sent: read \
+         standard input: line 3 is too long; a record holds at most 1048572 bytes\n";
     assert_eq!(error, expected);
     let json = ["stream", "append", "orders", "--jsonl"];
     let error = dev.run_with_input(json, b"{}\n{\n").failed(1);
-    let expected = "error: 1 record written, orders has reached offset 3; nothing behind was sent: \
-                    read standard input: line 2 is not JSON: EOF while parsing an object, at column \
-                    1\n";
+    let expected = "error: 1 record written, orders is at offset 3; no further records were sent: read \
+         standard input: line 2 is not JSON: EOF while parsing an object, at column 1\n";
     assert_eq!(error, expected);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "1\n2\n{}\n");
 }
 
 #[test]
-fn nothing_of_a_file_with_a_bad_line_is_written() {
-    let dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    let path = dev.folder.path().join("orders.jsonl");
+fn file_with_an_invalid_line_writes_nothing() {
+    let dev = Dev::start().with_orders(&[]);
+    let path = dev.dir.path().join("orders.jsonl");
     std::fs::write(&path, "{}\n".repeat(5000) + "tea\n").unwrap();
     let file = text(&path);
     for producer in [&[][..], &["--producer", "p"]] {
         let mut append = dev.command(["stream", "append", "orders", "--jsonl", "--file", file]);
         let error = run(append.args(producer)).failed(1);
-        assert!(error.contains("nothing is appended: line 5001 is not JSON"), "{error}");
+        assert!(error.contains("no records were appended: line 5001 is not JSON"), "{error}");
     }
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "");
 }
 
 #[test]
-fn an_offset_that_cannot_be_is_explained() {
-    let dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
+fn invalid_offsets_are_explained() {
+    let dev = Dev::start().with_orders(&[]);
     let error = dev.run(["stream", "read", "orders", "--from", "1"]).failed(1);
-    assert!(error.starts_with("error: the stream orders ends at 0,"), "{error}");
+    assert!(error.contains("beyond the end of stream orders, whose next offset is 0"), "{error}");
     for arguments in [&["read", "orders", "--from", "-1"][..], &["trim", "orders", "-1"]] {
         let error = run(command().arg("stream").args(arguments)).failed(2);
-        assert!(error.contains("offsets are whole numbers from 0 on"), "{error}");
+        assert!(error.contains("an offset is a non-negative integer"), "{error}");
     }
 }
 
 #[test]
-fn the_largest_record_is_written() {
-    let dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    // Tag and length take four bytes.
+fn largest_record_is_accepted() {
+    let dev = Dev::start().with_orders(&[]);
+    // The tag and the length prefix take four bytes.
     let mut line = vec![b'x'; (1 << 20) - 4];
     dev.run_with_input(["stream", "append", "orders"], &line).ok();
     line.push(b'x');
@@ -204,7 +201,7 @@ fn the_largest_record_is_written() {
 }
 
 #[test]
-fn wrong_arguments_are_refused() {
+fn invalid_arguments_are_usage_errors() {
     for arguments in [
         &["stream"][..],
         &["stream", "append", "orders", "tea", "--file", "f"],

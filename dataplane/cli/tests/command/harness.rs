@@ -1,4 +1,4 @@
-//! A `pyramid dev` on free ports and a directory of its own, and commands that mean it.
+//! Runs `pyramid dev` on free ports in a temporary directory, and runs commands against it.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,47 +12,71 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// What a test waits for must come within this time, also on a busy machine.
+/// The timeout for anything that a test waits for. It is long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The command, with nothing of the surroundings of the test.
+const LISTEN_VARIABLES: [&str; 3] =
+    ["PYRAMID_LISTEN", "PYRAMID_ADMIN_LISTEN", "PYRAMID_LOCAL_LISTEN"];
+
+/// Returns the `pyramid` command, isolated from the test's environment.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid"));
     for (name, _) in std::env::vars_os() {
-        // Tests may run in a pod, too.
+        // The tests themselves may be running in a pod.
         let name_text = name.to_string_lossy();
         if name_text.starts_with("PYRAMID_") || name_text == "KUBERNETES_SERVICE_HOST" {
             command.env_remove(name);
         }
     }
-    // There is none, and the one of the home directory does not count.
+    // Point to a missing file, so that ~/.kube/config is not used.
     command.env("KUBECONFIG", "no-kubeconfig").stdin(Stdio::null());
     command
 }
 
-/// How a command ended.
+/// Returns `pyramid dev` on this data directory and free ports. Flags can override the ports.
+pub(crate) fn dev_command(data_dir: &Path) -> Command {
+    let mut command = command();
+    command.args(["dev", "--data-dir"]).arg(data_dir);
+    command.envs(LISTEN_VARIABLES.map(|name| (name, "127.0.0.1:0")));
+    command
+}
+
+/// Returns a shell that runs `script` in `directory`, with `pyramid` on its path.
+pub(crate) fn shell(script: &str, directory: &Path) -> Command {
+    let pyramid = command();
+    let programs = Path::new(pyramid.get_program()).parent().unwrap();
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(format!("PATH={}:$PATH; {script}", text(programs)));
+    for (name, _) in pyramid.get_envs() {
+        shell.env_remove(name);
+    }
+    shell.current_dir(directory).env("HOME", directory).stdin(Stdio::null());
+    shell
+}
+
+/// The exit code and output of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct Outcome {
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Ended {
-    /// What it printed; it must have succeeded.
+impl Outcome {
+    /// Asserts success and returns standard output.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
         assert_eq!((self.code, self.stderr.as_str()), (Some(0), ""), "{self:?}");
         self.stdout
     }
 
-    /// What it printed, as JSON lines; it must have succeeded.
+    /// Asserts success and parses standard output as JSON lines.
     #[track_caller]
     pub(crate) fn json(self) -> Vec<Value> {
         self.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// What it complained about; it must have ended with this code and printed nothing.
+    /// Asserts the exit code and that standard output is empty, and returns standard error.
     #[track_caller]
     pub(crate) fn failed(self, code: i32) -> String {
         assert_eq!((self.code, self.stdout.as_str()), (Some(code), ""), "{self:?}");
@@ -60,7 +84,7 @@ impl Ended {
     }
 }
 
-impl From<Output> for Ended {
+impl From<Output> for Outcome {
     fn from(output: Output) -> Self {
         let text = |bytes| String::from_utf8(bytes).unwrap();
         Self {
@@ -71,12 +95,12 @@ impl From<Output> for Ended {
     }
 }
 
-/// Runs a command to its end.
-pub(crate) fn run(command: &mut Command) -> Ended {
+/// Runs a command to completion.
+pub(crate) fn run(command: &mut Command) -> Outcome {
     command.output().unwrap().into()
 }
 
-/// Lines of a child's output, each awaited with a deadline.
+/// The output lines of a child process. Reading one fails after [`DEADLINE`].
 pub(crate) struct Lines(mpsc::Receiver<String>);
 
 impl Lines {
@@ -94,43 +118,43 @@ impl Lines {
 
     #[track_caller]
     pub(crate) fn next(&self) -> String {
-        self.0.recv_timeout(DEADLINE).expect("a line within the deadline")
+        self.0.recv_timeout(DEADLINE).expect("no output before the deadline")
     }
 }
 
-/// A child that is killed when the test is over.
-pub(crate) struct Running(pub(crate) Child);
+/// A child process that is killed on drop.
+pub(crate) struct ChildGuard(pub(crate) Child);
 
-impl Running {
+impl ChildGuard {
     pub(crate) fn send(&self, signal: Signal) {
         kill(Pid::from_raw(self.0.id().try_into().unwrap()), signal).unwrap();
     }
 
-    /// Presses Ctrl-C. Returns the exit code, and what it says if standard error is piped.
+    /// Sends SIGINT. Returns the exit code, and standard error if it is piped.
     pub(crate) fn interrupt(mut self) -> (Option<i32>, String) {
         self.send(Signal::SIGINT);
-        let mut said = String::new();
+        let mut output = String::new();
         if let Some(mut stderr) = self.0.stderr.take() {
-            stderr.read_to_string(&mut said).unwrap();
+            stderr.read_to_string(&mut output).unwrap();
         }
-        (self.0.wait().unwrap().code(), said)
+        (self.0.wait().unwrap().code(), output)
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-/// A data directory, and the `pyramid dev` on it.
+/// A `pyramid dev` process and its temporary directory.
 pub(crate) struct Dev {
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     flags: Vec<String>,
-    running: Option<Running>,
-    /// What it said when it was ready.
+    running: Option<ChildGuard>,
+    /// The JSON that the process printed when it became ready.
     pub(crate) ready: Value,
 }
 
@@ -141,7 +165,7 @@ impl Dev {
 
     pub(crate) fn start_with(flags: &[&str]) -> Self {
         let mut dev = Self {
-            folder: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
             flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
             running: None,
             ready: Value::Null,
@@ -150,52 +174,56 @@ impl Dev {
         dev
     }
 
-    /// The same with other flags from its next start on.
+    /// Creates the stream `orders` with these records.
+    pub(crate) fn with_orders(self, records: &[&str]) -> Self {
+        self.run(["stream", "create", "orders"]).ok();
+        if !records.is_empty() {
+            run(self.command(["stream", "append", "orders"]).args(records)).ok();
+        }
+        self
+    }
+
+    /// Replaces the flags for the next start.
     pub(crate) fn with_flags(mut self, flags: &[&str]) -> Self {
         self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
         self
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
-    /// Starts it, again, and waits until it is ready.
+    /// Starts the process and waits until it is ready.
     pub(crate) fn restart(&mut self) {
-        let mut running = self.dev().stdout(Stdio::piped()).spawn().map(Running).unwrap();
+        let mut running = self.dev().stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
         let ready = Lines::new(running.0.stdout.take().unwrap()).next();
         self.ready = serde_json::from_str(&ready).unwrap();
         self.running = Some(running);
     }
 
-    /// `pyramid dev` on this directory and free ports.
+    /// Returns the `pyramid dev` command for this directory.
     pub(crate) fn dev(&self) -> Command {
-        let mut command = command();
-        command.args(["dev", "--output", "json", "--data-dir"]).arg(self.data_dir());
-        for port in ["--listen", "--admin-listen", "--local-listen"] {
-            if !self.flags.iter().any(|flag| flag == port) {
-                command.args([port, "127.0.0.1:0"]);
-            }
-        }
-        // As the allocator of the published program, that of a test build returns memory that is free.
+        let mut command = dev_command(&self.data_dir());
+        command.args(["--output", "json"]);
+        // Make glibc return free memory to the OS, like the allocator of the release build.
         command.envs([("MALLOC_ARENA_MAX", "2"), ("MALLOC_MMAP_THRESHOLD_", "131072")]);
         command.args(&self.flags);
         command
     }
 
-    /// Ends it with this signal. Returns its exit code.
+    /// Stops the process with a signal and returns its exit code.
     pub(crate) fn signal(&mut self, signal: Signal) -> Option<i32> {
         let mut running = self.running.take().unwrap();
         running.send(signal);
         running.0.wait().unwrap().code()
     }
 
-    /// Sends a signal that does not end it.
+    /// Sends a signal without waiting for the process to exit.
     pub(crate) fn send(&self, signal: Signal) {
         self.running.as_ref().unwrap().send(signal);
     }
 
-    /// A command that means this Writer.
+    /// Returns a command that targets this Writer.
     pub(crate) fn command(
         &self,
         arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
@@ -205,34 +233,34 @@ impl Dev {
         command
     }
 
-    /// Runs one to its end.
-    pub(crate) fn run<const N: usize>(&self, arguments: [&str; N]) -> Ended {
+    /// Runs a command to completion.
+    pub(crate) fn run<const N: usize>(&self, arguments: [&str; N]) -> Outcome {
         run(&mut self.command(arguments))
     }
 
-    /// Runs one that gets `input`.
+    /// Runs a command with `input` on standard input.
     pub(crate) fn run_with_input<const N: usize>(
         &self,
         arguments: [&str; N],
         input: &[u8],
-    ) -> Ended {
+    ) -> Outcome {
         let mut command = self.command(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        // A command that has ended early does not read all.
+        // A command that fails early does not read all of its input.
         drop(child.stdin.take().unwrap().write_all(input));
         child.wait_with_output().unwrap().into()
     }
 
-    /// All files of the object store with this suffix, in order.
+    /// Returns the sorted paths of all objects with this extension.
     pub(crate) fn objects(&self, suffix: &str) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        let mut folders = vec![self.data_dir().join("objects")];
-        while let Some(folder) = folders.pop() {
-            for entry in std::fs::read_dir(&folder).unwrap() {
+        let mut dirs = vec![self.data_dir().join("objects")];
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(&dir).unwrap() {
                 let path = entry.unwrap().path();
                 if path.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                 } else if path.extension() == Some(OsStr::new(suffix)) {
                     found.push(path);
                 }
@@ -243,7 +271,7 @@ impl Dev {
     }
 }
 
-/// A path as an argument.
+/// Converts a path to a command-line argument.
 pub(crate) fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }

@@ -1,4 +1,4 @@
-//! The command itself, as people and scripts run it.
+//! Tests that run the `pyramid` binary as users and scripts do.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
 mod bench;

@@ -1,43 +1,41 @@
-//! `pyramid recover`: a `pyramid dev` whose log is lost comes back from its objects.
+//! Tests that `pyramid recover` rebuilds a `pyramid dev` from its objects.
 
 use std::path::Path;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{Dev, Ended, command, run, text};
+use crate::harness::{Dev, Outcome, run, shell, text};
 
-/// The commands of this page are run word for word.
+/// The commands on this page are run verbatim.
 const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");
 
-/// A stream with a record that was shipped and one that was not; the Writer has stopped.
+/// Returns a stopped Writer whose stream has one shipped and one unshipped record.
 fn stopped() -> Dev {
-    let mut dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    dev.run(["stream", "append", "orders", "tea"]).ok();
+    let mut dev = Dev::start().with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.run(["stream", "append", "orders", "late"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     dev
 }
 
-/// Removes the log, as the loss of a volume does that has nothing else.
+/// Removes the log, as if its volume had been lost.
 fn lose_log(data_dir: &Path) {
     std::fs::remove_file(data_dir.join("identity")).unwrap();
-    for folder in ["wal", "checkpoint"] {
-        std::fs::remove_dir_all(data_dir.join(folder)).unwrap();
+    for dir in ["wal", "checkpoint"] {
+        std::fs::remove_dir_all(data_dir.join(dir)).unwrap();
     }
 }
 
 #[test]
-fn a_lost_log_is_built_again_from_the_objects() {
+fn lost_log_is_rebuilt_from_the_objects() {
     let mut dev = stopped();
     let error = dev.run(["recover"]).failed(1);
     assert!(error.contains("the data directory already belongs to node 1"), "{error}");
     lose_log(&dev.data_dir());
     let error = run(&mut dev.dev()).failed(1);
     assert!(
-        error.contains("bring back what was shipped with `pyramid recover --data-dir"),
+        error.contains("recover the shipped records with `pyramid recover --data-dir"),
         "{error}"
     );
 
@@ -47,7 +45,7 @@ fn a_lost_log_is_built_again_from_the_objects() {
     for (name, expected) in [("recovered", true), ("complete", true)] {
         assert_eq!(recovered[name], expected, "{recovered}");
     }
-    let next = recovered["next"].take();
+    let next = recovered["next_command"].take();
     assert!(next.as_str().unwrap().starts_with("pyramid dev --data-dir "), "{next}");
     assert_eq!(recovered["streams"], planned["streams"]);
     let stream = &recovered["streams"][0];
@@ -62,14 +60,14 @@ fn a_lost_log_is_built_again_from_the_objects() {
 }
 
 #[test]
-fn another_directory_begins_with_a_copy_of_the_objects_and_the_key() {
+fn recovery_into_a_new_directory_copies_the_key() {
     let dev = stopped();
     let mut other = Dev::start();
     assert_eq!(other.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_dir_all(other.data_dir()).unwrap();
     let objects = format!("file:{}", text(&dev.data_dir().join("objects")));
     let key = dev.data_dir().join("kek");
-    let wrong = other.folder.path().join("wrong");
+    let wrong = other.dir.path().join("wrong");
     std::fs::write(&wrong, format!("dev-1 = {}\n", "7".repeat(64))).unwrap();
     let recover = |key: &Path| {
         let mut recover = other.command(["recover", "--object-store", &objects, "--kek"]);
@@ -78,49 +76,42 @@ fn another_directory_begins_with_a_copy_of_the_objects_and_the_key() {
     let error = recover(&wrong).failed(1);
     assert!(error.contains("open the objects with this key file"), "{error}");
     assert!(!other.data_dir().join("kek").exists());
-    let said = recover(&key);
-    assert_eq!(said.code, Some(0), "{said:?}");
-    assert!(said.stdout.contains("Start the Writer: pyramid dev --data-dir "), "{said:?}");
+    let output = recover(&key);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(output.stdout.contains("Start the Writer: pyramid dev --data-dir "), "{output:?}");
 
-    // It remembers where its objects are, and its own user may read the streams.
+    // The object store is recorded, and the new dev user can read the streams.
     let error = run(&mut other.dev()).failed(1);
-    assert!(error.contains("give --object-store as before"), "{error}");
+    assert!(error.contains("pass --object-store as before"), "{error}");
     let mut other = other.with_flags(&["--object-store", &objects]);
     other.restart();
     assert_eq!(other.run(["stream", "read", "orders"]).ok(), "tea\n");
 }
 
-/// The commands between a heading and the next one, block by block.
+/// Returns the shell blocks in a section of the page.
 fn blocks(heading: &str) -> Vec<String> {
     let section = PAGE.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
     let blocks = section.split("```sh\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
 }
 
-/// Runs commands as a person does who has this folder open.
-fn shell(folder: &Path, commands: &str) -> Ended {
-    let pyramid = command();
-    let programs = Path::new(pyramid.get_program()).parent().unwrap();
-    let mut shell = Command::new("sh");
-    shell.args(["-e", "-c", &format!("PATH={}:$PATH\n{commands}", text(programs))]);
-    for (name, _) in pyramid.get_envs() {
-        shell.env_remove(name);
-    }
-    run(shell.current_dir(folder).env("HOME", folder))
+/// Runs a script in `directory`, stopping at the first failure.
+fn run_script(directory: &Path, script: &str) -> Outcome {
+    run(&mut shell(&format!("set -e\n{script}"), directory))
 }
 
 #[test]
-fn the_commands_of_the_page_do_what_it_says() {
+fn documented_recovery_commands_work() {
     let mut dev = Dev::start();
-    let folder = dev.folder.path().to_owned();
-    std::os::unix::fs::symlink("data", folder.join(".pyramid")).unwrap();
+    let dir = dev.dir.path().to_owned();
+    std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
     let blocks = blocks("Recover a Writer");
-    let [before, recover, after] = &blocks[..] else { panic!("three blocks") };
-    shell(&folder, before).ok();
+    let [before, recover, after] = &blocks[..] else { panic!("expected three blocks") };
+    run_script(&dir, before).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
-    let said = shell(&folder, recover).ok();
-    assert!(said.contains("would recover 1 stream of"), "{said}");
-    assert!(said.ends_with("Start the Writer: pyramid dev\n"), "{said}");
+    let output = run_script(&dir, recover).ok();
+    assert!(output.contains("would recover 1 stream of"), "{output}");
+    assert!(output.ends_with("Start the Writer: pyramid dev\n"), "{output}");
     dev.restart();
-    assert_eq!(shell(&folder, after).ok(), "tea\ncoffee\n");
+    assert_eq!(run_script(&dir, after).ok(), "tea\ncoffee\n");
 }

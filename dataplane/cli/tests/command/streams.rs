@@ -1,6 +1,4 @@
-//! `pyramid stream`: what goes in comes out, in both formats.
-//!
-//! What a person sees of long work.
+//! Tests of `pyramid stream` in both output formats.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -10,18 +8,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Dev, Lines, Running, text};
-
-/// A stream `orders` with these records.
-fn dev_with(records: &[&str]) -> Dev {
-    let dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    if !records.is_empty() {
-        let mut command = dev.command(["stream", "append", "orders"]);
-        crate::harness::run(command.args(records)).ok();
-    }
-    dev
-}
+use crate::harness::{ChildGuard, Dev, Lines, text};
 
 fn without_times(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
@@ -32,10 +19,10 @@ fn without_times(mut records: Vec<Value>) -> Vec<Value> {
 }
 
 #[test]
-fn records_come_out_as_they_went_in() {
-    let dev = dev_with(&["tea", "two words"]);
+fn records_round_trip() {
+    let dev = Dev::start().with_orders(&["tea", "two words"]);
     dev.run_with_input(["stream", "append", "orders"], b"line 1\n\nlast, \xff").ok();
-    let file = dev.folder.path().join("orders.jsonl");
+    let file = dev.dir.path().join("orders.jsonl");
     std::fs::write(&file, "{\"n\":1}\n[2]\n").unwrap();
     let file =
         ["stream", "append", "orders", "--file", text(&file), "--jsonl", "--header", "a=b=c"];
@@ -58,27 +45,27 @@ fn records_come_out_as_they_went_in() {
 }
 
 #[test]
-fn an_append_says_where_it_went() {
-    let dev = dev_with(&["tea"]);
-    let said = dev.run(["stream", "append", "orders", "a", "b"]).ok();
+fn append_reports_its_offsets() {
+    let dev = Dev::start().with_orders(&["tea"]);
+    let output = dev.run(["stream", "append", "orders", "a", "b"]).ok();
     assert!(
-        said.starts_with("appended 2 records (10 B) to orders, first offset 1, next offset 3"),
-        "{said}"
+        output.starts_with("appended 2 records (10 B) to orders, first offset 1, next offset 3"),
+        "{output}"
     );
-    let said = dev.run(["stream", "append", "orders", "c", "--output", "json"]).json();
-    assert_eq!((&said[0]["first_offset"], &said[0]["next_offset"]), (&json!(3), &json!(4)));
-    // Nothing is nothing, also from a file.
-    let said = dev.run_with_input(["stream", "append", "orders"], b"").ok();
-    assert_eq!(said, "appended 0 records to orders\n");
+    let output = dev.run(["stream", "append", "orders", "c", "--output", "json"]).json();
+    assert_eq!((&output[0]["first_offset"], &output[0]["next_offset"]), (&json!(3), &json!(4)));
+    // Empty input appends nothing.
+    let output = dev.run_with_input(["stream", "append", "orders"], b"").ok();
+    assert_eq!(output, "appended 0 records to orders\n");
 }
 
 #[test]
-fn a_read_begins_and_ends_where_it_is_told() {
-    let dev = dev_with(&["0", "1", "2", "3", "4"]);
+fn read_flags_select_the_range() {
+    let dev = Dev::start().with_orders(&["0", "1", "2", "3", "4"]);
     let time_ms =
         dev.run(["stream", "info", "orders", "--output", "json"]).json()[0]["last_time_ms"]
             .to_string();
-    // It ends within an append.
+    // `--max-records` can stop in the middle of an append.
     dev.run(["stream", "create", "pairs"]).ok();
     for [one, other] in [["a", "b"], ["c", "d"]] {
         dev.run(["stream", "append", "pairs", one, other]).ok();
@@ -97,16 +84,16 @@ fn a_read_begins_and_ends_where_it_is_told() {
     ];
     for (arguments, expected) in cases {
         let mut command = dev.command(["stream"]);
-        let read = crate::harness::run(command.args(arguments)).ok();
+        let read = run(command.args(arguments)).ok();
         assert_eq!(read.lines().collect::<Vec<_>>().join(" "), expected, "{arguments:?}");
     }
 }
 
 #[test]
 fn tail_follows() {
-    let dev = dev_with(&["a", "b"]);
+    let dev = Dev::start().with_orders(&["a", "b"]);
     let mut command = dev.command(["stream", "tail", "orders", "-n", "1", "-f"]);
-    let mut tail = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut tail = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = Lines::new(tail.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "b");
     for record in ["c", "d"] {
@@ -116,16 +103,16 @@ fn tail_follows() {
 }
 
 #[test]
-fn lines_are_appended_as_they_come() {
-    let dev = dev_with(&[]);
+fn lines_are_appended_as_they_arrive() {
+    let dev = Dev::start().with_orders(&[]);
     let mut tail = dev.command(["stream", "tail", "orders", "-f"]);
-    let mut tail = Running(tail.stdout(Stdio::piped()).spawn().unwrap());
+    let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     let lines = Lines::new(tail.0.stdout.take().unwrap());
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut append = Running(append.spawn().unwrap());
+    let mut append = ChildGuard(append.spawn().unwrap());
     let mut input = append.0.stdin.take().unwrap();
-    // The second line is written only when the first one has come back.
+    // The second line is only written after the first one has been read back.
     for line in ["first", "second"] {
         writeln!(input, "{line}").unwrap();
         assert_eq!(lines.next(), line);
@@ -135,40 +122,40 @@ fn lines_are_appended_as_they_come() {
 }
 
 #[test]
-fn who_follows_a_quiet_stream_ends_when_nobody_reads_any_more() {
-    let dev = dev_with(&["tea"]);
+fn tail_exits_when_its_output_is_closed() {
+    let dev = Dev::start().with_orders(&["tea"]);
     let mut tail = dev.command(["tail", "orders", "-f"]);
-    let mut tail = Running(tail.stdout(Stdio::piped()).spawn().unwrap());
-    // As `grep -m1` does.
+    let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
+    // Read one line and close the pipe, like `grep -m1`.
     let mut line = String::new();
     BufReader::new(tail.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!((line.as_str(), tail.0.wait().unwrap().code()), ("tea\n", Some(0)));
 }
 
 #[test]
-fn an_append_that_is_interrupted_says_what_is_written() {
-    let dev = dev_with(&[]);
+fn interrupted_append_reports_its_progress() {
+    let dev = Dev::start().with_orders(&[]);
     let mut tail = dev.command(["stream", "tail", "orders", "-f"]);
-    let mut tail = Running(tail.stdout(Stdio::piped()).spawn().unwrap());
+    let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     let lines = Lines::new(tail.0.stdout.take().unwrap());
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut append = Running(append.spawn().unwrap());
+    let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
     assert_eq!(lines.next(), "tea");
-    let expected = "error: 1 record written, orders has reached offset 1; nothing behind was sent: \
-                    interrupted\n";
+    let expected = "error: 1 record written, orders is at offset 1; no further records were sent: \
+         interrupted\n";
     assert_eq!(append.interrupt(), (Some(130), expected.to_owned()));
-    // A follower has no other end.
+    // Ctrl-C is the normal way to stop following.
     assert_eq!(tail.interrupt().0, Some(0));
 }
 
 #[test]
-fn a_read_that_does_not_follow_ends_though_the_stream_goes_on() {
-    let dev = dev_with(&["first"]);
+fn read_without_follow_ends_on_a_busy_stream() {
+    let dev = Dev::start().with_orders(&["first"]);
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut append = Running(append.spawn().unwrap());
+    let mut append = ChildGuard(append.spawn().unwrap());
     let mut input = append.0.stdin.take().unwrap();
     let writing = std::thread::spawn(move || while writeln!(input, "more").is_ok() {});
     for _ in 0..10 {
@@ -180,11 +167,11 @@ fn a_read_that_does_not_follow_ends_though_the_stream_goes_on() {
 }
 
 #[test]
-fn an_append_that_is_interrupted_while_the_writer_is_silent_says_what_it_waits_for() {
-    let dev = dev_with(&[]);
+fn interrupted_append_reports_pending_records() {
+    let dev = Dev::start().with_orders(&[]);
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut append = Running(append.spawn().unwrap());
+    let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
     while dev.run(["stream", "read", "orders"]).stdout != "tea\n" {}
     dev.send(Signal::SIGSTOP);
@@ -196,43 +183,49 @@ fn an_append_that_is_interrupted_while_the_writer_is_silent_says_what_it_waits_f
     };
     let (line, before) = ("m".repeat(100_000), written_bytes());
     writeln!(append.0.stdin.as_mut().unwrap(), "{line}").unwrap();
-    // Then it is on its way.
+    // Wait until the append has been sent.
     while written_bytes() < before + line.len() {}
-    let said = Lines::new(append.0.stderr.take().unwrap());
+    let output = Lines::new(append.0.stderr.take().unwrap());
     append.send(Signal::SIGINT);
-    let waits = said.next();
-    assert_eq!(waits, "waiting for the answer to 1 record; Ctrl-C again ends at once");
+    let notice = output.next();
+    assert_eq!(
+        notice,
+        "waiting for 1 record to be acknowledged; press Ctrl-C again to exit immediately"
+    );
     assert_eq!(append.interrupt().0, Some(130));
     dev.send(Signal::SIGCONT);
 }
 
 #[test]
-fn an_input_with_a_producer_is_written_once_however_often_it_is_appended() {
-    let dev = dev_with(&[]);
+fn repeated_append_with_a_producer_is_idempotent() {
+    let dev = Dev::start().with_orders(&[]);
     let append = ["stream", "append", "orders", "--producer", "day-1", "--output", "json"];
     let counts = |input: &[u8]| {
-        let said = dev.run_with_input(append, input).json().remove(0);
-        (said["records"].as_u64().unwrap(), said["skipped"].as_u64().unwrap())
+        let output = dev.run_with_input(append, input).json().remove(0);
+        (output["records"].as_u64().unwrap(), output["skipped"].as_u64().unwrap())
     };
     assert_eq!(counts(b"a\nb\n"), (2, 0));
     assert_eq!(counts(b"a\nb\n"), (0, 2));
     assert_eq!(counts(b"a\nb\nc\n"), (1, 2));
-    // Another program is still writing the last line.
-    let said = dev.run_with_input(append, b"a\nb\nc\nhal").json().remove(0);
-    assert_eq!((&said["records"], &said["unfinished_line"]), (&json!(0), &json!(4)));
+    // The last line is still being written by another program.
+    let output = dev.run_with_input(append, b"a\nb\nc\nhal").json().remove(0);
+    assert_eq!((&output["records"], &output["unfinished_line"]), (&json!(0), &json!(4)));
     let error = dev.run_with_input(append, b"a\nb\n").failed(1);
     assert!(error.contains("has already written 3 records"), "{error}");
-    // Another input is not taken for the same one, also if it begins and goes on alike.
+    // A different input is rejected, even if it differs only in the middle.
     for other in [&b"x\ny\nz\n!\n"[..], b"a\nB\nc\nd\n"] {
         let error = dev.run_with_input(append, other).failed(1);
-        assert!(error.contains("written 3 records, and this input begins with others"), "{error}");
+        assert!(
+            error.contains("written 3 records, but the input starts with different"),
+            "{error}"
+        );
     }
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\n");
 }
 
 #[test]
-fn streams_are_listed_with_what_they_hold() {
-    let dev = dev_with(&["tea"]);
+fn ls_and_info_show_offsets_and_settings() {
+    let dev = Dev::start().with_orders(&["tea"]);
     let create = ["stream", "create", "clicks", "--chunk-bytes", "65536", "--chunk-age-ms", "9000"];
     dev.run(create).ok();
     let listed = dev.run(["stream", "ls"]).ok();
@@ -252,19 +245,16 @@ fn streams_are_listed_with_what_they_hold() {
     );
     let text = dev.run(["stream", "info", "clicks"]).ok();
     assert!(text.contains("chunk size    64.0 KiB\n"), "{text}");
-    assert!(text.ends_with("kept          for ever\n"), "{text}");
+    assert!(text.ends_with("retention     unlimited\n"), "{text}");
 }
 
 #[test]
-fn a_stream_says_how_long_it_keeps_records() {
-    let dev = dev_with(&["a"]);
-    let error = dev.run(["stream", "keep", "orders"]).failed(1);
-    assert!(
-        error.contains("say how long: --max-age, --max-bytes or both, or --forever"),
-        "{error}"
-    );
-    let kept = dev.run(["stream", "keep", "orders", "--max-age", "7d"]).ok();
-    assert_eq!(kept, "records of orders are kept for 1w\n");
+fn retention_is_set_and_cleared() {
+    let dev = Dev::start().with_orders(&["a"]);
+    let error = dev.run(["stream", "set-retention", "orders"]).failed(1);
+    assert!(error.contains("specify --max-age, --max-bytes or both, or --forever"), "{error}");
+    let printed = dev.run(["stream", "set-retention", "orders", "--max-age", "7d"]).ok();
+    assert_eq!(printed, "set retention of orders to 1w\n");
     dev.run(["stream", "create", "clicks", "--max-age", "90s", "--max-bytes", "10GiB"]).ok();
     let settings = |stream| {
         dev.run(["stream", "info", stream, "--output", "json"]).json()[0]["settings"].clone()
@@ -272,20 +262,20 @@ fn a_stream_says_how_long_it_keeps_records() {
     assert_eq!(settings("orders")["retention_ms"], 604_800_000);
     assert_eq!(settings("clicks")["retention_ms"], 90_000);
     assert_eq!(settings("clicks")["retention_bytes"], 10_u64 << 30);
-    dev.run(["stream", "keep", "orders", "--forever"]).ok();
+    dev.run(["stream", "set-retention", "orders", "--forever"]).ok();
     assert_eq!(settings("orders")["retention_ms"], 0);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\n");
 }
 
 #[test]
-fn a_stream_is_trimmed_and_removed() {
-    let dev = dev_with(&["a", "b", "c"]);
+fn stream_is_trimmed_and_removed() {
+    let dev = Dev::start().with_orders(&["a", "b", "c"]);
     let trimmed = dev.run(["stream", "trim", "orders", "2"]).ok();
-    assert!(trimmed.starts_with("stream orders now begins at offset 2; older "), "{trimmed}");
-    assert!(trimmed.ends_with("once all of its records are older\n"), "{trimmed}");
+    assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
+    assert!(trimmed.ends_with("only older records will be deleted\n"), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
     let error = dev.run(["stream", "read", "orders", "--from", "1"]).failed(1);
-    assert!(error.contains("read on with --from 2"), "{error}");
+    assert!(error.contains("resume with --from 2"), "{error}");
 
     dev.run(["stream", "rm", "orders"]).failed(2);
     let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();
@@ -296,43 +286,42 @@ fn a_stream_is_trimmed_and_removed() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_failure() {
-    let dev = dev_with(&[]);
-    // More than any pipe holds.
+fn closed_output_pipe_is_not_a_failure() {
+    let dev = Dev::start().with_orders(&[]);
+    // The output must exceed the pipe buffer.
     let lines = "0123456789abcdef\n".repeat(50_000);
     dev.run_with_input(["stream", "append", "orders"], lines.as_bytes()).ok();
     let mut command = dev.command(["stream", "read", "orders"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(child.stdout.take());
-    let ended = child.wait_with_output().unwrap();
-    assert_eq!((ended.status.code(), ended.stderr), (Some(0), Vec::new()));
+    let outcome = child.wait_with_output().unwrap();
+    assert_eq!((outcome.status.code(), outcome.stderr), (Some(0), Vec::new()));
 }
 
-/// What the command writes to its standard error, which is a terminal.
+/// Runs the command with a terminal as standard error, and returns what it wrote there.
 fn on_a_terminal(mut command: Command) -> String {
     let size = Winsize { ws_row: 24, ws_col: 120, ws_xpixel: 0, ws_ypixel: 0 };
     let terminal = openpty(Some(&size), None).unwrap();
     command.env("TERM", "xterm").stdout(Stdio::null()).stderr(terminal.slave);
     let mut child = command.spawn().unwrap();
-    // It holds the terminal, too.
+    // The `Command` also holds the terminal open.
     drop(command);
-    let mut said = Vec::new();
-    // The end of the last one who writes there is told as an error.
-    drop(File::from(terminal.master).read_to_end(&mut said));
+    let mut output = Vec::new();
+    // A pseudo-terminal reports an error instead of EOF when its last writer closes.
+    drop(File::from(terminal.master).read_to_end(&mut output));
     assert!(child.wait().unwrap().success());
-    String::from_utf8_lossy(&said).into_owned()
+    String::from_utf8_lossy(&output).into_owned()
 }
 
 #[test]
-fn long_work_shows_its_rate_and_how_long_it_still_takes() {
+fn progress_bar_shows_total_and_time_left() {
     const LINES: usize = 16_000;
-    let dev = Dev::start();
-    dev.run(["stream", "create", "orders"]).ok();
-    let file = dev.folder.path().join("orders.txt");
+    let dev = Dev::start().with_orders(&[]);
+    let file = dev.dir.path().join("orders.txt");
     std::fs::write(&file, format!("{}\n", "x".repeat(1023)).repeat(LINES)).unwrap();
     let append = ["stream", "append", "orders", "--file", text(&file)];
-    let said = on_a_terminal(dev.command(append));
-    assert!(said.contains(" of 15.62 MiB, ") && said.contains(" left"), "{said:?}");
-    let said = on_a_terminal(dev.command(["bench", "append", "--appends", "200"]));
-    assert!(said.contains(" of 20,000 records, ") && said.contains(" left"), "{said:?}");
+    let output = on_a_terminal(dev.command(append));
+    assert!(output.contains(" of 15.62 MiB, ") && output.contains(" left"), "{output:?}");
+    let output = on_a_terminal(dev.command(["bench", "append", "--appends", "200"]));
+    assert!(output.contains(" of 20,000 records, ") && output.contains(" left"), "{output:?}");
 }

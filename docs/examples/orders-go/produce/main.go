@@ -1,6 +1,6 @@
 // Appends the lines of standard input to a stream, each exactly once.
 //
-// After a failure, start it again with the same input: it continues with the first line that is not written.
+// After a failure, rerun it with the same input. It resumes at the first unwritten line.
 package main
 
 import (
@@ -27,11 +27,12 @@ import (
 const (
 	// An append has at most 4,096 records and 2 MiB.
 	linesPerAppend = 100
-	// The pusher answers earlier. After this time the call is repeated, and nothing is written twice.
+	// The pusher normally responds sooner. A call that times out is retried without duplicates.
 	timeout = time.Minute
 )
 
-// producer appends to one stream. The Writer knows how many records of this name are written.
+// producer appends to one stream. The Writer tracks how many records each producer name has
+// written.
 type producer struct {
 	writer       pb.WriterClient
 	stream, name string
@@ -40,7 +41,7 @@ type producer struct {
 	written      uint64
 }
 
-// takeOver asks how many records are written. Appends that are not written yet never will be.
+// takeOver fetches the number of written records and fences any appends still in flight.
 func (p *producer) takeOver() error {
 	request := &pb.InitProducerRequest{Stream: p.stream, Name: p.name}
 	if p.id != 0 {
@@ -49,10 +50,10 @@ func (p *producer) takeOver() error {
 	for {
 		ctx, cancel := context.WithTimeout(context.Background(), timeout)
 		var trailer metadata.MD
-		answer, err := p.writer.InitProducer(ctx, request, grpc.Trailer(&trailer))
+		response, err := p.writer.InitProducer(ctx, request, grpc.Trailer(&trailer))
 		cancel()
 		if err == nil {
-			p.id, p.epoch, p.written = answer.Id, answer.Epoch, answer.NextSequence
+			p.id, p.epoch, p.written = response.Id, response.Epoch, response.NextSequence
 			return nil
 		}
 		if err := wait(refusalOf(err, trailer)); err != nil {
@@ -61,7 +62,7 @@ func (p *producer) takeOver() error {
 	}
 }
 
-// append returns when all values are written.
+// append returns once all values are written.
 func (p *producer) append(values [][]byte) error {
 	records := &pb.Records{}
 	for _, value := range values {
@@ -84,7 +85,7 @@ func (p *producer) append(values [][]byte) error {
 	return nil
 }
 
-// try sends an append in a session of its own. It returns nil if the append is written.
+// try sends one append in a new session. It returns nil on success.
 func (p *producer) try(request *pb.AppendRequest) *pb.Refusal {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -95,14 +96,14 @@ func (p *producer) try(request *pb.AppendRequest) *pb.Refusal {
 	// If one of these fails, Recv returns the reason.
 	session.Send(request)
 	session.CloseSend()
-	answer, err := session.Recv()
+	response, err := session.Recv()
 	if err != nil {
 		return refusalOf(err, session.Trailer())
 	}
-	return answer.GetRefused()
+	return response.GetRefused()
 }
 
-// refusalOf returns why a call failed. Without a refusal from Pyramid, the connection did.
+// refusalOf returns why a call failed. An error without a refusal is a connection failure.
 func refusalOf(err error, trailer metadata.MD) *pb.Refusal {
 	for _, value := range trailer.Get("pyramid-refusal-bin") {
 		var refusal pb.Refusal
@@ -113,17 +114,17 @@ func refusalOf(err error, trailer metadata.MD) *pb.Refusal {
 	return &pb.Refusal{Retry: true, Message: err.Error()}
 }
 
-// wait returns when it is time for the next attempt, or an error if that would not help.
+// wait sleeps until the next attempt, or returns an error if the refusal is permanent.
 func wait(refusal *pb.Refusal) error {
 	if !refusal.Retry {
 		return fmt.Errorf("%s: %s", refusal.Reason, refusal.Message)
 	}
-	log.Print("trying again: ", refusal.Message)
+	log.Print("retrying: ", refusal.Message)
 	time.Sleep(max(time.Duration(refusal.RetryAfterMs)*time.Millisecond, time.Second))
 	return nil
 }
 
-// certificate reads a directory with a certificate. The pusher needs none, and the Writer does.
+// certificate loads the client certificate. The Writer requires one, but the pusher does not.
 func certificate(directory string) (credentials.TransportCredentials, error) {
 	if directory == "" {
 		return insecure.NewCredentials(), nil
@@ -136,17 +137,17 @@ func certificate(directory string) (credentials.TransportCredentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	authorities := x509.NewCertPool()
-	authorities.AppendCertsFromPEM(roots)
-	return credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{own}, RootCAs: authorities}), nil
+	pool := x509.NewCertPool()
+	pool.AppendCertsFromPEM(roots)
+	return credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{own}, RootCAs: pool}), nil
 }
 
 func run(stream, name, address, directory string) error {
-	proof, err := certificate(directory)
+	transport, err := certificate(directory)
 	if err != nil {
 		return err
 	}
-	connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(proof))
+	connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(transport))
 	if err != nil {
 		return err
 	}
@@ -155,7 +156,7 @@ func run(stream, name, address, directory string) error {
 	if err := p.takeOver(); err != nil {
 		return err
 	}
-	written := p.written // By an earlier run.
+	written := p.written // An earlier run wrote these lines.
 	var values [][]byte
 	lines := bufio.NewScanner(os.Stdin)
 	lines.Buffer(nil, 1<<20)
@@ -182,9 +183,9 @@ func run(stream, name, address, directory string) error {
 }
 
 func main() {
-	name := flag.String("producer", "", "a name of its own for each input")
-	address := flag.String("address", "127.0.0.1:7410", "of the pusher, or the Writer")
-	directory := flag.String("tls", "", "for the Writer: a directory with a certificate")
+	name := flag.String("producer", "", "producer name, unique for each input")
+	address := flag.String("address", "127.0.0.1:7410", "address of the pusher or the Writer")
+	directory := flag.String("tls", "", "certificate directory, required for the Writer")
 	flag.Parse()
 	if flag.NArg() != 1 || *name == "" {
 		log.Fatal("usage: produce -producer NAME [-address HOST:PORT] [-tls DIRECTORY] STREAM < FILE")

@@ -1,4 +1,4 @@
-//! What a pusher calls: rows and position change in one transaction, or neither does.
+//! The push handler, which stores the records and the new position in one transaction.
 
 use anyhow::Context;
 use pyramid_protocol::Batch;
@@ -8,20 +8,19 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use crate::database;
 
-/// Stores what a push brings, and that it was stored, if the push begins where the last one ended.
+/// Stores the records and the new position if the push starts at the stored position.
 ///
-/// # Errors
-/// The push cannot be decoded, or the database refused; nothing was stored.
+/// Nothing is stored if the push cannot be decoded or the database fails.
 pub(crate) fn push(database: &mut Connection, push: PushRequest) -> anyhow::Result<Answer> {
-    let next = push.next.context("the push does not say where it ends")?;
+    let next = push.next.context("the push has no `next` position")?;
     let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let moved = match push.base {
-        // "Where are you?" Without a stored position we begin at `next`.
+        // This is the first push. Start at `next` unless a position is already stored.
         None => transaction.execute(
             "INSERT INTO positions VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING",
             (&push.stream, next.stream_id, next.epoch, next.offset),
         )?,
-        // From `base` to `next`, unless we are elsewhere.
+        // Advance to `next` only if the stored position equals `base`.
         Some(base) => transaction.execute(
             "UPDATE positions SET stream_id = ?2, epoch = ?3, offset = ?4
              WHERE stream = ?1 AND (stream_id, epoch, offset) = (?5, ?6, ?7)",

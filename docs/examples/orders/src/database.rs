@@ -1,4 +1,4 @@
-//! Two tables: what came, and up to where.
+//! The database, with one table for the orders and one for the position in each stream.
 
 use std::io::Write;
 use std::path::Path;
@@ -22,45 +22,31 @@ const TABLES: &str = "
     ) STRICT;
 ";
 
-/// Opens the database, making it and its tables where there are none.
-///
-/// A transaction that was committed outlives a crash of this program and of the machine.
-///
-/// # Errors
-/// The file cannot be opened, or is no database.
+/// Opens or creates the database and its tables. Committed transactions survive a power loss.
 pub(crate) fn open(path: &Path) -> anyhow::Result<Connection> {
     let database = Connection::open(path).with_context(|| format!("open {}", path.display()))?;
     database.pragma_update(None, "journal_mode", "WAL")?;
     database.pragma_update(None, "synchronous", "FULL")?;
-    make_tables(&database)?;
+    create_tables(&database)?;
     Ok(database)
 }
 
-/// Makes the tables where there are none.
-///
-/// # Errors
-/// As the database says.
-pub(crate) fn make_tables(database: &Connection) -> rusqlite::Result<()> {
+/// Creates the tables if they do not exist.
+pub(crate) fn create_tables(database: &Connection) -> rusqlite::Result<()> {
     database.execute_batch(TABLES)
 }
 
-/// Opens the database of an application that may run meanwhile.
-///
-/// # Errors
-/// There is none, or it cannot be opened.
+/// Opens an existing database, which a running application may be using.
 pub(crate) fn open_existing(path: &Path) -> anyhow::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let database = Connection::open_with_flags(path, flags)
         .with_context(|| format!("open {}", path.display()))?;
-    // Of a container only the folder of the database can be written.
+    // In a container, only the database's directory is writable.
     database.pragma_update(None, "temp_store", "MEMORY")?;
     Ok(database)
 }
 
-/// Where the application is in this stream, if it ever was.
-///
-/// # Errors
-/// As the database says.
+/// Returns the stored position in the stream, if there is one.
 pub(crate) fn position(database: &Connection, stream: &str) -> rusqlite::Result<Option<Position>> {
     let query = "SELECT stream_id, epoch, offset FROM positions WHERE stream = ?1";
     let position = |row: &rusqlite::Row<'_>| {
@@ -69,10 +55,7 @@ pub(crate) fn position(database: &Connection, stream: &str) -> rusqlite::Result<
     database.query_row(query, [stream], position).optional()
 }
 
-/// Writes the body of each order on a line of its own, stream by stream, in the order of the offsets.
-///
-/// # Errors
-/// As the database or `out` says.
+/// Writes the body of each order on its own line, sorted by stream and offset.
 pub(crate) fn print(database: &Connection, out: &mut impl Write) -> anyhow::Result<()> {
     let mut orders = database.prepare("SELECT body FROM orders ORDER BY stream, offset")?;
     let mut rows = orders.query([])?;

@@ -1,12 +1,11 @@
-//! A sample application: a `SQLite` table that follows a stream, each record exactly once.
+//! A sample application that copies a stream into a `SQLite` table, each record exactly once.
 //!
-//! The way of a push: the pusher calls [`service`], which hands the request to [`consumer::push`].
-//! That function is all that an application needs; `docs/push-protocol.md` prints and explains it.
-//! A crash anywhere leaves a database in which rows and position agree, and the next push that does
-//! not begin at this position is told so.
+//! The pusher calls [`service`], which passes the request to [`consumer::push`]. That function is
+//! all that an application needs, and `docs/push-protocol.md` explains it. Rows and position stay
+//! consistent across a crash, and a push that starts at another position gets `WrongOffset`.
 //!
-//! Beside it: [`produce`] appends numbered orders through the pusher of its pod, and [`check`] says
-//! what has come.
+//! In addition, [`produce`] appends numbered orders through the pod's pusher, and [`check`]
+//! verifies what was received.
 
 mod check;
 mod consumer;
@@ -24,37 +23,37 @@ use clap::{Parser, Subcommand};
 use pyramid_protocol::net::TcpAccept;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// musl's own allocator is slow with several threads.
+/// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Keeps a table of orders up to date.
+/// Copy a stream of orders into a database table.
 #[derive(Debug, Parser)]
 #[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Where the pusher finds this application. Port 0: a free one, which is printed.
+    /// Address on which to accept pushes. Port 0 picks a free port and prints it.
     #[arg(long, default_value = "127.0.0.1:50051")]
     listen: SocketAddr,
-    /// The database; made if there is none.
+    /// Path of the database. Created if it does not exist.
     #[arg(long, required = true)]
     database: Option<PathBuf>,
-    /// Print the body of each stored order on a line of its own and end.
+    /// Print the body of each stored order on its own line, and exit.
     #[arg(long)]
     print: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Append numbered orders, each exactly once; at the end, or when it is told to stop, say as JSON
-    /// how many the Writer has answered for.
+    /// Append numbered orders, each exactly once. On exit, print the number of acknowledged orders
+    /// as JSON.
     Produce(Box<produce::Args>),
-    /// Say as JSON what the database holds, whether offsets are without a gap, and whether the
-    /// numbers of each producer are in sequence.
+    /// Print a JSON summary of the database, including whether offsets and producer numbers are
+    /// free of gaps.
     Check {
-        /// The database of an application, which may run.
+        /// Path of the database. The application may be running.
         #[arg(long)]
         database: PathBuf,
     },
@@ -65,7 +64,8 @@ async fn main() -> ExitCode {
     match run(Args::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // With its causes, on one line. There is nobody to tell that standard error is closed.
+            // Print the causes on one line. A failure to write to standard error cannot be
+            // reported.
             drop(writeln!(io::stderr(), "error: {error:#}"));
             ExitCode::FAILURE
         }
@@ -76,7 +76,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let Args { command, listen, database, print } = args;
     match command {
         Some(Command::Produce(args)) => {
-            return produce::run(*args, stopped()?, &mut io::stdout()).await;
+            return produce::run(*args, shutdown_signal()?, &mut io::stdout()).await;
         }
         Some(Command::Check { database }) => {
             let found = check::check(&mut database::open_existing(&database)?)?;
@@ -84,23 +84,23 @@ async fn run(args: Args) -> anyhow::Result<()> {
         }
         None => {}
     }
-    let database = database::open(&database.context("give --database")?)?;
+    let database = database::open(&database.context("--database is required")?)?;
     if print {
         let printed = database::print(&database, &mut io::stdout().lock());
-        // `orders --print | head` has what it wants.
+        // A closed pipe, as in `orders --print | head`, is not an error.
         return printed.or_else(|error| match error.downcast_ref::<io::Error>() {
             Some(closed) if closed.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             _ => Err(error),
         });
     }
     let accept = TcpAccept::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
-    let stopped = stopped()?;
+    let shutdown = shutdown_signal()?;
     writeln!(io::stdout(), "listening on {}", accept.local_address()?)?;
-    service::serve(database, accept, stopped).await
+    service::serve(database, accept, shutdown).await
 }
 
-/// Ends when Kubernetes or Ctrl-C stops the program.
-fn stopped() -> anyhow::Result<impl Future<Output = ()>> {
+/// Returns a future that completes on SIGTERM or SIGINT.
+fn shutdown_signal() -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {

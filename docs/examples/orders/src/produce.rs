@@ -1,14 +1,13 @@
-//! Appends numbered orders through the pusher of this pod, each exactly once.
+//! Appends numbered orders through the pod's pusher, each exactly once.
 //!
-//! The Writer remembers under the producer's name how many orders it has taken. So a producer that
-//! starts again, or has lost its pusher, asks, and goes on with the next number. Several orders are
-//! on their way at once; answers come in their order, and only what was answered is counted.
+//! The Writer tracks how many orders each producer name has written. After a restart or a lost
+//! connection, the producer queries that count and continues with the next number. Appends are
+//! pipelined, responses arrive in order, and only acknowledged orders are counted.
 //!
-//! A Writer that does not know the name any more has another Stream of this name, or has forgotten a
-//! producer that was idle for long. It cannot say what became of orders without an answer, but the
-//! stream can: whoever has read it to its end knows the last number, and goes on behind it.
+//! The Writer no longer knows the name if the Stream was recreated, or if the producer expired
+//! after being idle. The producer then reads the stream to find its last order, and continues after
+//! it.
 
-use std::fmt;
 use std::io::{self, Write};
 use std::pin::pin;
 use std::time::Duration;
@@ -31,100 +30,96 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-/// Wait after a failure. A pusher, a Writer, a Stream may all come later than this program.
-const RETRY: Duration = Duration::from_secs(1);
-/// One order in this time at most.
+/// The delay before a retry. The pusher, the Writer or the Stream may start after this program.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-/// Far below what a record may have.
+/// This is well below the maximum record size.
 const NOTE_BYTES_MAX: i64 = 500_000;
 
-/// Flags of `produce`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where the pusher of this pod takes appends.
+    /// URL at which the pod's pusher accepts appends.
     #[arg(long, env = "PYRAMID_APPEND_ENDPOINT", default_value = "http://127.0.0.1:7410")]
     endpoint: Endpoint,
-    /// Which stream.
+    /// Name of the stream.
     #[arg(long, default_value = "orders")]
     stream: String,
-    /// Under which name the Writer remembers what it has taken.
+    /// Producer name, under which the Writer tracks the written orders.
     #[arg(long, env = "PYRAMID_PRODUCER", default_value = "orders")]
     producer: String,
     /// Orders per second.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     rate: u64,
-    /// Orders that may be on their way without an answer; the Writer may allow fewer.
+    /// Maximum number of unacknowledged orders. The Writer may allow fewer.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=256))]
     in_flight: u32,
-    /// Length of the note in each order. Unit: bytes.
+    /// Size in bytes of the note in each order.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=NOTE_BYTES_MAX))]
     note_bytes: u32,
-    /// End after so many orders, also counting those of earlier runs. Default: never.
+    /// Exit after this many orders, including those of earlier runs. Default: unlimited.
     #[arg(long)]
     count: Option<u64>,
 }
 
-/// Appends until there are enough orders, or until `stop`; then says how many the Writer has
-/// answered for.
-///
-/// # Errors
-/// Only `out` fails: everything else is tried again.
+/// Appends until `--count` is reached or `stop` completes, then prints the number of acknowledged
+/// orders. Every failure is retried, except for a failure to write to `out`.
 pub(crate) async fn run(
     args: Args,
     stop: impl Future<Output = ()>,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let mut stop = pin!(stop);
-    let mut pause = interval(Duration::from_nanos(NANOS_PER_SECOND / args.rate.max(1)));
-    pause.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let mut known = None;
-    let mut is_told_to_stop = false;
+    let mut ticks = interval(Duration::from_nanos(NANOS_PER_SECOND / args.rate.max(1)));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
+    let mut progress = None;
+    let mut is_stopping = false;
     drop(writeln!(io::stderr(), "appending to {} as {}", args.stream, args.producer));
-    while !is_told_to_stop {
+    while !is_stopping {
         let end = async {
-            let mut door = Door::open(&args, &mut known).await?;
+            let mut session = Session::open(&args, &mut progress).await?;
             loop {
-                let is_enough = args.count.is_some_and(|count| door.next_number >= count);
-                let goes_on = !is_told_to_stop && !is_enough;
-                // Not while an answer is missing: whether that order was written would be unknown.
-                if !goes_on && !door.is_waiting() {
+                let is_enough = args.count.is_some_and(|count| session.next_number >= count);
+                let should_send = !is_stopping && !is_enough;
+                // Wait for outstanding responses, or the outcome of those orders would be unknown.
+                if !should_send && !session.is_waiting() {
                     return anyhow::Ok(());
                 }
                 tokio::select! {
-                    // An answer tells more than a call that has ended.
+                    // Check for responses first, because they are more informative than a send
+                    // error.
                     biased;
-                    answer = door.answer(), if door.is_waiting() => {
-                        answer?;
-                        known = Some(door.known);
+                    response = session.next_ack(), if session.is_waiting() => {
+                        response?;
+                        progress = Some(session.progress);
                     }
-                    () = stop.as_mut(), if !is_told_to_stop => is_told_to_stop = true,
-                    _ = pause.tick(), if goes_on && door.has_place() => door.append(&args)?,
+                    () = stop.as_mut(), if !is_stopping => is_stopping = true,
+                    _ = ticks.tick(), if should_send && session.has_capacity() => session.append(&args)?,
                 }
             }
         };
         match end.await {
             Ok(()) => break,
             Err(error) => {
-                drop(writeln!(io::stderr(), "again in {RETRY:?}: {error:#}"));
-                if !is_told_to_stop {
+                drop(writeln!(io::stderr(), "retrying in {RETRY_DELAY:?}: {error:#}"));
+                if !is_stopping {
                     tokio::select! {
-                        () = stop.as_mut() => is_told_to_stop = true,
-                        () = sleep(RETRY) => {}
+                        () = stop.as_mut() => is_stopping = true,
+                        () = sleep(RETRY_DELAY) => {}
                     }
                 }
             }
         }
     }
-    let orders = known.map(|known| known.answered);
+    let orders = progress.map(|progress| progress.acknowledged);
     let end = json!({ "stream": args.stream, "producer": args.producer, "orders": orders });
     Ok(writeln!(out, "{end}")?)
 }
 
-/// What is appended, as JSON.
+/// An order, which is appended as JSON.
 #[derive(Debug, Serialize)]
 struct Order<'a> {
     producer: &'a str,
-    /// From 0 on, of this producer in this stream.
+    /// The index of the order, per producer and stream, starting at 0.
     number: u64,
     item: &'a str,
     quantity: u32,
@@ -132,100 +127,94 @@ struct Order<'a> {
     note: Option<String>,
 }
 
-/// What is read of an order.
+/// The fields that identify an order when it is read back.
 #[derive(Debug, Deserialize)]
-struct Written {
+struct OrderHeader {
     producer: String,
     number: u64,
 }
 
-/// What a run has heard of its orders in the stream.
+/// What this run knows about its orders in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Known {
+struct Progress {
     /// All orders below this number are written.
-    answered: u64,
-    /// The number of the order that has the producer's sequence 0: more than 0 if the Writer has
-    /// forgotten those before.
+    acknowledged: u64,
+    /// The number of the order with producer sequence 0. It is above 0 if the Writer has expired an
+    /// earlier incarnation of the producer.
     first: u64,
 }
 
-/// A call of `Append` under a producer.
-struct Door {
+/// An open `Append` call for this producer.
+#[derive(Debug)]
+struct Session {
     requests: mpsc::Sender<AppendRequest>,
-    answers: Streaming<AppendResponse>,
+    responses: Streaming<AppendResponse>,
     id: u64,
     epoch: u32,
-    /// Of the next order that is sent.
+    /// The number of the next order to send.
     next_number: u64,
-    known: Known,
+    progress: Progress,
     in_flight_max: u64,
 }
 
-impl fmt::Debug for Door {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Door")
-            .field("next_number", &self.next_number)
-            .field("known", &self.known)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Door {
-    /// Asks which number comes next. `known` is what this run has heard of it, and hears now.
-    async fn open(args: &Args, known: &mut Option<Known>) -> anyhow::Result<Self> {
-        let channel: Channel = args.endpoint.connect().await.context("the pusher of this pod")?;
+impl Session {
+    /// Queries the next number and opens the call. Resumes from `progress`, and updates it.
+    async fn open(args: &Args, progress: &mut Option<Progress>) -> anyhow::Result<Self> {
+        let channel: Channel =
+            args.endpoint.connect().await.context("connect to the pod's pusher")?;
         let mut local = LocalClient::new(channel);
-        // A Writer that has forgotten must not begin again at 0.
-        let resume = known.map(|Known { answered, first }| answered.saturating_sub(first));
-        let (answer, heard) = match init(&mut local, args, resume).await {
-            Ok(answer) => (answer, resume.unwrap_or_default()),
+        // Send the expected sequence, so that an expired producer does not silently restart at 0.
+        let resume =
+            progress.map(|Progress { acknowledged, first }| acknowledged.saturating_sub(first));
+        let (response, resumed_at) = match init(&mut local, args, resume).await {
+            Ok(response) => (response, resume.unwrap_or_default()),
             Err(status) if is_unknown_producer(&status) => {
                 let next = next_in_stream(&mut local, args).await?;
                 let Args { stream, producer, .. } = args;
                 drop(writeln!(
                     io::stderr(),
-                    "the Writer does not know {producer} in {stream} any more: the stream was \
-                     replaced, or nothing came for long; it has {next} orders of it, goes on with \
-                     number {next}"
+                    "producer {producer} is no longer known in {stream}: the stream was recreated \
+                     or the producer expired; found {next} of its orders, continuing with number \
+                     {next}"
                 ));
-                // Now, because the answer to the next call may be lost.
-                *known = Some(Known { answered: next, first: next });
-                (init(&mut local, args, None).await.map_err(said)?, 0)
+                // Save this first, because the response to the next call may be lost.
+                *progress = Some(Progress { acknowledged: next, first: next });
+                (init(&mut local, args, None).await.map_err(status_error)?, 0)
             }
-            Err(status) => return Err(said(status)),
+            Err(status) => return Err(status_error(status)),
         };
-        let InitProducerResponse { id, epoch, next_sequence, in_flight_max, .. } = answer;
-        let lost = heard.saturating_sub(next_sequence);
-        ensure!(lost == 0, "the Writer has lost {lost} orders that it has answered for");
-        let first = known.map_or(0, |known| known.first);
-        let now = Known { answered: first + next_sequence, first };
-        *known = Some(now);
+        let InitProducerResponse { id, epoch, next_sequence, in_flight_max, .. } = response;
+        let lost = resumed_at.saturating_sub(next_sequence);
+        ensure!(lost == 0, "the Writer has lost {lost} acknowledged orders");
+        let first = progress.map_or(0, |progress| progress.first);
+        let now = Progress { acknowledged: first + next_sequence, first };
+        *progress = Some(now);
         let in_flight_max = in_flight_max.clamp(1, args.in_flight);
-        // A place for each order without an answer: sending never waits.
+        // The channel has a slot for every in-flight order, so sending never blocks.
         let (requests, outgoing) = mpsc::channel(usize::try_from(in_flight_max)?);
-        let answers = local.append(ReceiverStream::new(outgoing)).await.map_err(said)?.into_inner();
+        let responses =
+            local.append(ReceiverStream::new(outgoing)).await.map_err(status_error)?.into_inner();
         Ok(Self {
             requests,
-            answers,
+            responses,
             id,
             epoch,
-            next_number: now.answered,
-            known: now,
+            next_number: now.acknowledged,
+            progress: now,
             in_flight_max: in_flight_max.into(),
         })
     }
 
-    /// Whether an order has no answer yet.
+    /// Returns whether any order is unacknowledged.
     fn is_waiting(&self) -> bool {
-        self.known.answered < self.next_number
+        self.progress.acknowledged < self.next_number
     }
 
-    /// Whether one more may be on its way.
-    fn has_place(&self) -> bool {
-        self.next_number - self.known.answered < self.in_flight_max
+    fn has_capacity(&self) -> bool {
+        self.next_number - self.progress.acknowledged < self.in_flight_max
     }
 
-    /// Sends the next order on its way.
+    /// Sends the next order.
     fn append(&mut self, args: &Args) -> anyhow::Result<()> {
         let number = self.next_number;
         let note = (args.note_bytes > 0)
@@ -233,7 +222,7 @@ impl Door {
             .transpose()?;
         let order = Order { producer: &args.producer, number, item: "tea", quantity: 1, note };
         let body = serde_json::to_string(&order)?;
-        let sequence = number - self.known.first;
+        let sequence = number - self.progress.first;
         let record = Record { value: body.into_bytes().into(), headers: Vec::new() };
         let request = AppendRequest {
             stream: args.stream.clone(),
@@ -241,20 +230,17 @@ impl Door {
             producer: Some(Producer { id: self.id, epoch: self.epoch, sequence }),
             ..AppendRequest::default()
         };
-        self.requests.try_send(request).ok().context("the pusher has ended the call")?;
+        self.requests.try_send(request).ok().context("the pusher closed the call")?;
         self.next_number += 1;
         Ok(())
     }
 
-    /// Waits until the oldest order without an answer is written.
-    ///
-    /// # Cancel safety
-    /// Safe to drop: no answer gets lost.
-    async fn answer(&mut self) -> anyhow::Result<()> {
-        let answer = self.answers.message().await.map_err(said)?;
-        match answer.and_then(|answer| answer.answer).context("the pusher has ended the call")? {
+    /// Waits for the oldest in-flight order to be acknowledged. This method is cancel safe.
+    async fn next_ack(&mut self) -> anyhow::Result<()> {
+        let response = self.responses.message().await.map_err(status_error)?;
+        match response.and_then(|response| response.answer).context("the pusher closed the call")? {
             Answer::Appended(_) => {
-                self.known.answered += 1;
+                self.progress.acknowledged += 1;
                 Ok(())
             }
             Answer::Refused(refusal) => Err(anyhow::anyhow!(refusal.message)),
@@ -262,7 +248,7 @@ impl Door {
     }
 }
 
-/// Makes or takes over the producer.
+/// Creates or takes over the producer.
 async fn init(
     local: &mut LocalClient<Channel>,
     args: &Args,
@@ -277,23 +263,23 @@ fn is_unknown_producer(status: &tonic::Status) -> bool {
     Refusal::from_status(status).reason() == Reason::UnknownProducer
 }
 
-/// Reads the stream to its end: the number behind the last order of this producer.
+/// Reads the whole stream and returns the number that follows this producer's last order.
 async fn next_in_stream(local: &mut LocalClient<Channel>, args: &Args) -> anyhow::Result<u64> {
     let request = ReadRequest {
         stream: args.stream.clone(),
-        // All that are kept: how many orders of others are behind the last of ours, nobody knows.
+        // Read everything, because any number of other records may follow the last order.
         start: Some(Start::LastRecords(u64::MAX)),
         ..ReadRequest::default()
     };
-    let mut items = local.read(request).await.map_err(said)?.into_inner();
+    let mut items = local.read(request).await.map_err(status_error)?.into_inner();
     let mut next = 0;
-    while let Some(item) = items.message().await.map_err(said)? {
-        match item.item.context("the pusher has ended the read")? {
+    while let Some(item) = items.message().await.map_err(status_error)? {
+        match item.item.context("the pusher closed the read")? {
             Item::Batches(batches) => {
                 for batch in batches.batches {
                     for record in Batch::decode(batch)?.iter() {
-                        let order = serde_json::from_slice::<Written>(&record?.1.value);
-                        // Others may append what they want.
+                        let order = serde_json::from_slice::<OrderHeader>(&record?.1.value);
+                        // Records from other producers may have any format.
                         if let Ok(order) = order.as_ref()
                             && order.producer == args.producer
                         {
@@ -306,16 +292,16 @@ async fn next_in_stream(local: &mut LocalClient<Channel>, args: &Args) -> anyhow
             Item::Refused(refusal) => anyhow::bail!(refusal.message),
             Item::Start(_) => {}
             Item::Chunk(_) | Item::Moved(_) => {
-                anyhow::bail!("the pusher tells places of chunks though nobody asked for them")
+                anyhow::bail!("the pusher sent chunk locations that were not requested")
             }
         }
     }
-    anyhow::bail!("the pusher has ended the read before the end of the stream")
+    anyhow::bail!("the pusher closed the read before the end of the stream")
 }
 
-/// The text of a status, which is for people.
-#[expect(clippy::needless_pass_by_value, reason = "the form that `map_err` takes")]
-fn said(status: tonic::Status) -> anyhow::Error {
+/// Converts a status into an error that contains only its message.
+#[expect(clippy::needless_pass_by_value, reason = "the signature suits `map_err`")]
+fn status_error(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message())
 }
 
@@ -342,6 +328,7 @@ mod tests {
         args: Args,
     }
 
+    /// A fake pusher that tracks a producer like a real one, and can lose responses.
     #[derive(Clone, Default)]
     struct Pusher(Arc<Mutex<State>>);
 
@@ -349,25 +336,24 @@ mod tests {
     struct State {
         epoch: u32,
         bodies: Vec<String>,
-        /// Orders that were written before the Writer forgot the producer: its sequences begin behind
-        /// them.
+        /// The number of orders written before the producer expired. Sequences restart after them.
         forgotten: usize,
-        /// The Writer does not know the producer.
+        /// Whether the producer has expired.
         is_lost: bool,
-        /// The producer is made, and its answer is lost.
+        /// Whether to lose the response to the next `InitProducer`.
         lose_init: bool,
-        /// The append of this number is written and then not answered.
+        /// The sequence of an append that is written but not acknowledged.
         lose: Option<u64>,
-        /// So many calls are refused, because the stream is not known yet.
+        /// The number of calls to refuse because the stream does not exist yet.
         unknown: u32,
         resumed: Vec<Option<u64>>,
-        /// Appends that the Writer allows without an answer.
+        /// The in-flight limit that the Writer announces.
         in_flight_max: u32,
-        /// Each answer takes a permit of it, if it is there.
+        /// If set, each response waits for a permit.
         gate: Option<Arc<Semaphore>>,
-        /// Answers that were let through the gate.
-        let_through: usize,
-        /// The most that were written and not let through.
+        /// The number of responses released through the gate.
+        released: usize,
+        /// The peak number of written but unreleased appends.
         most_in_flight: usize,
         reading: JoinSet<()>,
     }
@@ -377,8 +363,7 @@ mod tests {
             u64::try_from(self.bodies.len() - self.forgotten).unwrap()
         }
 
-        /// The Stream is replaced by one with these orders, or, if they are the same, its producers are
-        /// forgotten.
+        /// Expires the producer and replaces the stream's contents with `bodies`.
         fn forget(&mut self, bodies: Vec<String>) {
             self.forgotten = bodies.len();
             self.bodies = bodies;
@@ -386,7 +371,7 @@ mod tests {
         }
     }
 
-    type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+    type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
     impl Pusher {
         fn append_one(&self, request: &AppendRequest) -> Result<AppendResponse, Status> {
@@ -399,7 +384,7 @@ mod tests {
             for record in Batch::new(Offset::START, 0, &records).iter() {
                 state.bodies.push(String::from_utf8(record.unwrap().1.value.to_vec()).unwrap());
             }
-            state.most_in_flight = state.most_in_flight.max(state.bodies.len() - state.let_through);
+            state.most_in_flight = state.most_in_flight.max(state.bodies.len() - state.released);
             if state.lose == Some(written) {
                 return Err(Status::unavailable("the connection broke"));
             }
@@ -409,37 +394,37 @@ mod tests {
 
     #[tonic::async_trait]
     impl Local for Pusher {
-        type AppendStream = Answers<AppendResponse>;
-        type ReadStream = Answers<pb::ReadResponse>;
+        type AppendStream = Responses<AppendResponse>;
+        type ReadStream = Responses<pb::ReadResponse>;
 
         async fn append(
             &self,
             request: Request<Streaming<AppendRequest>>,
         ) -> Result<Response<Self::AppendStream>, Status> {
             let (pusher, mut requests) = (self.clone(), request.into_inner());
-            let (sender, answers) = mpsc::channel(100);
+            let (sender, responses) = mpsc::channel(100);
             let mut state = self.0.lock().unwrap();
-            // Requests are read and written while answers wait.
+            // Keep processing requests while responses wait at the gate.
             state.reading.spawn(async move {
                 while let Some(request) = requests.next().await {
-                    let answer = request.and_then(|request| pusher.append_one(&request));
-                    let has_ended = answer.is_err();
-                    if sender.send(answer).await.is_err() || has_ended {
+                    let response = request.and_then(|request| pusher.append_one(&request));
+                    let has_ended = response.is_err();
+                    if sender.send(response).await.is_err() || has_ended {
                         break;
                     }
                 }
             });
             let gate = state.gate.clone();
-            let answers = ReceiverStream::new(answers).then(move |answer| {
+            let responses = ReceiverStream::new(responses).then(move |response| {
                 let gate = gate.clone();
                 async move {
                     if let Some(gate) = gate {
                         gate.acquire().await.unwrap().forget();
                     }
-                    answer
+                    response
                 }
             });
-            Ok(Response::new(Box::pin(answers)))
+            Ok(Response::new(Box::pin(responses)))
         }
 
         async fn init_producer(
@@ -527,171 +512,150 @@ mod tests {
         }
     }
 
-    /// Runs a producer up to this count, and returns what it printed.
-    async fn produce(address: &str, count: &str) -> String {
-        let endpoint = format!("http://{address}");
-        let flags = ["produce", "--endpoint", &endpoint, "--rate", "1000", "--count", count];
-        let mut out = Vec::new();
-        let args = Command::try_parse_from(flags).unwrap().args;
-        run(args, std::future::pending(), &mut out).await.unwrap();
-        String::from_utf8(out).unwrap()
+    /// Parses the flags of a producer that uses this endpoint.
+    fn args(endpoint: &str, flags: &[&str]) -> Args {
+        Command::try_parse_from([&["produce", "--endpoint", endpoint], flags].concat())
+            .unwrap()
+            .args
     }
 
-    fn serve(pusher: &Pusher, accept: TcpAccept) -> JoinSet<Result<(), tonic::transport::Error>> {
-        let service = LocalServer::new(pusher.clone());
+    /// Runs a producer until it is done or `stop` completes, and returns its report.
+    async fn produce(args: Args, stop: impl Future<Output = ()>) -> serde_json::Value {
+        let mut out = Vec::new();
+        run(args, stop, &mut out).await.unwrap();
+        serde_json::from_slice(&out).unwrap()
+    }
+
+    /// Starts a pusher with this state. Returns it with its endpoint and its server task.
+    async fn serve(state: State) -> (Pusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
+        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let endpoint = format!("http://{}", accept.local_address().unwrap());
+        let pusher = Pusher(Arc::new(Mutex::new(state)));
+        let server = net::server().add_service(LocalServer::new(pusher.clone()));
         let mut serving = JoinSet::new();
-        serving.spawn(async move {
-            net::server().add_service(service).serve_with_incoming(net::incoming(accept)).await
-        });
-        serving
+        serving.spawn(server.serve_with_incoming(net::incoming(accept)));
+        (pusher, endpoint, serving)
     }
 
     #[tokio::test]
-    async fn each_number_is_written_once_though_answers_are_lost_and_runs_end() {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let address = accept.local_address().unwrap().to_string();
-        let pusher = Pusher::default();
-        *pusher.0.lock().unwrap() =
-            State { lose: Some(2), unknown: 1, in_flight_max: 16, ..State::default() };
-        let _serving = serve(&pusher, accept);
-        let end = |orders: u64| {
-            let end = json!({ "stream": "orders", "producer": "orders", "orders": orders });
-            format!("{end}\n")
-        };
-        assert_eq!(produce(&address, "5").await, end(5));
-        assert_eq!(produce(&address, "8").await, end(8));
-        assert_eq!(produce(&address, "8").await, end(8));
+    async fn orders_are_written_once_despite_lost_responses() {
+        let state = State { lose: Some(2), unknown: 1, in_flight_max: 16, ..State::default() };
+        let (pusher, endpoint, _serving) = serve(state).await;
+        for count in [5, 8, 8] {
+            let args = args(&endpoint, &["--rate", "1000", "--count", &count.to_string()]);
+            let expected = json!({ "stream": "orders", "producer": "orders", "orders": count });
+            assert_eq!(produce(args, std::future::pending()).await, expected);
+        }
         let state = pusher.0.lock().unwrap();
-        let numbered = |number: u64| json!({ "producer": "orders", "number": number, "item": "tea", "quantity": 1 });
-        let expected: Vec<serde_json::Value> = (0..8).map(numbered).collect();
         let bodies: Vec<serde_json::Value> =
             state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
-        assert_eq!(bodies, expected);
+        assert_eq!(bodies, orders_below(8));
         assert_eq!(state.resumed, [None, Some(2), None, None]);
     }
 
     #[tokio::test]
-    async fn told_to_stop_it_says_how_many_were_answered_for() {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let endpoint = format!("http://{}", accept.local_address().unwrap());
-        let pusher = Pusher::default();
-        pusher.0.lock().unwrap().in_flight_max = 16;
-        let _serving = serve(&pusher, accept);
+    async fn stop_reports_the_acknowledged_count() {
+        let (pusher, endpoint, _serving) =
+            serve(State { in_flight_max: 16, ..State::default() }).await;
         let enough = async {
             while pusher.0.lock().unwrap().bodies.len() < 3 {
                 tokio::task::yield_now().await;
             }
         };
-        let flags = ["produce", "--endpoint", &endpoint, "--rate", "1000"];
-        let args = Command::try_parse_from(flags).unwrap().args;
-        let mut out = Vec::new();
-        run(args, enough, &mut out).await.unwrap();
+        let report = produce(args(&endpoint, &["--rate", "1000"]), enough).await;
         let written = pusher.0.lock().unwrap().bodies.len();
-        let said: serde_json::Value = serde_json::from_slice(&out).unwrap();
-        assert_eq!(said, json!({ "stream": "orders", "producer": "orders", "orders": written }));
+        assert_eq!(report, json!({ "stream": "orders", "producer": "orders", "orders": written }));
     }
 
     #[tokio::test]
-    async fn told_to_stop_without_a_pusher_it_has_no_count() {
+    async fn stop_without_a_pusher_reports_no_count() {
         let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let endpoint = format!("http://{}", accept.local_address().unwrap());
         drop(accept);
-        let args = Command::try_parse_from(["produce", "--endpoint", &endpoint]).unwrap().args;
-        let mut out = Vec::new();
-        run(args, async {}, &mut out).await.unwrap();
-        let said: serde_json::Value = serde_json::from_slice(&out).unwrap();
-        assert_eq!(said["orders"], serde_json::Value::Null);
+        let report = produce(args(&endpoint, &[]), async {}).await;
+        assert_eq!(report["orders"], serde_json::Value::Null);
     }
 
-    /// The most orders that were on their way at once, where the Writer allows `in_flight_max` and the
-    /// flag `asked_for`. Each answer waits until no more orders come without it.
-    async fn most_in_flight(in_flight_max: u32, asked_for: &str, expected: usize) -> usize {
+    /// Returns the peak number of in-flight orders, given the Writer's limit and the `--in-flight`
+    /// flag. Each response is held back until the producer has filled its window.
+    async fn most_in_flight(in_flight_max: u32, flag: &str, expected: usize) -> usize {
         const COUNT: usize = 40;
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let endpoint = format!("http://{}", accept.local_address().unwrap());
-        let pusher = Pusher::default();
         let gate = Arc::new(Semaphore::new(0));
-        *pusher.0.lock().unwrap() =
-            State { in_flight_max, gate: Some(Arc::clone(&gate)), ..State::default() };
-        let _serving = serve(&pusher, accept);
-        let letting_through = async {
-            for let_through in 0..COUNT {
-                let in_flight = expected.min(COUNT - let_through);
-                while pusher.0.lock().unwrap().bodies.len() < let_through + in_flight {
+        let state = State { in_flight_max, gate: Some(Arc::clone(&gate)), ..State::default() };
+        let (pusher, endpoint, _serving) = serve(state).await;
+        let releasing = async {
+            for released in 0..COUNT {
+                let in_flight = expected.min(COUNT - released);
+                while pusher.0.lock().unwrap().bodies.len() < released + in_flight {
                     tokio::task::yield_now().await;
                 }
-                pusher.0.lock().unwrap().let_through += 1;
+                pusher.0.lock().unwrap().released += 1;
                 gate.add_permits(1);
             }
         };
         let count = COUNT.to_string();
-        let flags = ["produce", "--endpoint", &endpoint, "--rate", "100000", "--count", &count];
-        let args = Command::try_parse_from([&flags[..], &["--in-flight", asked_for]].concat());
-        let mut out = Vec::new();
-        let producing = run(args.unwrap().args, std::future::pending(), &mut out);
-        let (produced, ()) = tokio::join!(producing, letting_through);
-        produced.unwrap();
+        let args = args(&endpoint, &["--rate", "100000", "--count", &count, "--in-flight", flag]);
+        tokio::join!(produce(args, std::future::pending()), releasing);
         let state = pusher.0.lock().unwrap();
         assert_eq!(state.bodies.len(), COUNT);
         state.most_in_flight
     }
 
     #[tokio::test]
-    async fn as_many_orders_are_on_their_way_as_the_writer_and_the_flag_allow() {
-        for (in_flight_max, asked_for, expected) in
+    async fn in_flight_limit_is_the_lower_of_writer_and_flag() {
+        for (in_flight_max, flag, expected) in
             [(16, "16", 16), (16, "3", 3), (3, "16", 3), (1, "16", 1), (0, "16", 1)]
         {
-            let most = most_in_flight(in_flight_max, asked_for, expected).await;
-            assert_eq!(most, expected, "{in_flight_max} and {asked_for}");
+            let most = most_in_flight(in_flight_max, flag, expected).await;
+            assert_eq!(most, expected, "{in_flight_max} and {flag}");
         }
     }
 
     #[tokio::test]
-    async fn a_writer_that_has_forgotten_answered_orders_gets_no_more() {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let endpoint = format!("http://{}", accept.local_address().unwrap());
-        let pusher = Pusher::default();
-        pusher.0.lock().unwrap().bodies = vec![String::new(); 3];
-        let _serving = serve(&pusher, accept);
-        let args = Command::try_parse_from(["produce", "--endpoint", &endpoint]).unwrap().args;
-        let heard = |answered| Some(Known { answered, first: 0 });
-        for known in [None, heard(2), heard(3)] {
-            let door = Door::open(&args, &mut known.clone()).await.unwrap();
-            assert_eq!((door.next_number, door.known.answered), (3, 3), "{known:?}");
+    async fn lost_acknowledged_orders_are_an_error() {
+        let state = State { bodies: vec![String::new(); 3], ..State::default() };
+        let (_pusher, endpoint, _serving) = serve(state).await;
+        let args = args(&endpoint, &[]);
+        let progress_at = |acknowledged| Some(Progress { acknowledged, first: 0 });
+        for progress in [None, progress_at(2), progress_at(3)] {
+            let session = Session::open(&args, &mut progress.clone()).await.unwrap();
+            assert_eq!(
+                (session.next_number, session.progress.acknowledged),
+                (3, 3),
+                "{progress:?}"
+            );
         }
-        let error = Door::open(&args, &mut heard(5)).await.unwrap_err();
-        assert_eq!(error.to_string(), "the Writer has lost 2 orders that it has answered for");
+        let error = Session::open(&args, &mut progress_at(5)).await.unwrap_err();
+        assert_eq!(error.to_string(), "the Writer has lost 2 acknowledged orders");
     }
 
     fn order(producer: &str, number: u64) -> serde_json::Value {
         json!({ "producer": producer, "number": number, "item": "tea", "quantity": 1 })
     }
 
-    /// Appends four orders, of which the last gets no answer because the Writer has forgotten the
-    /// producer; the stream then has `forget` of what it had. Four more come. What is in it at the end,
-    /// with which sequences the producer was taken up, and how many orders the run has counted.
+    /// Appends four orders and expires the producer before the last one is acknowledged. `forget`
+    /// determines the stream's contents at that point. Then appends four more.
+    ///
+    /// Returns the final contents, the resume sequences that were sent, and the reported count.
     async fn forgotten(
         forget: impl Fn(&[String]) -> Vec<String>,
         loses_init: bool,
     ) -> (Vec<serde_json::Value>, Vec<Option<u64>>, serde_json::Value) {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let endpoint = format!("http://{}", accept.local_address().unwrap());
-        let pusher = Pusher::default();
         let gate = Arc::new(Semaphore::new(3));
-        *pusher.0.lock().unwrap() = State {
+        let state = State {
             lose: Some(3),
             in_flight_max: 1,
             gate: Some(Arc::clone(&gate)),
             ..State::default()
         };
-        let _serving = serve(&pusher, accept);
+        let (pusher, endpoint, _serving) = serve(state).await;
         let forgetting = async {
             while pusher.0.lock().unwrap().bodies.len() < 4 {
                 tokio::task::yield_now().await;
             }
             let mut state = pusher.0.lock().unwrap();
-            let left = forget(&state.bodies);
-            state.forget(left);
+            let remaining = forget(&state.bodies);
+            state.forget(remaining);
             (state.lose, state.lose_init) = (None, loses_init);
             gate.add_permits(100);
         };
@@ -702,45 +666,41 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let flags = ["produce", "--endpoint", &endpoint, "--rate", "1000"];
-        let args = Command::try_parse_from(flags).unwrap().args;
-        let mut out = Vec::new();
-        run(args, enough, &mut out).await.unwrap();
-        let said: serde_json::Value = serde_json::from_slice(&out).unwrap();
+        let report = produce(args(&endpoint, &["--rate", "1000"]), enough).await;
         let state = pusher.0.lock().unwrap();
         let bodies = state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
-        (bodies, state.resumed.clone(), said["orders"].clone())
+        (bodies, state.resumed.clone(), report["orders"].clone())
     }
 
-    /// The orders of the producer `orders` below this number.
+    /// Returns the orders of the producer `orders` with numbers below `end`.
     fn orders_below(end: usize) -> Vec<serde_json::Value> {
         (0..end).map(|number| order("orders", u64::try_from(number).unwrap())).collect()
     }
 
     #[tokio::test]
-    async fn in_a_stream_that_took_the_place_of_another_numbers_begin_at_0() {
-        let (bodies, resumed, said) = forgotten(|_| Vec::new(), false).await;
+    async fn numbers_restart_in_a_recreated_stream() {
+        let (bodies, resumed, report) = forgotten(|_| Vec::new(), false).await;
         assert_eq!(bodies, orders_below(bodies.len()));
-        assert_eq!((resumed, said), (vec![None, Some(3), None], json!(bodies.len())));
+        assert_eq!((resumed, report), (vec![None, Some(3), None], json!(bodies.len())));
     }
 
     #[tokio::test]
-    async fn an_order_without_an_answer_is_looked_for_in_the_stream_and_not_written_twice() {
+    async fn unacknowledged_order_is_not_written_twice() {
         let others = [order("other", 70).to_string()];
-        // It was written, and then others appended; or it was not.
+        // The fourth order was either written or lost, and another producer appended afterwards.
         for written in [4, 3] {
             let forget = |bodies: &[String]| [&bodies[..written], &others[..]].concat();
-            let (mut bodies, resumed, said) = forgotten(forget, false).await;
+            let (mut bodies, resumed, report) = forgotten(forget, false).await;
             assert_eq!(bodies.remove(written), order("other", 70));
             assert_eq!(bodies, orders_below(bodies.len()));
-            assert_eq!((resumed, said), (vec![None, Some(3), None], json!(bodies.len())));
+            assert_eq!((resumed, report), (vec![None, Some(3), None], json!(bodies.len())));
         }
     }
 
     #[tokio::test]
-    async fn a_producer_that_was_made_anew_without_hearing_of_it_goes_on() {
-        let (bodies, resumed, said) = forgotten(<[String]>::to_vec, true).await;
+    async fn producer_continues_after_a_lost_init_response() {
+        let (bodies, resumed, report) = forgotten(<[String]>::to_vec, true).await;
         assert_eq!(bodies, orders_below(bodies.len()));
-        assert_eq!((resumed, said), (vec![None, Some(3), None, Some(0)], json!(bodies.len())));
+        assert_eq!((resumed, report), (vec![None, Some(3), None, Some(0)], json!(bodies.len())));
     }
 }

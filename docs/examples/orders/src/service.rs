@@ -1,4 +1,4 @@
-//! The gRPC shell around [`consumer::push`].
+//! The gRPC service around [`consumer::push`].
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use crate::consumer;
 
 struct Service {
-    /// Of several pushes at a time one goes on; the pusher of one stream sends one at a time.
+    /// Serializes pushes from different streams. Each stream has at most one push in flight.
     database: Arc<Mutex<Connection>>,
 }
 
@@ -20,23 +20,20 @@ impl Consumer for Service {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let database = Arc::clone(&self.database);
         let push = move || {
-            // A panic left no open transaction behind: dropping one rolls it back.
+            // Poisoning is harmless, because a panic drops the transaction and rolls it back.
             let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
             consumer::push(&mut database, request.into_inner())
         };
         let answer = tokio::task::spawn_blocking(push)
             .await
             .map_err(|error| Status::internal(error.to_string()))?
-            // The pusher tries again; nothing was stored.
+            // Nothing was stored, and the pusher will retry.
             .map_err(|error| Status::internal(format!("{error:#}")))?;
         Ok(Response::new(PushResponse { answer: Some(answer) }))
     }
 }
 
-/// Serves pushes until `shutdown`.
-///
-/// # Errors
-/// The listener failed.
+/// Serves pushes until `shutdown` completes or the listener fails.
 pub(crate) async fn serve(
     database: Connection,
     accept: impl Accept,
@@ -69,9 +66,9 @@ mod tests {
 
     const STREAM: &str = "orders";
 
-    /// An application that serves; ends when dropped, like a killed one: nothing is closed first.
+    /// A running application. Dropping it stops it abruptly, as if it had been killed.
     struct Application {
-        folder: TempDir,
+        dir: TempDir,
         client: ConsumerClient<Channel>,
         serving: JoinSet<anyhow::Result<()>>,
     }
@@ -81,19 +78,19 @@ mod tests {
             Self::start_in(tempfile::tempdir().unwrap()).await
         }
 
-        async fn start_in(folder: TempDir) -> Self {
+        async fn start_in(dir: TempDir) -> Self {
             let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
             let address = accept.local_address().unwrap().to_string();
-            let database = database::open(&file(folder.path())).unwrap();
+            let database = database::open(&file(dir.path())).unwrap();
             let mut serving = JoinSet::new();
             serving.spawn(serve(database, accept, std::future::pending()));
             let client = ConsumerClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
-            Self { folder, client, serving }
+            Self { dir, client, serving }
         }
 
         async fn restart(mut self) -> Self {
             self.serving.shutdown().await;
-            Self::start_in(self.folder).await
+            Self::start_in(self.dir).await
         }
 
         async fn push(
@@ -122,9 +119,9 @@ mod tests {
             Ok(self.client.push(push).await?.into_inner().answer.unwrap())
         }
 
-        /// The rows and the position, read by a connection of our own.
+        /// Reads the rows and the position through a separate connection.
         fn stored(&self) -> (Vec<(u64, Vec<u8>)>, Option<Position>) {
-            let database = Connection::open(file(self.folder.path())).unwrap();
+            let database = Connection::open(file(self.dir.path())).unwrap();
             let mut query =
                 database.prepare("SELECT offset, body FROM orders ORDER BY offset").unwrap();
             let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
@@ -133,8 +130,8 @@ mod tests {
         }
     }
 
-    fn file(folder: &Path) -> PathBuf {
-        folder.join("orders.db")
+    fn file(dir: &Path) -> PathBuf {
+        dir.join("orders.db")
     }
 
     fn at(offset: u64) -> Position {
@@ -161,7 +158,7 @@ mod tests {
         Answer::WrongOffset(WrongOffset { stored })
     }
 
-    /// An application that has accepted the records `a`, `b` and `c`.
+    /// Returns an application that has accepted the records `a`, `b` and `c`.
     async fn with_three_records() -> Application {
         let mut application = Application::start().await;
         application.push(None, &[], at(0)).await;
@@ -171,31 +168,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_push_tells_where_to_begin() {
+    async fn first_push_sets_the_position() {
         let mut application = Application::start().await;
         assert_eq!(application.push(None, &[], at(5)).await, accepted(at(5)));
         assert_eq!(application.stored(), (vec![], Some(at(5))));
     }
 
     #[tokio::test]
-    async fn a_push_at_the_stored_position_is_stored() {
+    async fn push_at_the_stored_position_is_accepted() {
         let application = with_three_records().await;
         assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))));
     }
 
     #[tokio::test]
-    async fn an_application_with_a_position_tells_it_to_a_new_pusher() {
+    async fn new_pusher_receives_the_stored_position() {
         let mut application = with_three_records().await;
         assert_eq!(application.push(None, &[], at(0)).await, wrong_offset(Some(at(3))));
         assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))));
     }
 
     #[tokio::test]
-    async fn a_push_at_another_position_has_no_effect() {
+    async fn push_at_another_position_has_no_effect() {
         let mut application = with_three_records().await;
-        let elsewhere =
+        let other_positions =
             [at(2), at(4), Position { epoch: 2, ..at(3) }, Position { stream_id: 8, ..at(3) }];
-        for base in elsewhere {
+        for base in other_positions {
             let next = Position { offset: base.offset + 1, ..base };
             let answer = application.push(Some(base), &[batch(base.offset, &["x"])], next).await;
             assert_eq!(answer, wrong_offset(Some(at(3))), "{base:?}");
@@ -204,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_replay_of_an_old_push_has_no_effect() {
+    async fn replayed_push_has_no_effect() {
         let mut application = with_three_records().await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
         let answer = application.push(Some(at(0)), &batches, at(3)).await;
@@ -213,14 +210,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_without_batches_is_answered() {
+    async fn empty_push_checks_the_position() {
         let mut application = with_three_records().await;
         assert_eq!(application.push(Some(at(3)), &[], at(3)).await, accepted(at(3)));
         assert_eq!(application.push(Some(at(2)), &[], at(2)).await, wrong_offset(Some(at(3))));
     }
 
     #[tokio::test]
-    async fn a_new_epoch_enters_through_next() {
+    async fn next_position_can_change_the_epoch() {
         let mut application = with_three_records().await;
         let next = Position { epoch: 2, ..at(4) };
         assert_eq!(application.push(Some(at(3)), &[batch(3, &["d"])], next).await, accepted(next));
@@ -228,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_accepted_outlives_a_restart() {
+    async fn accepted_push_survives_a_restart() {
         let mut application = with_three_records().await.restart().await;
         assert_eq!(
             application.push(Some(at(3)), &[batch(3, &["d"])], at(4)).await,
@@ -238,13 +235,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_database_says_that_it_has_no_position() {
+    async fn lost_database_reports_no_position() {
         let mut application = with_three_records().await;
         application.serving.shutdown().await;
-        for entry in std::fs::read_dir(application.folder.path()).unwrap() {
+        for entry in std::fs::read_dir(application.dir.path()).unwrap() {
             std::fs::remove_file(entry.unwrap().path()).unwrap();
         }
-        let mut application = Application::start_in(application.folder).await;
+        let mut application = Application::start_in(application.dir).await;
         let answer = application.push(Some(at(3)), &[batch(3, &["d"])], at(4)).await;
         assert_eq!(answer, wrong_offset(None));
         assert_eq!(application.stored(), (vec![], None));
@@ -257,9 +254,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_push_that_fails_in_the_middle_has_no_effect() {
+    async fn partially_failed_push_has_no_effect() {
         let mut application = with_three_records().await;
-        // The second batch cannot be decoded, the second one below has a row that is there already.
+        // The second batch is either undecodable or conflicts with an existing row.
         for broken in [Bytes::from_static(b"no batch"), batch(0, &["a"])] {
             let batches = [batch(3, &["d"]), broken];
             let status = application.try_push(Some(at(3)), &batches, at(5)).await.unwrap_err();
@@ -273,10 +270,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn orders_are_printed_in_their_order() {
+    async fn orders_are_printed_in_offset_order() {
         let application = with_three_records().await;
         let mut out = Vec::new();
-        let database = database::open(&file(application.folder.path())).unwrap();
+        let database = database::open(&file(application.dir.path())).unwrap();
         database::print(&database, &mut out).unwrap();
         assert_eq!(String::from_utf8(out).unwrap(), "a\nb\nc\n");
     }

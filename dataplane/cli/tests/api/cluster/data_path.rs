@@ -1,8 +1,5 @@
-//! All that lies between the command and the records of a cluster: the API server with a node, the
-//! issuer, and a Writer, which is that of a `pyramid dev`.
-//!
-//! A kubelet that forwards ports and does nothing else: those of any Pod lead to ports of this
-//! machine.
+//! Everything between the CLI and the records of a cluster: a node with a fake kubelet, a fake
+//! issuer, and the Writer of a `pyramid dev`.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -33,7 +30,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::server as handshake;
 use tonic::{Response, Status};
 
-use super::World;
+use super::TestCluster;
 use crate::harness::Dev;
 
 const SYSTEM: &str = "pyramid-system";
@@ -42,24 +39,24 @@ const WRITER: &str = "default-writer-0.default-writer-peers.pyramid-system.svc";
 const ISSUER: &str = "pyramid-operator.pyramid-system.svc";
 const DAY: Duration = Duration::from_secs(86_400);
 
-pub(super) struct Way {
+pub(super) struct DataPath {
     _dev: Dev,
     _kubelet: Kubelet,
     _issuer: JoinSet<()>,
 }
 
-impl Way {
-    /// Makes all of it, for the stream `orders` and the account `default` of the world's namespace.
-    pub(super) async fn open(world: &World) -> Self {
+impl DataPath {
+    /// Sets up the stream `orders` for the `default` service account of the test's namespace.
+    pub(super) async fn open(cluster: &TestCluster) -> Self {
         let dev = Dev::start();
         let tls = dev.data_dir().join("tls");
         let authority = Authority::load(&tls.join("ca")).unwrap();
         let trust_domain = authority.trust_domain().to_owned();
-        let account = format!("spiffe://{trust_domain}/ns/{}/sa/default", world.namespace);
-        let stream = format!("{}/orders", world.namespace);
+        let account = format!("spiffe://{trust_domain}/ns/{}/sa/default", cluster.namespace);
+        let stream = format!("{}/orders", cluster.namespace);
         dev.run(["stream", "create", &stream, "--append", &account, "--read", &account]).ok();
-        name(&authority, &tls.join("writer"), WRITER);
-        let all = format!("{}/*", world.namespace);
+        reissue_for_host(&authority, &tls.join("writer"), WRITER);
+        let all = format!("{}/*", cluster.namespace);
         let bootstrap = json!({
             "trustDomain": trust_domain,
             "issuer": format!("{ISSUER}:8443"),
@@ -69,7 +66,7 @@ impl Way {
         let data =
             json!({"ca.crt": authority.bundle_pem(), "bootstrap.json": bootstrap.to_string()});
         let map = json!({"metadata": {"name": "pyramid-bootstrap"}, "data": data});
-        create::<ConfigMap>(world, world.namespace, map).await;
+        create::<ConfigMap>(cluster, cluster.namespace, map).await;
 
         let operator = tls.join("issuer");
         issue(&authority, &operator, SpiffeId::operator(&trust_domain).unwrap(), ISSUER);
@@ -77,21 +74,21 @@ impl Way {
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let address = tcp.local_address().unwrap();
         let incoming = net::incoming(operator.accept_anybody(tcp, Protocols::Grpc));
-        let desk = IssuerServer::new(Desk { client: world.client.clone(), authority });
+        let service = IssuerServer::new(FakeIssuer { client: cluster.client.clone(), authority });
         let mut issuer = JoinSet::new();
         issuer.spawn(async move {
-            net::server().add_service(desk).serve_with_incoming(incoming).await.unwrap();
+            net::server().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
         let writer: SocketAddr = dev.ready["writer"].as_str().unwrap().parse().unwrap();
         let kubelet = Kubelet::start(&operator, HashMap::from([(7400, writer), (8443, address)]));
         let kubelet = kubelet.await;
-        node(world, kubelet.port).await;
+        node(cluster, kubelet.port).await;
         Self { _dev: dev, _kubelet: kubelet, _issuer: issuer }
     }
 }
 
-/// Gives a server a certificate for one more host; it takes it by itself.
-fn name(authority: &Authority, directory: &Path, host: &str) {
+/// Reissues a server's certificate for `host`. The server reloads it automatically.
+fn reissue_for_host(authority: &Authority, directory: &Path, host: &str) {
     let tls = Tls::open(directory, Arc::new(SystemClock)).unwrap();
     issue(authority, directory, tls.identity().clone(), host);
 }
@@ -108,20 +105,20 @@ fn issue(authority: &Authority, directory: &Path, identity: SpiffeId, host: &str
     write_directory(directory, &issued, authority.bundle_pem()).unwrap();
 }
 
-/// A node with the Pods of Writer and operator.
-async fn node(world: &World, kubelet_port: u16) {
-    let nodes: Api<Node> = Api::all(world.client.clone());
-    let made = serde_json::from_value(json!({"metadata": {"name": NODE}})).unwrap();
-    nodes.create(&PostParams::default(), &made).await.unwrap();
+/// Creates a node with the Writer and operator Pods.
+async fn node(cluster: &TestCluster, kubelet_port: u16) {
+    let nodes: Api<Node> = Api::all(cluster.client.clone());
+    let node_object = serde_json::from_value(json!({"metadata": {"name": NODE}})).unwrap();
+    nodes.create(&PostParams::default(), &node_object).await.unwrap();
     let status = Patch::Merge(json!({"status": {
         "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}},
     }}));
     nodes.patch_status(NODE, &PatchParams::default(), &status).await.unwrap();
-    let namespaces: Api<Namespace> = Api::all(world.client.clone());
+    let namespaces: Api<Namespace> = Api::all(cluster.client.clone());
     let system = serde_json::from_value(json!({"metadata": {"name": SYSTEM}})).unwrap();
     namespaces.create(&PostParams::default(), &system).await.unwrap();
-    create::<ServiceAccount>(world, SYSTEM, json!({"metadata": {"name": "default"}})).await;
+    create::<ServiceAccount>(cluster, SYSTEM, json!({"metadata": {"name": "default"}})).await;
     for (name, program) in
         [("default-writer-0", "pyramid-writer"), ("pyramid-operator-1", "pyramid-operator")]
     {
@@ -129,34 +126,34 @@ async fn node(world: &World, kubelet_port: u16) {
             "metadata": {"name": name, "labels": {"app.kubernetes.io/name": program}},
             "spec": {"nodeName": NODE, "containers": [{"name": program, "image": "none"}]},
         });
-        create::<Pod>(world, SYSTEM, pod).await;
+        create::<Pod>(cluster, SYSTEM, pod).await;
         let ready =
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         let status = Patch::Merge(json!({"status": ready}));
-        let pods: Api<Pod> = Api::namespaced(world.client.clone(), SYSTEM);
+        let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), SYSTEM);
         pods.patch_status(name, &PatchParams::default(), &status).await.unwrap();
     }
 }
 
-async fn create<K>(world: &World, namespace: &str, object: Value)
+async fn create<K>(cluster: &TestCluster, namespace: &str, object: Value)
 where
     K: Resource<Scope = NamespaceResourceScope>,
     K: Clone + std::fmt::Debug + Serialize + DeserializeOwned,
     K::DynamicType: Default,
 {
     let object = serde_json::from_value(object).unwrap();
-    let api: Api<K> = Api::namespaced(world.client.clone(), namespace);
+    let api: Api<K> = Api::namespaced(cluster.client.clone(), namespace);
     api.create(&PostParams::default(), &object).await.unwrap();
 }
 
-/// The issuer, as far as the command sees it: whose token it is, the API server says.
-struct Desk {
+/// An issuer that validates tokens with the API server and signs every request.
+struct FakeIssuer {
     client: Client,
     authority: Authority,
 }
 
 #[tonic::async_trait]
-impl Issuer for Desk {
+impl Issuer for FakeIssuer {
     async fn issue(
         &self,
         request: tonic::Request<IssueRequest>,
@@ -169,17 +166,17 @@ impl Issuer for Desk {
         let reviewed = reviews.create(&PostParams::default(), &review).await.unwrap();
         let user = reviewed.status.unwrap().user.unwrap().username.unwrap();
         let [_, _, namespace, account] = user.split(':').collect::<Vec<_>>()[..] else {
-            panic!("{user} is no service account");
+            panic!("{user} is not a service account");
         };
         let trust_domain = self.authority.trust_domain();
-        let wanted = Request {
+        let certificate = Request {
             identity: SpiffeId::service_account(trust_domain, namespace, account).unwrap(),
             usage: Usage::Client,
             dns_names: Vec::new(),
             ip_addresses: Vec::new(),
             life: DAY / 24,
         };
-        let issued = self.authority.issue_csr(&csr_pem, &wanted, &SystemClock).unwrap();
+        let issued = self.authority.issue_csr(&csr_pem, &certificate, &SystemClock).unwrap();
         Ok(Response::new(IssueResponse {
             certificate_pem: issued.chain_pem,
             trust_bundle_pem: self.authority.bundle_pem().to_owned(),
@@ -188,25 +185,25 @@ impl Issuer for Desk {
     }
 }
 
-/// The key of the certificate that the command keeps.
+/// Returns the path of the key that the CLI has cached.
 pub(super) fn key(cache: &Path) -> PathBuf {
     let certificates = cache.join("pyramid/certificates");
     let cluster = std::fs::read_dir(certificates).unwrap().next().unwrap().unwrap().path();
     cluster.join("ns/shop/sa/default/tls.key")
 }
 
-/// Of a port: bytes have the first channel, errors the second.
+/// The data channel and the error channel of a forwarded port.
 const CHANNELS: [u8; 2] = [0, 1];
 
-pub(super) struct Kubelet {
-    /// Where the API server finds it.
-    pub(super) port: u16,
+/// A fake kubelet that only forwards Pod ports to ports on localhost.
+struct Kubelet {
+    port: u16,
     _tasks: JoinSet<()>,
 }
 
 impl Kubelet {
-    /// `ports`: what a port of a Pod leads to.
-    pub(super) async fn start(tls: &Tls, ports: HashMap<u16, SocketAddr>) -> Self {
+    /// `ports` maps Pod ports to local addresses.
+    async fn start(tls: &Tls, ports: HashMap<u16, SocketAddr>) -> Self {
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let port = tcp.local_address().unwrap().port();
         let accept = tls.accept_anybody(tcp, Protocols::Http);
@@ -221,34 +218,35 @@ impl Kubelet {
     }
 }
 
-/// Speaks the protocol `v4.channel.k8s.io`: each message begins with its channel, and the first of
-/// each channel says the port.
+/// Implements the `v4.channel.k8s.io` protocol: every message starts with its channel number, and
+/// the first message on each channel contains the port.
 async fn forward(io: Accepted, ports: HashMap<u16, SocketAddr>) {
     let mut port = 0_u16;
-    #[expect(clippy::result_large_err, reason = "the signature is tungstenite's")]
-    let answer = |request: &handshake::Request,
-                  mut response: handshake::Response|
+    #[expect(clippy::result_large_err, reason = "tungstenite defines this signature")]
+    let handshake = |request: &handshake::Request,
+                     mut response: handshake::Response|
      -> Result<handshake::Response, handshake::ErrorResponse> {
-        let asked = request.uri().query().and_then(|query| query.split_once("port=")).unwrap().1;
-        port = asked.parse().unwrap();
+        let requested =
+            request.uri().query().and_then(|query| query.split_once("port=")).unwrap().1;
+        port = requested.parse().unwrap();
         let protocol = "v4.channel.k8s.io".parse().unwrap();
         response.headers_mut().insert("sec-websocket-protocol", protocol);
         Ok(response)
     };
-    let (mut to_caller, mut from_caller) = accept_hdr_async(io, answer).await.unwrap().split();
+    let (mut to_caller, mut from_caller) = accept_hdr_async(io, handshake).await.unwrap().split();
     let [low, high] = port.to_le_bytes();
     for channel in CHANNELS {
         to_caller.send(Message::binary(vec![channel, low, high])).await.unwrap();
     }
     let (mut from_port, mut to_port) = TcpStream::connect(ports[&port]).await.unwrap().into_split();
-    let there = async {
+    let upstream = async {
         while let Some(Ok(message)) = from_caller.next().await {
             if let Message::Binary(bytes) = message {
                 to_port.write_all(&bytes[1..]).await.unwrap();
             }
         }
     };
-    let back = async {
+    let downstream = async {
         let mut message = vec![CHANNELS[0]; 1 << 14];
         while let Ok(len @ 1..) = from_port.read(&mut message[1..]).await {
             if to_caller.send(Message::binary(message[..=len].to_vec())).await.is_err() {
@@ -257,7 +255,7 @@ async fn forward(io: Accepted, ports: HashMap<u16, SocketAddr>) {
         }
     };
     tokio::select! {
-        () = there => {}
-        () = back => {}
+        () = upstream => {}
+        () = downstream => {}
     }
 }

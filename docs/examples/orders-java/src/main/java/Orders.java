@@ -15,7 +15,7 @@ import java.sql.SQLException;
 import java.util.concurrent.TimeUnit;
 import org.sqlite.SQLiteConfig;
 
-/** A SQLite table that follows a stream, each record exactly once and in order. */
+/** Copies a stream into a SQLite table, each record exactly once and in order. */
 public final class Orders extends ConsumerGrpc.ConsumerImplBase {
   private static final String ORDERS =
       """
@@ -41,32 +41,32 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
   }
 
   @Override
-  public void push(PushRequest push, StreamObserver<PushResponse> answers) {
-    PushResponse answer;
+  public void push(PushRequest push, StreamObserver<PushResponse> responses) {
+    PushResponse response;
     try {
-      answer = store(push);
+      response = store(push);
     } catch (SQLException error) {
-      // The pusher tries again.
-      answers.onError(Status.INTERNAL.withDescription(error.getMessage()).asException());
+      // The pusher will retry.
+      responses.onError(Status.INTERNAL.withDescription(error.getMessage()).asException());
       return;
     }
-    answers.onNext(answer);
-    answers.onCompleted();
+    responses.onNext(response);
+    responses.onCompleted();
   }
 
-  /** Changes rows and position in one transaction, or neither. One push at a time. */
+  /** Stores the records and the new position in one transaction, one push at a time. */
   private synchronized PushResponse store(PushRequest push) throws SQLException {
     run("BEGIN IMMEDIATE");
     try {
-      var answer = answer(push);
+      var response = apply(push);
       run("COMMIT");
-      return answer;
+      return response;
     } catch (SQLException | RuntimeException error) {
       try {
         run("ROLLBACK");
-      } catch (SQLException ended) {
-        // On a full disk, SQLite has done it.
-        error.addSuppressed(ended);
+      } catch (SQLException rollbackError) {
+        // If the disk is full, SQLite has already rolled back.
+        error.addSuppressed(rollbackError);
       }
       throw error;
     }
@@ -78,7 +78,7 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
     }
   }
 
-  private PushResponse answer(PushRequest push) throws SQLException {
+  private PushResponse apply(PushRequest push) throws SQLException {
     if (!move(push)) {
       return PushResponse.newBuilder().setWrongOffset(stored(push.getStream())).build();
     }
@@ -98,10 +98,10 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
         .build();
   }
 
-  /** Moves our position to the end of the push, unless we are not where it begins. */
+  /** Advances the stored position to the end of the push, if it matches the push's base. */
   private boolean move(PushRequest push) throws SQLException {
     if (!push.hasBase()) {
-      // "Where are you?" Without a stored position we begin at `next`.
+      // This is the first push. Start at `next` unless a position is already stored.
       var begin = "INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING";
       try (var insert = database.prepareStatement(begin)) {
         insert.setString(1, push.getStream());
@@ -128,7 +128,7 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
     statement.setLong(first + 2, position.getOffset());
   }
 
-  /** Where we are in this stream; without a position if we never were. */
+  /** Returns a WrongOffset with the stored position, or an empty one if there is none. */
   private WrongOffset stored(String stream) throws SQLException {
     var query = "SELECT stream_id, epoch, offset FROM positions WHERE stream = ?";
     try (var select = database.prepareStatement(query)) {
@@ -146,7 +146,7 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
     }
   }
 
-  /** Arguments: the port on which the pusher finds us, and the database. */
+  /** The arguments are the port to listen on and the database file. */
   public static void main(String[] args) throws Exception {
     int port = args.length > 0 ? Integer.parseInt(args[0]) : 50051;
     String file = args.length > 1 ? args[1] : "orders.db";
@@ -168,7 +168,7 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
         .addShutdownHook(
             new Thread(
                 () -> {
-                  // The push on its way is finished first.
+                  // Let in-flight pushes finish before exiting.
                   server.shutdown();
                   try {
                     server.awaitTermination(10, TimeUnit.SECONDS);
