@@ -309,10 +309,10 @@ impl Role {
             return command;
         }
         format!(
-            "{command}; kubectl create role {cluster_role}-{account} --namespace {namespace} --verb=create \
-             --resource=serviceaccounts/token --resource-name={account}; kubectl create rolebinding \
-             '{cluster_role}-{account}:{name}' --namespace {namespace} --role={cluster_role}-{account} \
-             --user='{user}'"
+            "{command}; kubectl create role {cluster_role}-{account} --namespace {namespace} \
+             --verb=create --resource=serviceaccounts/token --resource-name={account}; kubectl \
+             create rolebinding '{cluster_role}-{account}:{name}' --namespace {namespace} \
+             --role={cluster_role}-{account} --user='{user}'"
         )
     }
 

@@ -579,8 +579,8 @@ pub(crate) fn explain_refusal(
              `pyramid stream grant {quoted} --append NAME --read NAME`"
         ),
         (Access::Direct, Reason::Denied) => anyhow!(
-            "{message}; an operator can grant it with `pyramid stream grant {quoted}` and --append, \
-             --read or --manage NAME"
+            "{message}; an operator can grant it with `pyramid stream grant {quoted}` and \
+             --append, --read or --manage NAME"
         ),
         _ => anyhow!("{message}"),
     }

@@ -229,7 +229,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             }
             let (dir, store, subscribe) = (&dir, &store, &subscribe);
             let listen = (local_listen, pusher_ops_listen);
-            let start = Startup { dir, store, store_label, identities, subscribe, addresses, listen };
+            let start =
+                Startup { dir, store, store_label, identities, subscribe, addresses, listen };
             start.finish_startup(&mut components.pusher, &components.stop_pusher, output).await
         } => outcome,
     };
@@ -628,7 +629,8 @@ fn banner(
         text.push_str(&format!("  pyramid stream create {stream}\n"));
     }
     text.push_str(&format!(
-        "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  pyramid stream read {stream}\n\nPress Ctrl-C to stop."
+        "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  \
+         pyramid stream read {stream}\n\nPress Ctrl-C to stop."
     ));
     text
 }

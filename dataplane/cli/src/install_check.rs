@@ -27,9 +27,9 @@ Examples:
   pyramid install-check
   pyramid install-check --output json | jq .fix
 
-Checks the CRDs, the operator with its webhook and issuer, the Writers with their volumes and buckets,
-the streams and subscriptions of the namespace, and your own permissions. Nothing is modified.
-Exits with code 1 if any check fails.")]
+Checks the CRDs, the operator with its webhook and issuer, the Writers with their volumes and
+buckets, the streams and subscriptions of the namespace, and your own permissions. Nothing is
+modified. Exits with code 1 if any check fails.")]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: cluster::Args,
@@ -550,9 +550,9 @@ mod tests {
 
     #[test]
     fn failed_check_is_printed_with_its_fix() {
-        let finding = Finding::failed("operator", "it has no replica", "kubectl scale".to_owned());
+        let finding = Finding::failed("operator", "has no replicas", "kubectl scale".to_owned());
         let expected =
-            "FAILED  operator       it has no replica\n                       -> kubectl scale";
+            "FAILED  operator       has no replicas\n                       -> kubectl scale";
         assert_eq!(finding.to_text(), expected);
         assert_eq!(Finding::ok("crds", "installed").to_text(), "ok      crds           installed");
         let json = r#"{"check":"crds","state":"info","message":"a","fix":null}"#;

@@ -55,9 +55,10 @@ Examples:
   pyramid keys rotate
   pyramid keys rotate --no-wait                # Track progress with `pyramid keys status`
 
-The Writer picks up the new key within seconds. It then re-wraps every stream key and replaces the key
-objects and snapshots in the object store. Chunks are not rewritten, because their keys are wrapped by
-the stream keys. Afterwards, the older keys no longer decrypt anything in the object store.")]
+The Writer picks up the new key within seconds. It then re-wraps every stream key and replaces
+the key objects and snapshots in the object store. Chunks are not rewritten, because their keys
+are wrapped by the stream keys. Afterwards, the older keys no longer decrypt anything in the
+object store.")]
 struct RotateArgs {
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
     #[arg(long, value_name = "FILE")]

@@ -38,15 +38,15 @@ Examples:
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
-Recovers every record that was shipped to the object store. Records that were only in the lost log are
-gone; applications that already consumed them halt and report their last safe offset. Afterwards,
-start `pyramid dev` on the data directory.
+Recovers every record that was shipped to the object store. Records that were only in the lost
+log are gone; applications that already consumed them halt and report their last safe offset.
+Afterwards, start `pyramid dev` on the data directory.
 
-Recovery first checks whether the old Writer is still running, which takes up to 20 seconds. It is safe
-to interrupt and rerun at any time.
+Recovery first checks whether the old Writer is still running, which takes up to 20 seconds. It
+is safe to interrupt and rerun at any time.
 
-Exit codes: 0 success; 1 failure or, with --dry-run, missing objects; 2 invalid usage; 74 the object
-store could not be read.")]
+Exit codes: 0 success; 1 failure or, with --dry-run, missing objects; 2 invalid usage; 74 the
+object store could not be read.")]
 pub(crate) struct Args {
     /// Data directory of the new Writer. Must not contain a log. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]

@@ -3,8 +3,8 @@
 mod append;
 pub(crate) mod control;
 mod input;
+mod permissions;
 pub(crate) mod read;
-mod rights;
 
 use clap::Subcommand;
 
@@ -55,11 +55,11 @@ enum Command {
     /// Set how long records are retained.
     SetRetention(control::SetRetentionArgs),
     /// Show the permissions on a stream.
-    Permissions(rights::PermissionsArgs),
+    Permissions(permissions::PermissionsArgs),
     /// Grant permissions on a stream.
-    Grant(rights::GrantArgs),
+    Grant(permissions::GrantArgs),
     /// Revoke permissions on a stream.
-    Revoke(rights::RevokeArgs),
+    Revoke(permissions::RevokeArgs),
     /// Remove a stream and its records.
     Rm(control::RemoveArgs),
 }
@@ -76,9 +76,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Seal(args) => control::seal(args, backend, output).await,
         Command::Trim(args) => control::trim(args, backend, output).await,
         Command::SetRetention(args) => control::set_retention(args, backend, output).await,
-        Command::Permissions(args) => rights::show(args, backend, output).await,
-        Command::Grant(args) => rights::grant(args, backend, output).await,
-        Command::Revoke(args) => rights::revoke(args, backend, output).await,
+        Command::Permissions(args) => permissions::show(args, backend, output).await,
+        Command::Grant(args) => permissions::grant(args, backend, output).await,
+        Command::Revoke(args) => permissions::revoke(args, backend, output).await,
         Command::Rm(args) => control::remove(args, backend, output).await,
     }
 }

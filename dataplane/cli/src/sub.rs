@@ -34,12 +34,14 @@ Examples:
   pyramid sub status
   pyramid sub status dev-orders --output json | jq '.pushers[].streams[].lag'
 
-ACCEPTED is the offset that the application has stored, and LAG is the number of records after it.
-PUSHING and WAITING are healthy states. RETRYING means that pushes fail; the row shows for how long, the
-current push size and the last error. HALTED states need manual intervention, see docs/push-protocol.md.
+ACCEPTED is the offset that the application has stored, and LAG is the number of records after
+it. PUSHING and WAITING are healthy states. RETRYING means that pushes fail; the row shows for
+how long, the current push size and the last error. HALTED states need manual intervention, see
+docs/push-protocol.md.
 
-A Writer reports at most 1000 streams. On a Kubernetes cluster, each Subscription in the namespace
-reports at most ten: halted ones first, then retrying ones, then those with the highest lag.")]
+A Writer reports at most 1000 streams. On a Kubernetes cluster, each Subscription in the
+namespace reports at most ten: halted ones first, then retrying ones, then those with the highest
+lag.")]
 struct StatusArgs {
     /// Show only this subscription. `pyramid dev --subscribe STREAM=PORT` names it dev-STREAM.
     #[arg(value_name = "NAME")]

@@ -44,8 +44,8 @@ Examples:
   pyramid verify --object-store s3://records --object-prefix eu --s3-region eu-central-1 \\
                  --kek-file kek --writer writer.example:7400 --tls tls
 
-Every object is read in full and decrypted, and each chunk is checked against its predecessor. Missing
-chunks at the end of a stream can only be detected by comparing with a Writer.
+Every object is read in full and decrypted, and each chunk is checked against its predecessor.
+Missing chunks at the end of a stream can only be detected by comparing with a Writer.
 
 Exit codes: 0 no problems; 1 damaged, missing or unknown objects, or another failure; 2 invalid
 usage; 74 the object store could not be read.")]
@@ -200,8 +200,8 @@ fn verify_target(
 pub(crate) fn objects_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
     if let Some(external_store) = store::external_store(data_dir)? {
         bail!(
-            "{} stores its chunks in {external_store}; pass the same --object-store and S3 flags as to \
-             `pyramid dev`",
+            "{} stores its chunks in {external_store}; pass the same --object-store and S3 flags \
+             as to `pyramid dev`",
             data_dir.display()
         );
     }

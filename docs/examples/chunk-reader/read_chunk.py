@@ -119,7 +119,7 @@ def open_key_object(data, keks, cluster_id, stream_id):
     known = (header.magic, header.version, header.header_len, header.kind)
     check(known == (b"PYRSEAL1", 1, SEALED_HEADER.size, 1), "not a version 1 key object")
     ident = struct.pack("<QQ", stream_id, 0)
-    check((header.cluster_id, header.ident) == (cluster_id, ident), "the key object of another stream")
+    check((header.cluster_id, header.ident) == (cluster_id, ident), "it belongs to another stream")
     kek_id = header.kek_id.rstrip(b"\0").decode()
     check(kek_id in keks, f"the key file has no key {kek_id!r}")
     object_key = unwrap(keks[kek_id], header.wrapped_key)

@@ -21,7 +21,7 @@ const CHUNK_BYTES: &str = "262144";
 
 /// `stream read` prints this when the Writer did not answer for a while, as on a busy machine, and then
 /// reads the rest.
-const INTERRUPTED: &str = "interrupted, ";
+const INTERRUPTED: &str = "read interrupted, ";
 
 pub(crate) struct Dev {
     pub(crate) folder: Folder,
@@ -151,7 +151,7 @@ async fn what_a_dev_ships_to_a_bucket_is_read_verified_and_missed_when_it_is_gon
         let name = gone.to_string();
         let from = name.rsplit('/').next().and_then(|name| name.split('-').next());
         let from: u64 = from.unwrap().parse().unwrap();
-        let missing = format!("missing: stream orders, offsets {from} to below ");
+        let missing = format!("missing: stream orders, offsets {from} to ");
         assert!(said.contains(&missing), "{said} lacks {missing}");
         assert!(said.ends_with("\nnot clean: 1 finding\n"), "{said}");
         store.put(gone, bytes, pyramid_storage::object_store::Condition::Absent).await.unwrap();

@@ -122,8 +122,8 @@ fn share(appends: u64, producers: u32, number: u32) -> u64 {
 
 impl AppendStats {
     /// Records the response and returns whether the append succeeded.
-    fn record(&mut self, answer: Answer, elapsed: Duration) -> bool {
-        match answer {
+    fn record(&mut self, response: Answer, elapsed: Duration) -> bool {
+        match response {
             Ok(_) => self.latencies.push(elapsed),
             Err(refusal) => {
                 *self.refusals.entry(refusal.reason().as_str_name()).or_default() += 1;
@@ -176,8 +176,8 @@ impl Producer {
             let Some(records) = next else { return appended };
             tokio::select! {
                 biased;
-                Some((answer, elapsed, count)) = pending.next(), if !pending.is_empty() => {
-                    if appended.record(answer, elapsed) {
+                Some((response, elapsed, count)) = pending.next(), if !pending.is_empty() => {
+                    if appended.record(response, elapsed) {
                         self.progress.add(count);
                     } else {
                         is_broken = true;

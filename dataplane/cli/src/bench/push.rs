@@ -174,9 +174,9 @@ async fn append_all(
     loop {
         tokio::select! {
             biased;
-            Some((answer, elapsed)) = pending.next() => {
-                let answer: append::Answer = answer;
-                answer.map_err(|refusal| anyhow!("append refused: {}", refusal.message))?;
+            Some((response, elapsed)) = pending.next() => {
+                let response: append::Answer = response;
+                response.map_err(|refusal| anyhow!("append refused: {}", refusal.message))?;
                 times.push(elapsed);
                 progress.add(1);
             }

@@ -87,16 +87,16 @@ pub(super) async fn unavailable_reason(
     let stream = get(cluster, namespace, local_name).await?;
     Ok(match stream.as_ref().map(state) {
         None => format!(
-            "stream {local_name} not found in namespace {namespace}; create it with `pyramid stream \
-             create {name}`, or list streams with `pyramid stream ls`"
+            "stream {local_name} not found in namespace {namespace}; create it with `pyramid \
+             stream create {name}`, or list streams with `pyramid stream ls`"
         ),
-        Some(State::NotReady(reason_text)) => format!(
-            "stream {namespace}/{local_name} is not ready: {reason_text}; run `pyramid install-check` to \
+        Some(State::NotReady(cause)) => format!(
+            "stream {namespace}/{local_name} is not ready: {cause}; run `pyramid install-check` to \
              diagnose"
         ),
         Some(State::Ready) => format!(
-            "stream {namespace}/{local_name} allows no service account of namespace {}; choose another \
-             namespace with --namespace",
+            "stream {namespace}/{local_name} allows no service account of namespace {}; choose \
+             another namespace with --namespace",
             cluster.namespace
         ),
     })
@@ -167,7 +167,7 @@ impl Cluster {
                 continue;
             }
             print_notice(&match state(object) {
-                State::NotReady(reason_text) => format!("{name} is not ready: {reason_text}"),
+                State::NotReady(cause) => format!("{name} is not ready: {cause}"),
                 State::Ready => {
                     format!("{name} is not shown: it does not allow the current service account")
                 }
@@ -264,17 +264,13 @@ async fn ready(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result
         };
         match state(&stream) {
             State::Ready => return Ok(stream),
-            State::NotReady(reason_text) if start.elapsed() >= READY_TIMEOUT => bail!(
-                "stream {namespace}/{name} was created, but is not ready yet: {reason_text}; run `pyramid \
-                 install-check` to diagnose"
+            State::NotReady(cause) if start.elapsed() >= READY_TIMEOUT => bail!(
+                "stream {namespace}/{name} was created, but is not ready yet: {cause}; run \
+                 `pyramid install-check` to diagnose"
             ),
-            State::NotReady(reason_text)
-                if start.elapsed() >= NOTICE_DELAY && reason_text != last_notice =>
-            {
-                print_notice(&format!(
-                    "waiting for {namespace}/{name} to become ready: {reason_text}"
-                ));
-                last_notice = reason_text;
+            State::NotReady(cause) if start.elapsed() >= NOTICE_DELAY && cause != last_notice => {
+                print_notice(&format!("waiting for {namespace}/{name} to become ready: {cause}"));
+                last_notice = cause;
             }
             State::NotReady(_) => {}
         }

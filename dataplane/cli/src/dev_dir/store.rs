@@ -146,8 +146,8 @@ impl Store {
             "pass --object-store"
         };
         bail!(
-            "--object-store {}: data directory {} stores its chunks in {previous}; {flag} as before, \
-             choose another --data-dir, or add --take-over if the chunks were copied",
+            "--object-store {}: data directory {} stores its chunks in {previous}; {flag} as \
+             before, choose another --data-dir, or add --take-over if the chunks were copied",
             self.recorded,
             data_dir.display()
         );
@@ -172,8 +172,8 @@ impl Store {
             Err(_elapsed) => format!("no response within {} s", PROBE_TIMEOUT.as_secs()),
         };
         print_notice(&format!(
-            "--object-store {label} is unreachable: {reason}; retrying, and accepting appends until \
-             the log is full"
+            "--object-store {label} is unreachable: {reason}; retrying, and accepting appends \
+             until the log is full"
         ));
         Ok(())
     }

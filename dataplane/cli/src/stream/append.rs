@@ -41,15 +41,15 @@ Examples:
   pyramid stream append orders --file orders.jsonl --jsonl --header source=shop
   pyramid stream append orders --file day-7.jsonl --producer day-7
 
-With --producer, each line is written exactly once, even if the command is repeated or the file has
-grown: lines that the producer already wrote are skipped. A last line without a newline is left for the
-next run. Each input needs its own producer name. Repeat the command within a day, because a stream
-with more than 1024 producers expires those that are idle for longer.
+With --producer, each line is written exactly once, even if the command is repeated or the file
+has grown: lines that the producer already wrote are skipped. A last line without a newline is
+left for the next run. Each input needs its own producer name. Repeat the command within a day,
+because a stream with more than 1024 producers expires those that are idle for longer.
 
-Compressed input, UTF-16 input and lines that are too long are errors, as are empty or invalid lines
-with --jsonl. A file is validated before anything is appended; from standard input, the lines before
-the invalid one are written. --jsonl strips the carriage return of CRLF line endings; otherwise it
-becomes part of the record.")]
+Compressed input, UTF-16 input and lines that are too long are errors, as are empty or invalid
+lines with --jsonl. A file is validated before anything is appended; from standard input, the
+lines before the invalid one are written. --jsonl strips the carriage return of CRLF line
+endings; otherwise it becomes part of the record.")]
 pub(super) struct Args {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -214,8 +214,9 @@ async fn append_all(
         tokio::select! {
             biased;
             response = oldest_response(&mut waiting), if !waiting.is_empty() => {
-                let appended =
-                    response.map_err(|refusal| AppendError::Refused(refusal_error(&appender, name, access, &refusal)))?;
+                let appended = response.map_err(|refusal| {
+                    AppendError::Refused(refusal_error(&appender, name, access, &refusal))
+                })?;
                 let Some((batch, _)) = waiting.pop_front() else { continue };
                 totals.add(&batch, &appended);
                 progress.add(batch.input_bytes);

@@ -9,8 +9,8 @@ use pyramid_protocol::{Entropy, StreamName, SystemEntropy};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::permissions::{PermissionArgs, update_stream};
 use super::read::offset;
-use super::rights::{PermissionArgs, update_stream};
 use crate::admin::{PutOutcome, add, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
@@ -244,8 +244,9 @@ pub(crate) async fn seal_stream(
 Example:
   pyramid stream trim orders 1000              # Discard records 0 to 999
 
-Trimming cannot be undone. A chunk that contains only trimmed records is deleted from the object store
-once its URLs have expired (the Writer's --delete-wait-seconds) and no older snapshot remains.")]
+Trimming cannot be undone. A chunk that contains only trimmed records is deleted from the object
+store once its URLs have expired (the Writer's --delete-wait-seconds) and no older snapshot
+remains.")]
 pub(super) struct TrimArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -283,9 +284,9 @@ pub(super) async fn trim(
 Example:
   pyramid stream rm orders --yes
 
-Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object store
-once their URLs have expired (the Writer's --delete-wait-seconds). On a Kubernetes cluster, the
-deletionPolicy of the Stream object applies instead, which retains the records by default.")]
+Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object
+store once their URLs have expired (the Writer's --delete-wait-seconds). On a Kubernetes cluster,
+the deletionPolicy of the Stream object applies instead, which retains the records by default.")]
 pub(super) struct RemoveArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]

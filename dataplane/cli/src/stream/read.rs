@@ -77,8 +77,8 @@ pub(super) struct TailArgs {
 }
 
 pub(super) fn offset(text: &str) -> Result<u64, String> {
-    let expected = "an offset is a non-negative integer; use `pyramid stream read --last N` for the last N \
-         records";
+    let expected = "an offset is a non-negative integer; use `pyramid stream read --last N` for \
+                    the last N records";
     text.parse().map_err(|_| expected.to_owned())
 }
 

@@ -316,7 +316,7 @@ async fn records(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_role_is_reported_with_a_grant_command() {
-    let cluster = TestCluster::new("rights").await;
+    let cluster = TestCluster::new("rbac").await;
     // A service account without permissions represents a user with a token.
     cluster.account("alice").await;
     let request = json!({"metadata": {}, "spec": {"audiences": [], "expirationSeconds": 600}});
@@ -330,9 +330,9 @@ async fn missing_role_is_reported_with_a_grant_command() {
 
     let flag = format!("--kubeconfig={}", kubeconfig.display());
     let error = cluster.run(&["stream", "append", "orders", "tea", &flag]).failed(1);
-    let user = "system:serviceaccount:rights:alice";
+    let user = "system:serviceaccount:rbac:alice";
     let command = format!(
-        "`kubectl create rolebinding 'pyramid-use:{user}' --namespace rights \
+        "`kubectl create rolebinding 'pyramid-use:{user}' --namespace rbac \
          --clusterrole=pyramid-use --user='{user}'`"
     );
     assert!(error.contains("cannot get resource \"configmaps\""), "{error}");

@@ -93,8 +93,8 @@ fn writer_only_commands_fail_on_a_cluster() {
 #[test]
 fn missing_stream_suggests_stream_create() {
     let dev = Dev::start();
-    let hint = "; create it with `pyramid stream create orders`, or grant access with `pyramid stream \
-         grant orders --append NAME --read NAME`\n";
+    let hint = "; create it with `pyramid stream create orders`, or grant access with `pyramid \
+                stream grant orders --append NAME --read NAME`\n";
     for arguments in [
         &["info", "orders"][..],
         &["append", "orders", "tea"],
@@ -109,8 +109,8 @@ fn missing_stream_suggests_stream_create() {
         assert!(error.ends_with(hint), "{arguments:?}: {error}");
     }
     // The Admin service sees every stream, so it can be more specific.
-    let expected = "error: stream orders not found; create it with `pyramid stream create orders`, or list \
-         streams with `pyramid stream ls`\n";
+    let expected = "error: stream orders not found; create it with `pyramid stream create \
+                    orders`, or list streams with `pyramid stream ls`\n";
     for arguments in [&["rm", "orders", "--yes"][..], &["permissions", "orders"]] {
         let mut command = dev.command(["stream"]);
         assert_eq!(run(command.args(arguments)).failed(1), expected, "{arguments:?}");
@@ -153,13 +153,15 @@ fn stdin_lines_before_an_invalid_one_are_written() {
     let dev = Dev::start().with_orders(&[]);
     let large = [b"1\n2\n".as_slice(), &vec![b'9'; (1 << 20) + 1], b"\n3\n"].concat();
     let error = dev.run_with_input(["stream", "append", "orders"], &large).failed(1);
-    let expected = "error: 2 records written, orders is at offset 2; no further records were sent: read \
-         standard input: line 3 is too long; a record holds at most 1048572 bytes\n";
+    let expected = "error: 2 records written, orders is at offset 2; no further records were \
+                    sent: read standard input: line 3 is too long; a record holds at most 1048572 \
+                    bytes\n";
     assert_eq!(error, expected);
     let json = ["stream", "append", "orders", "--jsonl"];
     let error = dev.run_with_input(json, b"{}\n{\n").failed(1);
-    let expected = "error: 1 record written, orders is at offset 3; no further records were sent: read \
-         standard input: line 2 is not JSON: EOF while parsing an object, at column 1\n";
+    let expected = "error: 1 record written, orders is at offset 3; no further records were sent: \
+                    read standard input: line 2 is not JSON: EOF while parsing an object, at \
+                    column 1\n";
     assert_eq!(error, expected);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "1\n2\n{}\n");
 }

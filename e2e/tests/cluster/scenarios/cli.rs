@@ -95,13 +95,16 @@ pub(crate) async fn who_has_a_kubeconfig_needs_the_command_alone(
     let said = alice.pyramid(&append).await?;
     ensure!(said.starts_with("appended 2 records "), "{said}");
     let checked = alice.pyramid(&["install-check"]).await?;
-    ensure!(!checked.contains("BROKEN") && checked.contains("it gives certificates"), "{checked}");
+    ensure!(
+        !checked.contains("FAILED") && checked.contains("certificates are issued"),
+        "{checked}"
+    );
     uses_the_stream(&alice).await?;
 
     let said = alice.pyramid(&["stream", "rm", "orders", "--yes"]).await?;
-    ensure!(said.contains("deletionPolicy is Retain"), "{said}");
+    ensure!(said.contains("deletionPolicy Retain"), "{said}");
     // The operator tells the namespace a moment later.
-    let there_is_none = "there is no stream orders in namespace outside";
+    let there_is_none = "stream orders not found in namespace outside";
     let gone = async || {
         let ended = alice.try_pyramid(&["tail", "orders"]).await?;
         Ok(ended.stderr.contains(there_is_none))

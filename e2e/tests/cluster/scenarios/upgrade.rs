@@ -42,7 +42,7 @@ async fn writer_runs(system: &Shop<'_>, tag: &str) -> anyhow::Result<()> {
 /// What the producer said each time that it had to try again.
 async fn failed_appends(shop: &Shop<'_>) -> anyhow::Result<Vec<String>> {
     let said = shop.kubectl(&["logs", PRODUCER, "--container", "producer"]).await?;
-    let failed = said.lines().filter(|line| line.contains("again in"));
+    let failed = said.lines().filter(|line| line.contains("retrying in"));
     Ok(failed.map(str::to_owned).collect())
 }
 

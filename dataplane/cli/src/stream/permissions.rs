@@ -41,9 +41,9 @@ Examples:
   pyramid stream grant orders --append spiffe://example.org/ns/shop/sa/web \\
                               --append spiffe://example.org/ns/shop/sa/till
 
-An identity is the SPIFFE ID in a client certificate: spiffe://TRUST-DOMAIN/PATH. With `pyramid dev`,
-you can use the short name from `pyramid certificate issue` instead. A grant takes effect on the next
-request, without reconnecting.")]
+An identity is the SPIFFE ID in a client certificate: spiffe://TRUST-DOMAIN/PATH. With `pyramid
+dev`, you can use the short name from `pyramid certificate issue` instead. A grant takes effect
+on the next request, without reconnecting.")]
 pub(super) struct GrantArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -59,8 +59,8 @@ Examples:
   pyramid stream revoke orders --read reports
   pyramid stream revoke orders --append reports --read reports --manage reports
 
-Running appends and reads are terminated within a minute. Chunk keys that a reader has already received
-remain valid for those chunks.")]
+Running appends and reads are terminated within a minute. Chunk keys that a reader has already
+received remain valid for those chunks.")]
 pub(super) struct RevokeArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
