@@ -367,7 +367,7 @@ impl Target {
 
 /// Adds a hint on how to start a Writer if nothing is listening.
 fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
-    if error.is::<failure::NotListening>() {
+    if error.is::<NotListening>() {
         return anyhow!("{error}; start it with `pyramid dev`{more}");
     }
     error
@@ -375,7 +375,7 @@ fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
 
 /// Adds a hint on how to get a pusher if nothing is listening.
 fn hint_missing_pusher(error: &anyhow::Error) -> anyhow::Error {
-    let hint = if error.is::<failure::NotListening>() {
+    let hint = if error.is::<NotListening>() {
         "; add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod; init \
          containers must run after the pusher to use it"
     } else {

@@ -596,8 +596,8 @@ fn banner(
 ) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
-        writeln!(text, "writing to a String cannot fail")
-            .expect("a String takes all that is written");
+        writeln!(text, "  {name:<8}{value}")
+            .expect("writing to a String cannot fail");
     };
     row("Writer", &running.writer.to_string());
     row("Admin", &running.admin.to_string());

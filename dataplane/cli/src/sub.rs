@@ -151,7 +151,7 @@ impl Subscription {
         }
         for Pusher { pod, positions, .. } in &self.pushers {
             if positions.is_empty() {
-                rows.push((row(pod, "no streams yet", dashes()), "has no stream yet".to_owned()));
+                rows.push((row(pod, "-", dashes()), "no streams yet".to_owned()));
             }
             let position_row = |position: &Position| row(pod, &position.stream, position.cells());
             rows.extend(

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::permissions::{PermissionArgs, update_stream};
 use super::read::offset;
-use crate::admin::{PutOutcome, add, create_request, grant_to_creator};
+use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
 use crate::connection::{Access, explain, explain_missing};

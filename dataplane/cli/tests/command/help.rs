@@ -2,11 +2,11 @@
 //! run with less data.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Mutex;
 use std::thread;
 
-use crate::harness::{ChildGuard, Dev, Lines, Outcome, command, run, shell, text};
+use crate::harness::{ChildGuard, Dev, Lines, Outcome, command, run, shell};
 
 /// The files that the examples expect in the working directory.
 const FILES: [(&str, &str); 8] = [

@@ -1,7 +1,6 @@
 //! Tests that `pyramid recover` rebuilds a `pyramid dev` from its objects.
 
 use std::path::Path;
-use std::process::Command;
 
 use nix::sys::signal::Signal;
 

@@ -8,7 +8,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, Dev, Lines, text};
+use crate::harness::{ChildGuard, Dev, Lines, run, text};
 
 fn without_times(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
