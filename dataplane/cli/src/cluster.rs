@@ -229,10 +229,10 @@ fn is_localhost(server: &Uri) -> bool {
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-/// A ClusterRole from the Helm chart, which users need to be bound to in a namespace.
+/// A `ClusterRole` from the Helm chart, which users need to be bound to in a namespace.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Role {
-    /// The name of the ClusterRole.
+    /// The name of the `ClusterRole`.
     cluster_role: &'static str,
     /// What the role allows, as a verb phrase for messages.
     pub(crate) purpose: &'static str,

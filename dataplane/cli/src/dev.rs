@@ -207,11 +207,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     config.object_store.warning().iter().for_each(|warning| print_notice(warning));
     let opened = Environment::open(&config, listen, admin_listen, Some(ops_listen)).await;
     let (environment, addresses) = opened.map_err(|error| hint_port_in_use(error.into()))?;
-    let store_label = config.object_store.to_string();
+    let label = config.object_store.to_string();
     tokio::select! {
         biased;
         () = signals.next() => return Ok(()),
-        probed = store.probe(&*environment.store, &store_label) => probed?,
+        probed = store.probe(&*environment.store, &label) => probed?,
     }
     store.record(&dir.path)?;
     let mut components = Components::default();
@@ -229,8 +229,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             }
             let (dir, store, subscribe) = (&dir, &store, &subscribe);
             let listen = (local_listen, pusher_ops_listen);
-            let start =
-                Startup { dir, store, store_label, identities, subscribe, addresses, listen };
+            let start = Startup { dir, store, label, identities, subscribe, addresses, listen };
             start.finish_startup(&mut components.pusher, &components.stop_pusher, output).await
         } => outcome,
     };
@@ -299,7 +298,7 @@ struct Startup<'a> {
     dir: &'a DevDir,
     store: &'a Store,
     /// The object store, formatted for display.
-    store_label: String,
+    label: String,
     identities: Identities,
     subscribe: &'a [SubscribeArg],
     addresses: Addresses,
@@ -314,7 +313,7 @@ impl Startup<'_> {
         stop: &CancellationToken,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let Self { dir, store, store_label, identities, subscribe, addresses, listen } = self;
+        let Self { dir, store, label, identities, subscribe, addresses, listen } = self;
         let Identities { trust_domain, operator, pusher_directory } = identities;
         let writer = reachable(addresses.writer);
         let admin = reachable(addresses.admin);
@@ -362,7 +361,7 @@ impl Startup<'_> {
             ops: addresses.ops,
             pusher_ops,
             tls: certificates::tls(&dir.path),
-            object_store: store_label,
+            object_store: label,
             objects: store.directory.clone(),
             object_store_ca: store.objects.s3_ca.clone(),
             object_store_http: store.is_plain_http,
@@ -596,8 +595,7 @@ fn banner(
 ) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
-        writeln!(text, "  {name:<8}{value}")
-            .expect("writing to a String cannot fail");
+        writeln!(text, "  {name:<8}{value}").expect("writing to a String cannot fail");
     };
     row("Writer", &running.writer.to_string());
     row("Admin", &running.admin.to_string());

@@ -585,7 +585,7 @@ fn describe(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<
     }
     match offsets {
         Some(Span { from, to: Some(to) }) => {
-            parts.push(format!("offsets {from} to {to} (exclusive)"))
+            parts.push(format!("offsets {from} to {to} (exclusive)"));
         }
         Some(Span { from, to: None }) => parts.push(format!("offsets {from} and later")),
         None => {}
