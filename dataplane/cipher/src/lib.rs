@@ -1,21 +1,21 @@
-//! AES-256-CBC with PKCS#7 padding (NIST SP 800-38A, RFC 5652 6.3), and buffers that are wiped.
+//! AES-256-CBC with PKCS#7 padding (NIST SP 800-38A, RFC 5652 6.3), and buffer wiping.
 //!
-//! The crates `aes`, `cbc` and `zeroize` are generic, so their code is compiled with the crate that
-//! calls them. Without optimisation it is fifty times slower. This crate is small, so that debug builds and tests
-//! can optimise it alone; see `[profile.dev.package.pyramid-cipher]`.
+//! The crates `aes`, `cbc` and `zeroize` are generic, so their code is compiled as part of the
+//! calling crate, and it is fifty times slower without optimisation. This crate is kept small so
+//! that debug builds can optimise it on its own; see `[profile.dev.package.pyramid-cipher]`.
 
 use aes::Aes256;
 use aes::cipher::block_padding::Pkcs7;
 use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use zeroize::Zeroize;
 
-/// Unit: bytes.
+/// The length of a key in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// Unit: bytes.
+/// The length of an initialisation vector in bytes.
 pub const IV_LEN: usize = 16;
 
-/// Padding fills the last block, and adds one if it is full. Unit: bytes.
+/// The length of a block in bytes. Padding fills the last block, or adds one if it is full.
 pub const BLOCK_LEN: usize = 16;
 
 /// Encrypts `plain` and appends the ciphertext to `object`.
@@ -25,16 +25,16 @@ pub fn encrypt(key: &[u8; KEY_LEN], iv: &[u8; IV_LEN], plain: &[u8], object: &mu
     let padding = BLOCK_LEN - plain.len() % BLOCK_LEN;
     object.resize(object.len() + padding, 0);
     let (_, ciphertext) = object.split_at_mut(start);
-    // It fails only without room for the padding.
+    // Encryption fails only if there is no space for the padding.
     let encrypted = cbc::Encryptor::<Aes256>::new(key.into(), iv.into())
         .encrypt_padded::<Pkcs7>(ciphertext, plain.len());
     debug_assert!(encrypted.is_ok());
 }
 
-/// Decrypts into `buffer`, which is at least as long as the ciphertext, and returns the plain bytes in it;
-/// `None` if the padding is wrong.
+/// Decrypts into `buffer`, which must be at least as long as the ciphertext. Returns the plaintext,
+/// or `None` if the padding is invalid.
 ///
-/// Verify a MAC before: an attacker who learns whether the padding is right can decrypt.
+/// Callers must verify a MAC first. Otherwise the result is a padding oracle.
 pub fn decrypt<'a>(
     key: &[u8; KEY_LEN],
     iv: &[u8; IV_LEN],
@@ -47,7 +47,7 @@ pub fn decrypt<'a>(
 
 /// Empties a buffer, and overwrites all of its memory with zeros.
 pub fn wipe(buffer: &mut Vec<u8>) {
-    // Unused capacity is wiped at once, elements one by one.
+    // Clearing first is faster: spare capacity is zeroed in bulk, but elements one by one.
     buffer.clear();
     buffer.zeroize();
 }
@@ -56,7 +56,7 @@ pub fn wipe(buffer: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    /// NIST SP 800-38A, F.2.5: the first block.
+    /// The first block of the test vector in NIST SP 800-38A, F.2.5.
     const PLAIN: [u8; 16] = 0x6bc1_bee2_2e40_9f96_e93d_7e11_7393_172a_u128.to_be_bytes();
     const CIPHERTEXT: [u8; 16] = 0xf58c_4c04_d6e5_f1ba_779e_abfb_5f7b_fbd6_u128.to_be_bytes();
     const IV: [u8; 16] = 0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f_u128.to_be_bytes();
@@ -68,28 +68,28 @@ mod tests {
     }
 
     #[test]
-    fn the_published_vector_is_met() {
+    fn matches_nist_test_vector() {
         let mut object = vec![7];
         encrypt(&key(), &IV, &PLAIN, &mut object);
         assert_eq!(object[..17], [&[7][..], &CIPHERTEXT].concat());
-        // A full block is followed by one of padding.
+        // A full block is followed by a block of padding.
         assert_eq!(object.len(), 1 + 32);
         assert_eq!(decrypt(&key(), &IV, &object[1..], &mut [7; 32]), Some(&PLAIN[..]));
     }
 
     #[test]
-    fn a_wiped_buffer_is_empty_and_keeps_its_memory() {
+    fn wipe_clears_buffer_and_keeps_capacity() {
         let mut buffer = vec![7; 100];
         wipe(&mut buffer);
         assert_eq!((buffer.len(), buffer.capacity()), (0, 100));
     }
 
     #[test]
-    fn wrong_padding_is_refused() {
+    fn invalid_padding_is_rejected() {
         let mut object = Vec::new();
         encrypt(&key(), &IV, b"tea", &mut object);
         assert_eq!(object.len(), BLOCK_LEN);
-        // The last byte of the first block's plain text is changed through the IV.
+        // Changing the IV changes the last byte of the first plaintext block.
         let mut iv = IV;
         iv[15] ^= 0xff;
         assert_eq!(decrypt(&key(), &iv, &object, &mut [0; BLOCK_LEN]), None);

@@ -1,20 +1,20 @@
-//! Chunks: a run of one stream's batches, packed, encrypted, authenticated.
+//! A chunk stores consecutive batches of one stream, compressed, encrypted and authenticated.
 //!
 //! ```text
 //! header (224) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
 //! ```
 //!
-//! The header is drawn in [`Header`], rows, frames and the MAC in `frame.rs`. A frame is about
-//! 256 KiB of whole batches (a larger batch has one for itself); all frames, decrypted, unpacked
-//! and one behind the other, are what `protoc --decode pyramid.v1.ChunkContent` reads.
+//! [`Header`] documents the header, and `frame.rs` documents the table, the frames and the MAC. A
+//! frame holds about 256 KiB of whole batches; a larger batch gets its own frame. The concatenated
+//! plaintext of all frames can be read with `protoc --decode pyramid.v1.ChunkContent`.
 //!
-//! [`seal`] makes a chunk, [`SealedChunk::verify`] opens it again before it is uploaded,
-//! [`location()`] tells a reader where it lies, [`ChunkReader`] reads it from there. Everything that
-//! can be wrong with bytes from the object store is [`Damaged`], without a reason: whoever changes
-//! objects and watches the answers learns nothing.
+//! [`seal`] creates a chunk, [`SealedChunk::verify`] checks it before the upload, [`location()`]
+//! returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of corruption is
+//! reported as [`Damaged`] without a reason, so an attacker who modifies objects learns nothing
+//! from the errors.
 //!
-//! Absent on purpose: any digest or checksum of plaintext without a key. Batches carry a CRC-32C,
-//! but inside of the encryption.
+//! A chunk deliberately exposes no unkeyed digest or checksum of the plaintext. Batches carry a
+//! CRC-32C, but it is encrypted with them.
 
 mod decode;
 mod encode;

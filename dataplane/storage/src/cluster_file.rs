@@ -1,4 +1,4 @@
-//! `cluster.json`: which history a bucket holds, and which Writer may change it.
+//! `cluster.json` records which history a bucket holds and which Writer may modify it.
 //!
 //! ```json
 //! {"cluster_id": "<32 hex digits>", "epoch": 1, "incarnation": "<32 hex digits>",
@@ -6,9 +6,9 @@
 //!  "challenger": "<32 hex digits>", "format": 2}
 //! ```
 //!
-//! The only object that is ever replaced, always on a condition, and the only one in clear: it
-//! holds no secret. A Writer that reads an incarnation which is not its own stops. `challenger` is
-//! there only while another Writer asks whether the holder still runs.
+//! It is replaced only by conditional writes, and it is the only unencrypted object because it
+//! holds no secret. A Writer stops when it reads an incarnation other than its own. `challenger` is
+//! present only while another Writer is checking whether the holder is still running.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,48 +22,43 @@ use crate::{
 /// The format that this build writes and reads.
 const FORMAT: u32 = 2;
 
-/// Longest file. Unit: bytes.
+/// The maximum size of the file in bytes.
 pub(crate) const BYTES_MAX: u64 = 4096;
 
-/// What the bucket says of itself.
+/// The content of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterFile {
-    /// Whose objects these are.
     pub cluster_id: ClusterId,
-    /// Of the history that is written now.
+    /// The current epoch.
     pub epoch: u32,
-    /// Random, drawn at each start of a Writer.
+    /// A random id that is generated each time a Writer starts.
     pub incarnation: [u8; 16],
-    /// The Writer that may change the objects.
     pub holder: Holder,
-    /// The random id of a challenge, which the holder removes if it runs.
+    /// The random id of a pending challenge. A running holder removes it.
     pub challenger: Option<[u8; 16]>,
 }
 
-/// The Writer that may change the objects.
+/// The Writer that may modify the cluster's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// A hash that identifies its data directory on its machine, until that machine boots again.
+    /// A hash that identifies the Writer's data directory and machine until the next reboot.
     pub place: [u8; 32],
-    /// Cleared at an orderly stop. After a crash it is still set.
+    /// Cleared on a graceful shutdown. It remains set after a crash.
     pub running: bool,
 }
 
-/// Why there is no cluster file to go on with.
+/// An error from reading or writing the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The object store did not do it. Its error says what to do.
+    /// The request to the object store failed. The source error determines whether to retry.
     #[error("access the cluster file")]
     Store(#[source] object_store::Error),
-    /// It is there and is not one that this build may touch: stop.
+    /// The file belongs to another cluster or has an unsupported format. The caller must stop.
     #[error(
-        "{key} is not a cluster file of this cluster and format {FORMAT}: start the version that \
-         wrote it, or, if another program did, give --object-prefix another place"
+        "{key} is not a format {FORMAT} cluster file for this cluster; run the version that \
+         wrote it, or change --object-prefix if another program wrote it"
     )]
-    Foreign {
-        /// The object's key.
-        key: String,
-    },
+    Foreign { key: String },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,8 +84,8 @@ struct JsonHolder {
 ///
 /// # Errors
 ///
-/// [`object_store::Error::ConditionFailed`] if there is one already: read it, it may be the own one
-/// of an attempt whose answer was lost.
+/// Returns [`object_store::Error::ConditionFailed`] if the file exists. The caller should read it,
+/// because it may come from an earlier attempt whose response was lost.
 pub async fn create(
     store: &dyn ObjectStore,
     names: &ObjectNames,
@@ -99,11 +94,11 @@ pub async fn create(
     put(store, names, file, Condition::Absent).await
 }
 
-/// Replaces the file if it is still the one that was read.
+/// Replaces the file if it still has the version `read`.
 ///
 /// # Errors
 ///
-/// [`object_store::Error::ConditionFailed`] if somebody else replaced it.
+/// Returns [`object_store::Error::ConditionFailed`] if another process has replaced it.
 pub async fn replace(
     store: &dyn ObjectStore,
     names: &ObjectNames,
@@ -123,11 +118,12 @@ async fn put(
     store.put(&names.cluster_file(), bytes, condition).await.map_err(Error::Store)
 }
 
-/// Reads the file.
+/// Reads the file and its version.
 ///
 /// # Errors
 ///
-/// [`object_store::Error::NotFound`] if there is none, [`Error::Foreign`] if it is not ours.
+/// Returns [`object_store::Error::NotFound`] if it does not exist, and [`Error::Foreign`] if it has
+/// another cluster id or format.
 pub async fn read(
     store: &dyn ObjectStore,
     names: &ObjectNames,
@@ -150,10 +146,10 @@ impl ClusterFile {
             challenger: challenger.map(|id| hex::encode(id)),
             format: FORMAT,
         };
-        serde_json::to_vec(&json).expect("numbers and texts are JSON")
+        serde_json::to_vec(&json).expect("strings and numbers always serialize")
     }
 
-    /// Whether it is a cluster file of another format than this build's.
+    /// Returns whether `bytes` are a cluster file in a format that this build does not support.
     pub(crate) fn is_of_another_format(bytes: &[u8]) -> bool {
         let json: Option<serde_json::Value> = serde_json::from_slice(bytes).ok();
         let format = json.as_ref().and_then(|json| json.get("format")?.as_u64());
@@ -198,12 +194,12 @@ mod tests {
     fn store_error(error: Error) -> object_store::Error {
         match error {
             Error::Store(error) => error,
-            Error::Foreign { key } => panic!("{key} is foreign"),
+            Error::Foreign { key } => panic!("unexpected format of {key}"),
         }
     }
 
     #[tokio::test]
-    async fn the_first_writer_founds_and_only_the_last_reader_replaces() {
+    async fn create_and_replace_are_conditional() {
         let (store, names) = (MemoryStore::new(), names());
         let key = names.cluster_file().to_string();
         let not_found = store_error(read(&store, &names).await.unwrap_err());
@@ -223,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_file_is_as_documented() {
+    async fn json_matches_documented_format() {
         let (store, names) = (MemoryStore::new(), names());
         let version = create(&store, &names, &file(7)).await.unwrap();
         let begin = "{\"cluster_id\":\"c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1\",\"epoch\":7,\
@@ -241,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_of_another_cluster_or_format_is_foreign() {
+    async fn other_cluster_or_format_is_rejected() {
         let store = MemoryStore::new();
         create(&store, &names(), &file(7)).await.unwrap();
         let good = store.objects()[0].1.clone();

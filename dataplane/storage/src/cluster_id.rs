@@ -1,39 +1,38 @@
-//! Which cluster an object belongs to.
+//! The cluster id and its hexadecimal encoding.
 
 use std::{fmt, str::FromStr};
 
-/// Names one Writer for ever: drawn at bootstrap, part of every stored object.
+/// Permanently identifies a Writer. It is generated at bootstrap and is part of every stored
+/// object.
 ///
-/// 16 random bytes, written as 32 lower-case hexadecimal digits.
+/// The id consists of 16 random bytes, formatted as 32 lowercase hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId([u8; Self::LEN]);
 
 impl ClusterId {
-    /// Unit: bytes.
+    /// The length of an id in bytes.
     pub const LEN: usize = 16;
 
-    /// The id with these bytes.
     #[must_use]
     pub const fn new(bytes: [u8; Self::LEN]) -> Self {
         Self(bytes)
     }
 
-    /// The id in `bytes`, or `None` if they are not 16.
+    /// Returns `None` unless `bytes` has exactly 16 bytes.
     #[must_use]
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// Its bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; Self::LEN] {
         &self.0
     }
 }
 
-/// Why a text is no cluster id.
+/// The text is not a valid cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a cluster id has 32 lower-case hexadecimal digits")]
+#[error("invalid cluster id: expected 32 lowercase hexadecimal digits")]
 pub struct ParseClusterIdError;
 
 impl FromStr for ClusterId {
@@ -56,7 +55,8 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// The `N` bytes of exactly `2 * N` lower-case digits.
+/// Decodes exactly `2 * N` hexadecimal digits. Uppercase is rejected, so every value has a single
+/// encoding.
 pub(crate) fn decode_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     let is_lowercase = !text.bytes().any(|digit| digit.is_ascii_uppercase());
@@ -68,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_read_as_it_is_written() {
+    fn cluster_id_round_trips() {
         let id = ClusterId::new(*b"\x00\x01\x02\x03456789abcde\xff");
         assert_eq!(id.to_string().parse(), Ok(id));
         assert_eq!(id.to_string(), "000102033435363738396162636465ff");
     }
 
     #[test]
-    fn other_texts_are_no_ids() {
+    fn malformed_cluster_id_is_rejected() {
         let id = ClusterId::new([0xab; 16]).to_string();
         for text in ["", &id[1..], &format!("{id}0"), &id.to_uppercase(), &id.replace('a', "g")] {
             assert_eq!(text.parse::<ClusterId>(), Err(ParseClusterIdError), "{text}");

@@ -1,9 +1,9 @@
-//! Reading what a URL names, as a reader without any rights of its own.
+//! Downloads objects by URL, for readers that have no object store credentials.
 //!
-//! URLs come from a Writer, and a pusher does not trust it with the machine: `file:` is opened only
-//! below a directory that the pusher's own settings name, `https:` only where no machine keeps its
-//! own secrets (see `http`), `mem:` only through a store that a test hands in, and everything else
-//! is refused.
+//! URLs come from a Writer, which must not gain access to the reader's machine through them. A
+//! `file:` URL is opened only inside the configured directory, an `https:` URL only if it does not
+//! point to a metadata service (see `http`), and a `mem:` URL only through a store that a test
+//! provides. All other URLs are refused.
 
 pub(crate) mod http;
 
@@ -30,11 +30,11 @@ use crate::{
     transport::TrustError,
 };
 
-/// Longest piece of an object that is read through a store: each is a call of its own, and a distant
-/// store takes its time for each. Unit: bytes.
+/// The maximum size in bytes of one piece that is read through a store. It is larger because each
+/// piece costs a round trip.
 const STORED_PIECE_LEN_MAX: u64 = 2 << 20;
 
-/// Opens URLs of objects. Cheap to clone.
+/// Opens object URLs. It is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Fetcher {
     directory: Option<Arc<Path>>,
@@ -44,49 +44,48 @@ pub struct Fetcher {
 }
 
 impl Fetcher {
-    /// A fetcher that refuses every URL.
+    /// Creates a fetcher that refuses every URL.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lets it open `file:` URLs of files below `directory`.
+    /// Allows `file:` URLs inside `directory`.
     #[must_use]
     pub fn with_directory(self, directory: impl Into<PathBuf>) -> Self {
         Self { directory: Some(directory.into().into()), ..self }
     }
 
-    /// Lets it open `mem:` URLs of `store`, which is usually a [`crate::MemoryStore`].
+    /// Allows `mem:` URLs and reads them from `store`, which is usually a [`crate::MemoryStore`].
     #[must_use]
     pub fn with_memory(self, store: Arc<dyn ObjectStore>) -> Self {
         Self { memory: Some(store), ..self }
     }
 
-    /// Opens chunks on these threads.
+    /// Sets the threads on which chunks are decrypted.
     #[must_use]
     pub fn with_threads(self, threads: Threads) -> Self {
         Self { threads, ..self }
     }
 
-    /// Where what it fetches is decrypted.
     pub(crate) fn threads(&self) -> Threads {
         self.threads
     }
 
-    /// Lets it open `https:` URLs, and `http:` ones if the settings say so.
+    /// Allows `https:` URLs, and `http:` URLs if the settings permit them.
     ///
     /// # Errors
     ///
-    /// The file with certificate authorities cannot be used.
+    /// Fails if the CA file is unreadable or invalid.
     pub fn with_http(self, settings: HttpSettings) -> Result<Self, TrustError> {
         Ok(Self { http: Some(Arc::new(http::Client::new(settings)?)), ..self })
     }
 
-    /// The same with the text of a file of certificate authorities in place of its path.
+    /// Works like [`Self::with_http`], but takes the CA certificates as PEM text instead of a path.
     ///
     /// # Errors
     ///
-    /// The text cannot be used.
+    /// Fails if the PEM text is invalid.
     pub fn with_http_believing(
         self,
         ca_pem: &str,
@@ -96,44 +95,45 @@ impl Fetcher {
         Ok(Self { http: Some(Arc::new(client)), ..self })
     }
 
-    /// Opens the part `range` of what `url` names. Unit: bytes from the front of the URL's own
-    /// range. The body may end before the range does.
+    /// Opens a byte range of the object at `url`. `range` is relative to the range in the URL's
+    /// fragment. The body is shorter if the object ends first.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] for a URL that is not for this fetcher, [`Error::Expired`] for one whose
-    /// time is over; else what the store says. No error shows the query of a URL.
+    /// Returns [`Error::Refused`] for a URL that this fetcher does not allow, [`Error::Expired`]
+    /// for an expired URL, and otherwise the store's error. Errors never include the URL's query.
     pub async fn open(&self, url: &str, range: Range<u64>) -> Result<Body, Error> {
         let name = url.split(['?', '#']).next().unwrap_or(url);
         let Some(range) = within_url(url, range) else {
-            return Err(refused(name, "its range is malformed"));
+            return Err(refused(name, "the URL's range is malformed"));
         };
         if let Some(key) = name.strip_prefix("mem:") {
             let Some(store) = &self.memory else {
-                return Err(refused(name, "this reader has no store in memory"));
+                return Err(refused(name, "this reader has no in-memory store"));
             };
-            let key = key.parse().map_err(|_| refused(name, "it names no object"))?;
+            let key =
+                key.parse().map_err(|_| refused(name, "the URL has an invalid object key"))?;
             Ok(Body::stored(Arc::clone(store), key, range))
         } else if name.starts_with("file:") {
             let Some(directory) = &self.directory else {
                 return Err(refused(
                     name,
-                    "this reader has no directory; name one in its settings",
+                    "this reader has no object directory; configure one to read file: URLs",
                 ));
             };
             Ok(Body(Kind::File(open_file(directory, name, range).await?)))
         } else if name.starts_with("https:") || name.starts_with("http:") {
             let Some(http) = &self.http else {
-                return Err(refused(name, "this reader reads nothing from the network"));
+                return Err(refused(name, "this reader is not configured for HTTP or HTTPS"));
             };
             Ok(Body(Kind::Http(Box::new(http.open(url, name, range).await?))))
         } else {
-            Err(refused(name, "only https:, http:, file: and mem: URLs are read"))
+            Err(refused(name, "only https:, http:, file: and mem: URLs are supported"))
         }
     }
 }
 
-/// `range` of what the URL's fragment names.
+/// Translates `range`, which is relative to the URL's fragment, into a range of the object.
 fn within_url(url: &str, range: Range<u64>) -> Option<Range<u64>> {
     let Some((_, fragment)) = url.split_once('#') else { return Some(range) };
     let (start, end) = fragment.strip_prefix("range=")?.split_once("..")?;
@@ -142,7 +142,7 @@ fn within_url(url: &str, range: Range<u64>) -> Option<Range<u64>> {
     Some(at(range.start)?..at(range.end)?)
 }
 
-/// The bytes of one answer, piece by piece, as fast as they are taken.
+/// A streaming response body. Data is downloaded only as fast as it is consumed.
 pub struct Body(Kind);
 
 enum Kind {
@@ -152,18 +152,19 @@ enum Kind {
 }
 
 impl Body {
-    /// A range of an object of a store that the caller may use directly.
+    /// Creates a body that reads a range of an object directly from `store`.
     #[must_use]
     pub fn stored(store: Arc<dyn ObjectStore>, key: ObjectKey, range: Range<u64>) -> Self {
         Self(Kind::Stored { store, key, range })
     }
 
-    /// The next bytes, or `None` at the end of the range or of the object. Not safe to drop while
-    /// it waits: bytes may be lost, so the body must then be dropped too.
+    /// Returns the next piece, or `None` at the end of the range or object.
+    ///
+    /// This method is not cancel safe. If the future is dropped, the body must be dropped too.
     ///
     /// # Errors
     ///
-    /// What the store says. The body is of no use after it.
+    /// Returns the store's error. The body must not be used afterwards.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         match &mut self.0 {
             Kind::File(body) => body.next().await,
@@ -191,44 +192,43 @@ impl fmt::Debug for Body {
     }
 }
 
-/// A part of an opened file.
 struct FileBody {
     file: File,
     left: u64,
     name: String,
 }
 
-/// Opens a file below `directory`.
+/// Opens a `file:` URL if it resolves to a regular file inside `directory`.
 async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<FileBody, Error> {
-    let outside = || refused(name, "it is not below the directory in this reader's settings");
+    let outside = || refused(name, "the path is outside this reader's object directory");
     let path = file_url::path(name).ok_or_else(outside)?;
     let failed = |source: &io::Error| {
         if source.kind() == ErrorKind::NotFound {
             Error::NotFound { key: name.to_owned() }
         } else if source.kind() == ErrorKind::PermissionDenied {
-            refused(name, "this process may not read it")
+            refused(name, "permission denied")
         } else {
             unavailable(name, source)
         }
     };
-    // The directory itself may be a symbolic link, and one below it may lead out of it, so both
-    // are compared as what they really are.
+    // The directory may be a symlink, and a symlink inside it may point outside, so compare
+    // canonical paths.
     let directory = tokio::fs::canonicalize(directory).await.map_err(|source| {
-        refused(name, &format!("the directory in this reader's settings: {source}"))
+        refused(name, &format!("cannot open this reader's object directory: {source}"))
     })?;
     let real = match tokio::fs::canonicalize(&path).await {
         Ok(real) => real,
-        // What lies outside is refused, whether it exists or not.
+        // Paths outside the directory are refused whether they exist or not.
         Err(_) if !path.starts_with(&directory) => return Err(outside()),
         Err(source) => return Err(failed(&source)),
     };
     if !real.starts_with(&directory) {
         return Err(outside());
     }
-    // A FIFO would block for ever, and a device is no object.
+    // Opening a FIFO would block forever, and a device is not an object.
     let is_file = tokio::fs::metadata(&real).await.map_err(|source| failed(&source))?.is_file();
     if !is_file {
-        return Err(refused(name, "it is not a file"));
+        return Err(refused(name, "the path is not a regular file"));
     }
     let mut file = File::open(&real).await.map_err(|source| failed(&source))?;
     file.seek(SeekFrom::Start(range.start)).await.map_err(|source| failed(&source))?;
@@ -286,7 +286,7 @@ mod tests {
         Ok(bytes.into())
     }
 
-    /// `shared/` with an object, and a secret beside it.
+    /// Creates `shared/` with one object, and secret files next to it.
     fn folders() -> (tempfile::TempDir, PathBuf) {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().canonicalize().unwrap();
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ranges_of_a_file_and_of_its_url_are_read() {
+    async fn file_ranges_are_relative_to_the_url_fragment() {
         let (_root, path) = folders();
         let object = url(&path.join("shared/c/object"));
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
@@ -330,11 +330,11 @@ mod tests {
         }
         let far =
             read(&fetcher, &format!("{object}#range=9..18446744073709551615"), 0..u64::MAX).await;
-        assert!(matches!(far, Err(Error::Refused { .. })), "9 and 2^64 - 1 more overflow");
+        assert!(matches!(far, Err(Error::Refused { .. })), "the end of the range overflows");
     }
 
     #[tokio::test]
-    async fn a_file_longer_than_a_piece_comes_in_pieces() {
+    async fn large_file_is_streamed_in_pieces() {
         let (_root, path) = folders();
         let content: Vec<u8> = (0..1_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
         fs::write(path.join("shared/long"), &content).unwrap();
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_outside_of_the_directory_is_opened() {
+    async fn paths_outside_the_directory_are_refused() {
         let (_root, path) = folders();
         let shared = path.join("shared");
         symlink(path.join("secret"), shared.join("link")).unwrap();
@@ -374,7 +374,7 @@ mod tests {
             let read = read(&fetcher, &escape, 0..10).await;
             assert!(matches!(read, Err(Error::Refused { .. })), "{escape}: {read:?}");
         }
-        // The other side of the border.
+        // These paths resolve to a file inside the directory.
         for inside in
             ["shared/c/object", "shared/c/inside", "shared/up/shared/c/object", "alias/c/object"]
         {
@@ -389,11 +389,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_files_are_opened() {
+    async fn only_regular_files_are_opened() {
         let (_root, path) = folders();
         let fifo = path.join("shared/fifo");
         let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();
-        assert!(made.success(), "mkfifo is part of coreutils");
+        assert!(made.success(), "mkfifo failed");
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
         for other in ["shared/c", "shared", "shared/fifo"] {
             let read = read(&fetcher, &url(&path.join(other)), 0..3).await;
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_settings_do_not_name_is_refused() {
+    async fn unconfigured_schemes_are_refused() {
         let (_root, path) = folders();
         let file = url(&path.join("shared/c/object"));
         for url in
@@ -410,14 +410,14 @@ mod tests {
         {
             let error = read(&Fetcher::new(), url, 0..3).await.unwrap_err();
             assert!(matches!(error, Error::Refused { .. }), "{url}");
-            assert!(!error.to_string().contains("secret"), "the query of a URL is a secret");
+            assert!(!error.to_string().contains("secret"), "the error must not include the query");
         }
         let gone = Fetcher::new().with_directory(path.join("gone"));
         assert!(matches!(read(&gone, &file, 0..3).await, Err(Error::Refused { .. })));
     }
 
     #[tokio::test]
-    async fn memory_is_read_through_the_store_that_was_handed_in() {
+    async fn memory_urls_are_read_from_the_given_store() {
         let store = Arc::new(MemoryStore::new());
         let key = "a/b".parse().unwrap();
         let content = Bytes::from(vec![7; 5_000_000]);

@@ -1,4 +1,5 @@
-//! `file:` URLs: an absolute path, percent-encoded, and the range as fragment.
+//! Encodes and decodes `file:` URLs: a percent-encoded absolute path with a byte range as the
+//! fragment.
 
 use std::{
     ffi::OsString,
@@ -9,7 +10,7 @@ use std::{
 
 const SCHEME: &str = "file://";
 
-/// The URL of a range of a file.
+/// Returns the URL for a byte range of a file.
 pub(crate) fn write(path: &Path, range: &Range<u64>) -> String {
     use std::fmt::Write;
 
@@ -18,14 +19,14 @@ pub(crate) fn write(path: &Path, range: &Range<u64>) -> String {
         if byte.is_ascii_alphanumeric() || b"/._-~".contains(&byte) {
             url.push(char::from(byte));
         } else {
-            write!(url, "%{byte:02X}").expect("a String takes all that is written");
+            write!(url, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     url + &range_fragment(range)
 }
 
-/// The path of a `file:` URL without its fragment, or `None` unless it is absolute and free of `.`,
-/// `..` and zero bytes.
+/// Decodes the path of a `file:` URL that has no fragment. Returns `None` unless the path is
+/// absolute and contains no `.`, `..` or NUL.
 pub(crate) fn path(url: &str) -> Option<PathBuf> {
     let mut rest = url.strip_prefix(SCHEME)?.bytes();
     let mut path = Vec::new();
@@ -49,7 +50,7 @@ fn hex_digit(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-/// The fragment of a URL that names a range.
+/// Encodes a byte range as a URL fragment.
 pub(crate) fn range_fragment(range: &Range<u64>) -> String {
     format!("#range={}..{}", range.start, range.end)
 }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_of_any_bytes_comes_back() {
+    fn path_with_arbitrary_bytes_round_trips() {
         let path_of_bytes = PathBuf::from(OsStr::from_bytes(b"/tmp/a b/\xff%#?/c.pyc"));
         let url = write(&path_of_bytes, &(3..9));
         assert_eq!(url, "file:///tmp/a%20b/%FF%25%23%3F/c.pyc#range=3..9");
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_that_lead_elsewhere_have_no_path() {
+    fn unsafe_or_malformed_urls_are_rejected() {
         for url in [
             "",
             "file:",

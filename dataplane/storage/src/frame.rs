@@ -1,4 +1,5 @@
-//! Frames: what chunks and sealed objects are made of. Packed, encrypted, then authenticated.
+//! Frames are the building blocks of chunks and sealed objects. Each frame is compressed, encrypted
+//! and then authenticated.
 //!
 //! ```text
 //! object = header │ table: one row for each frame │ MAC │ ciphertext of frame 0, 1, …
@@ -12,18 +13,13 @@
 //! tag        = BLAKE3(mac, ciphertext ‖ row without tag ‖ frame number (4) ‖ context ‖ "PYRF1")
 //! ```
 //!
-//! BLAKE3 is used in its keyed mode. The context names the object, so a frame opens in its own place only. A
-//! reader compares tags before it decrypts, in constant time, and takes every length from a row that the
-//! MAC covers: nothing is allocated because of bytes that anybody with access to the object store can
-//! write.
+//! BLAKE3 runs in keyed mode. The context identifies the object, so a frame cannot be moved
+//! elsewhere. Readers compare tags in constant time before decrypting, and take every length from a
+//! row that the MAC covers. Write access to the object store is therefore not enough to trigger a
+//! large allocation.
 //!
-//! A frame fits the cache of a core. It is compressed, encrypted and authenticated before the next one is
-//! touched, in buffers that all frames of an object share.
-//!
-//! Keyed BLAKE3: authenticates heads and frames, and links the batches of a stream.
-//!
-//! BLAKE3 hashes up to 16 pieces of 1 KiB at once, but only pieces that lie next to each other from the
-//! front of the input. So callers add the long part first, and then the short fields that it belongs to.
+//! A frame fits in a CPU core's cache. Each frame is fully processed before the next one, using
+//! buffers that all frames of an object share.
 
 use std::{mem, ops::Range};
 
@@ -36,19 +32,19 @@ use zstd::zstd_safe;
 
 use crate::keys::FrameKeys;
 
-/// Plain bytes of a frame that is not one larger batch.
+/// The target plaintext size of a frame in bytes. Only a frame with a single batch can be larger.
 pub(crate) const TARGET_LEN: usize = 256 << 10;
 
-/// Unit: bytes.
+/// The length of a table row in bytes.
 pub(crate) const ROW_LEN: usize = 80;
 
-/// Length of the MAC after the table, and of a tag. Unit: bytes.
+/// The length in bytes of a frame tag and of the MAC after the table.
 pub(crate) const TAG_LEN: usize = 32;
 
-/// Flag of a row: the frame is stored as it was, because it would not shrink.
+/// The row flag for a frame that is stored uncompressed because it did not shrink.
 const NOT_COMPRESSED: u32 = 1;
 
-/// A frame that does not verify. Says nothing else: whoever probes shall not learn why.
+/// Verification failed. The error deliberately has no details that an attacker could learn from.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Bad;
 
@@ -65,7 +61,7 @@ pub(crate) struct Row {
     tag: [u8; TAG_LEN],
 }
 
-/// What a frame holds, before it is sealed.
+/// The plaintext and metadata of a frame.
 #[derive(Debug, Default)]
 pub(crate) struct Plain<'a> {
     pub(crate) first_offset: u64,
@@ -74,18 +70,18 @@ pub(crate) struct Plain<'a> {
     pub(crate) bytes: &'a [u8],
 }
 
-/// Where a frame belongs. It opens nowhere else.
+/// The position and keys that a frame's tag is bound to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place<'a> {
-    /// Counted from 0.
+    /// The zero-based index of the frame.
     pub(crate) number: u32,
-    /// Which object.
+    /// Identifies the object.
     pub(crate) context: &'a [u8],
     pub(crate) keys: &'a FrameKeys,
 }
 
 impl Row {
-    /// Reads a row whose frame has at most `plain_len_max` bytes.
+    /// Decodes a row, and rejects frames larger than `plain_len_max` bytes.
     pub(crate) fn decode(mut bytes: &[u8], plain_len_max: usize) -> Result<Self, Bad> {
         if bytes.len() != ROW_LEN {
             return Err(Bad);
@@ -133,18 +129,18 @@ impl Row {
         bytes.put_slice(&self.iv);
     }
 
-    /// Length of the ciphertext. Unit: bytes.
+    /// Returns the length of the ciphertext in bytes.
     pub(crate) fn cipher_len(&self) -> u64 {
         let block_len = BLOCK_LEN as u64;
         (u64::from(self.packed_len) / block_len + 1) * block_len
     }
 }
 
-/// Packs and encrypts one frame; the ciphertext goes behind what `object` holds.
+/// Compresses and encrypts one frame, and appends the ciphertext to `object`.
 ///
 /// # Panics
 ///
-/// If the frame is above 4 GiB. Callers bound it far below.
+/// Panics if the frame exceeds 4 GiB. Callers enforce much lower limits.
 pub(crate) fn seal(
     plain: &Plain<'_>,
     place: &Place<'_>,
@@ -170,7 +166,7 @@ pub(crate) fn seal(
     seal_packed(row, packed_bytes, place, object)
 }
 
-/// Encrypts what is packed already and adds the tag to its row.
+/// Encrypts already compressed bytes and stores the tag in the row.
 fn seal_packed(mut row: Row, packed: &[u8], place: &Place<'_>, object: &mut Vec<u8>) -> Row {
     let start = object.len();
     pyramid_cipher::encrypt(place.keys.encryption(), &row.iv, packed, object);
@@ -179,7 +175,7 @@ fn seal_packed(mut row: Row, packed: &[u8], place: &Place<'_>, object: &mut Vec<
     row
 }
 
-/// Checks, decrypts and unpacks one frame.
+/// Authenticates, decrypts and decompresses one frame.
 pub(crate) fn open(
     row: &Row,
     place: &Place<'_>,
@@ -216,28 +212,28 @@ fn tag(row: &Row, place: &Place<'_>, ciphertext: &[u8]) -> Mac {
     mac
 }
 
-/// Ends the input of the MAC of a head, so that it never equals that of a frame.
+/// The suffix of a head's MAC input, which separates it from the input of a frame tag.
 const HEAD_CONTEXT: &[u8] = b"PYRH1";
 
-/// The rows of an object, and where their frames lie.
+/// The rows of an object and the positions of their frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
     rows: Vec<Row>,
-    /// Where each frame begins, and behind the last one the end. Unit: bytes of the object.
+    /// The byte position of each frame, followed by the end of the object.
     positions: Vec<u64>,
 }
 
-/// Limits that the rows of a table keep.
+/// The limits that a table must satisfy.
 pub(crate) struct Bounds {
-    /// Longest frame. Unit: plain bytes.
+    /// The maximum plaintext size of a frame in bytes.
     pub(crate) frame_len_max: usize,
-    /// All frames. Unit: plain bytes.
+    /// The exact plaintext size of all frames in bytes.
     pub(crate) plain_len: u64,
-    /// The object. Unit: bytes.
+    /// The exact size of the object in bytes.
     pub(crate) total_len: u64,
 }
 
-/// Length of header, table and MAC. Unit: bytes.
+/// Returns the length of the header, table and MAC in bytes.
 pub(crate) fn head_len(header_len: usize, frame_count: u32) -> Option<usize> {
     usize::try_from(frame_count)
         .ok()?
@@ -247,8 +243,8 @@ pub(crate) fn head_len(header_len: usize, frame_count: u32) -> Option<usize> {
 }
 
 impl Table {
-    /// Reads the table between header and MAC of `head`, which is exactly as long as the caller's
-    /// (bounded) frame count says.
+    /// Decodes the table between the header and the MAC. The caller must have sized `head` from a
+    /// bounded frame count.
     pub(crate) fn decode(head: &[u8], header_len: usize, bounds: &Bounds) -> Result<Self, Bad> {
         let table_end = head.len().checked_sub(TAG_LEN).ok_or(Bad)?;
         let table = head.get(header_len..table_end).ok_or(Bad)?;
@@ -284,36 +280,36 @@ impl Table {
         self.rows.get(frame)
     }
 
-    /// Where the ciphertext of a frame lies in the object.
+    /// Returns the byte range of a frame's ciphertext within the object.
     pub(crate) fn range(&self, frame: usize) -> Option<Range<u64>> {
         let start = *self.positions.get(frame)?;
         let end = *self.positions.get(frame.checked_add(1)?)?;
         Some(start..end)
     }
 
-    /// Length of the object. Unit: bytes.
+    /// Returns the length of the object in bytes.
     pub(crate) fn end(&self) -> u64 {
         self.positions.last().copied().unwrap_or(0)
     }
 }
 
-/// Memory for an object: zeros in place of its head, and capacity for its frames, so that nothing is
-/// copied when it grows or when [`put_head`] adds the head. `plain_len` is the length of all frames.
+/// Allocates an object with a zeroed head and enough capacity for `plain_len` bytes of frames, so
+/// that neither appending frames nor [`put_head`] reallocates.
 pub(crate) fn reserve(head_len: usize, frame_count: usize, plain_len: usize) -> Vec<u8> {
-    // A frame that does not shrink is stored as it is; padding adds at most a block.
+    // Incompressible frames are stored as they are, and padding adds at most one block to each.
     let mut object = Vec::with_capacity(head_len + plain_len + frame_count * BLOCK_LEN);
     object.resize(head_len, 0);
     object
 }
 
-/// Writes the head at the front of an object from [`reserve`]. It comes last because it has the tags of
-/// all frames.
+/// Writes the head into an object from [`reserve`]. The head is written last because it contains
+/// the tags of all frames.
 pub(crate) fn put_head(head: &[u8], object: &mut [u8]) {
     let (front, _) = object.split_at_mut(head.len());
     front.copy_from_slice(head);
 }
 
-/// Header, table and MAC as they stand at the front of an object.
+/// Encodes the head of an object: the header, the table and their MAC.
 pub(crate) fn seal_head(header: &[u8], rows: &[Row], keys: &FrameKeys) -> Vec<u8> {
     let mut head = Vec::with_capacity(header.len() + rows.len() * ROW_LEN + TAG_LEN);
     head.extend_from_slice(header);
@@ -325,7 +321,7 @@ pub(crate) fn seal_head(header: &[u8], rows: &[Row], keys: &FrameKeys) -> Vec<u8
     head
 }
 
-/// Compares the MAC at the end of `head`, in constant time.
+/// Verifies the MAC at the end of `head` in constant time.
 pub(crate) fn verify_head(head: &[u8], keys: &FrameKeys) -> Result<(), Bad> {
     let described_len = head.len().checked_sub(TAG_LEN).ok_or(Bad)?;
     let (described, tag) = head.split_at_checked(described_len).ok_or(Bad)?;
@@ -339,7 +335,11 @@ fn head_mac(described: &[u8], keys: &FrameKeys) -> Mac {
     mac
 }
 
-/// A key and the input so far.
+/// An incremental keyed BLAKE3 hash. It authenticates heads and frames, and computes the digest
+/// chain.
+///
+/// BLAKE3 hashes up to 16 blocks of 1 KiB in parallel, but only if they are aligned with the start
+/// of the input. MAC inputs therefore put the long part first and the short fields last.
 #[derive(Clone, Debug)]
 pub(crate) struct Mac(Hasher);
 
@@ -352,16 +352,16 @@ impl Mac {
         self.0.update(bytes);
     }
 
-    /// The tag of the input. The next input starts empty, under the same key.
+    /// Returns the tag and resets the input. The key is retained.
     pub(crate) fn finish(&mut self) -> [u8; TAG_LEN] {
         let tag = self.0.finalize();
         self.0.reset();
         tag.into()
     }
 
-    /// Compares the tag of the input in constant time.
+    /// Compares `tag` with the tag of the input in constant time.
     pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), Bad> {
-        // It is the comparison of `blake3::Hash` that takes constant time, not that of its bytes.
+        // `blake3::Hash` compares in constant time, but its byte array does not.
         if self.0.finalize() == *tag { Ok(()) } else { Err(Bad) }
     }
 }
@@ -374,10 +374,11 @@ impl Drop for Mac {
 
 const LEVEL: i32 = 1;
 
-/// Every zstd frame begins with it; skippable and legacy ones do not.
+/// The magic number of a standard zstd frame. Skippable and legacy frames use other values.
 const MAGIC: [u8; 4] = 0xFD2F_B528_u32.to_le_bytes();
 
-/// A context that is used again for each frame.
+/// A reusable zstd compressor. It uses level 1, because level 3 doubles the CPU time for a gain of
+/// about one percent.
 pub(crate) struct Compressor {
     context: zstd::bulk::Compressor<'static>,
     packed: Vec<u8>,
@@ -385,12 +386,12 @@ pub(crate) struct Compressor {
 
 impl Drop for Compressor {
     fn drop(&mut self) {
-        // It may have packed a key object.
+        // The buffer may contain the plaintext of a key object.
         pyramid_cipher::wipe(&mut self.packed);
     }
 }
 
-/// A context that is used again for each frame.
+/// A reusable zstd decompressor.
 #[derive(Default)]
 pub(crate) struct Decompressor {
     context: zstd::bulk::Decompressor<'static>,
@@ -399,32 +400,32 @@ pub(crate) struct Decompressor {
 
 impl Drop for Decompressor {
     fn drop(&mut self) {
-        // A key object may have been decrypted in it.
+        // The buffer may contain the plaintext of a key object.
         pyramid_cipher::wipe(&mut self.packed);
     }
 }
 
 impl Compressor {
     pub(crate) fn new() -> Self {
-        let context =
-            zstd::bulk::Compressor::new(LEVEL).expect("zstd has level 1 and memory for a context");
+        let context = zstd::bulk::Compressor::new(LEVEL).expect("level 1 is a valid zstd level");
         Self { context, packed: Vec::new() }
     }
 
-    /// One zstd frame that names its content size, or `None` if it would not be at least a
-    /// twentieth shorter.
+    /// Compresses `plain` into one zstd frame that includes the content size. Returns `None` if
+    /// that saves less than 5%.
     pub(crate) fn compress(&mut self, plain: &[u8]) -> Option<&[u8]> {
         self.packed.clear();
         self.packed.reserve(zstd_safe::compress_bound(plain.len()));
         self.context
             .compress_to_buffer(plain, &mut self.packed)
-            .expect("the buffer has room for the longest result");
+            .expect("the buffer is sized for the worst case");
         (self.packed.len() < plain.len() - plain.len() / 20).then_some(self.packed.as_slice())
     }
 }
 
 impl Decompressor {
-    /// Lends `open` a buffer of `len` bytes for what it decrypts. Bytes of the frame before may be in it.
+    /// Calls `open` with a scratch buffer of `len` bytes, which may still contain the previous
+    /// frame.
     pub(crate) fn with_buffer<T>(
         &mut self,
         len: usize,
@@ -432,7 +433,7 @@ impl Decompressor {
     ) -> T {
         let mut packed = mem::take(&mut self.packed);
         if packed.capacity() < len {
-            // What grows leaves its old bytes behind.
+            // Reallocation would leave the old plaintext in freed memory.
             pyramid_cipher::wipe(&mut packed);
             packed.reserve_exact(len);
         }
@@ -442,8 +443,8 @@ impl Decompressor {
         opened
     }
 
-    /// The content of exactly one zstd frame that was made without a dictionary and has exactly
-    /// `plain_len` bytes. No more is allocated, whatever the frame claims.
+    /// Decompresses exactly one zstd frame that has no dictionary and exactly `plain_len` bytes of
+    /// content. Never allocates more than that, regardless of what the frame claims.
     pub(crate) fn decompress(&mut self, packed: &[u8], plain_len: u32) -> Result<Vec<u8>, Bad> {
         let frame_is_ours = packed.starts_with(&MAGIC)
             && zstd_safe::get_dict_id_from_frame(packed).is_none()
@@ -460,7 +461,7 @@ impl Decompressor {
     }
 }
 
-/// A frame as its row shall describe it.
+/// A possibly malformed frame for tests and fuzzing.
 #[cfg(any(test, feature = "fuzz"))]
 #[derive(Clone, Debug)]
 pub(crate) struct Forged {
@@ -468,13 +469,13 @@ pub(crate) struct Forged {
     pub(crate) first_time_ms: u64,
     pub(crate) batch_count: u32,
     pub(crate) plain_len: u32,
-    /// `None`: the length of `packed`.
+    /// Defaults to the length of `packed`.
     pub(crate) packed_len: Option<u32>,
     pub(crate) compressed: bool,
     pub(crate) packed: Vec<u8>,
 }
 
-/// Encrypts and tags a forged frame behind what `object` holds.
+/// Encrypts and tags a forged frame, and appends it to `object`.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn seal_forged(forged: &Forged, place: &Place<'_>, object: &mut Vec<u8>) -> Row {
     let len = u32::try_from(forged.packed.len()).expect("a frame is below 4 GiB");
@@ -505,9 +506,9 @@ mod tests {
     /// The key of the published test vectors.
     const KEY: &[u8; 32] = b"whats the Elvish word for friend";
 
-    /// The published vectors, whose input is the bytes 0 to 250 again and again.
+    /// The input of the official vectors is the repeating byte sequence 0 to 250.
     #[test]
-    fn published_vectors_are_met() {
+    fn mac_matches_blake3_test_vectors() {
         let mut mac = Mac::new(KEY);
         for (len, expected) in [
             (0, "92b2b75604ed3c761f9d6f62392c8a9227ad0ea3f09573e783f1498a4ed60d26"),
@@ -524,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_tag_of_the_input_verifies() {
+    fn mac_rejects_truncated_or_modified_tag() {
         let mut mac = Mac::new(KEY);
         mac.update(b"input");
         let mut tag = mac.clone().finish();
@@ -547,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_all_lengths_around_a_block_open_as_they_were() {
+    fn frames_round_trip_at_block_boundaries() {
         let keys = keys(1);
         let place = Place { number: 0, context: b"here", keys: &keys };
         for len in (1..=65).chain([TARGET_LEN - 1, TARGET_LEN, TARGET_LEN + 1]) {
@@ -565,9 +566,9 @@ mod tests {
         }
     }
 
-    /// I3, I5.
+    /// Covers invariants I3 and I5.
     #[test]
-    fn a_frame_opens_in_its_own_place_only() {
+    fn frame_is_bound_to_its_position_and_keys() {
         let (keys, other) = (keys(1), keys(2));
         let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
         let place = Place { number: 3, context: b"here", keys: &keys };
@@ -583,15 +584,15 @@ mod tests {
             let opened = open(&row, &elsewhere, &ciphertext, &mut Decompressor::default());
             assert_eq!(opened, Err(Bad), "{elsewhere:?}");
         }
-        // With the right tag and the wrong cipher key, what comes out is not the secret.
+        // A valid tag with the wrong encryption key does not reveal the plaintext.
         let wrong = Place { keys: &mixed, ..place };
         let opened = open(&row, &wrong, &ciphertext, &mut Decompressor::default());
         assert_ne!(opened, Ok(plain.bytes.to_vec()));
     }
 
-    /// I8.
+    /// Covers invariant I8.
     #[test]
-    fn a_row_is_read_as_it_is_written_and_impossible_ones_are_refused() {
+    fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
         let place = Place { number: 0, context: b"here", keys: &keys };
         let plain = Plain { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
@@ -621,7 +622,7 @@ mod tests {
         assert_eq!(Row::decode(&bytes[1..], 1000), Err(Bad));
     }
 
-    /// Encrypts whole blocks as they are, under a valid tag: what only a holder of the keys can do.
+    /// Encrypts blocks without adding padding and computes a valid tag, which requires the keys.
     fn sealed_blocks(blocks: &[u8], packed_len: u32, place: &Place<'_>) -> (Row, Vec<u8>) {
         let plain = Plain { bytes: &[0; 15], ..Plain::default() };
         let (mut row, _) = sealed(&plain, place);
@@ -636,16 +637,16 @@ mod tests {
         (row, ciphertext)
     }
 
-    /// I7: of the 256 last bytes that a block can have, the one that is right padding for the length of
-    /// the row opens, and all others are the same error, in one and in two blocks.
+    /// Covers invariant I7. Only the correct one of the 256 possible final bytes is accepted, and
+    /// all others produce the same error.
     #[test]
-    fn padding_that_is_not_that_of_the_length_is_one_and_the_same_error() {
+    fn all_padding_errors_are_indistinguishable() {
         let keys = keys(1);
         let place = Place { number: 0, context: b"here", keys: &keys };
         for (content_len, right) in [(15, 1), (11, 5), (0, 16), (16 + 3, 13)] {
             let blocks_len = (content_len / 16 + 1) * 16;
             for last in 0..=u8::MAX {
-                // Filled with the right padding, then with the last byte in question.
+                // Pad correctly, then overwrite the final byte.
                 let mut blocks = vec![0xaa; content_len];
                 blocks.resize(blocks_len, right);
                 blocks[blocks_len - 1] = last;
@@ -655,7 +656,7 @@ mod tests {
                 let expected = if last == right { Ok(vec![0xaa; content_len]) } else { Err(Bad) };
                 assert_eq!(opened, expected, "{content_len} bytes, last byte {last}");
             }
-            // Padding that is whole, but for another length.
+            // This padding is well-formed, but belongs to a different length.
             for other in (1..=16).filter(|&other| other != right) {
                 let mut blocks = vec![0xaa; blocks_len - usize::from(other)];
                 blocks.resize(blocks_len, other);
@@ -667,9 +668,9 @@ mod tests {
         }
     }
 
-    /// I7: without the keys, a changed IV or block is that error too, before anything is decrypted.
+    /// Covers invariant I7. A modified IV or block produces the same error, before any decryption.
     #[test]
-    fn a_changed_iv_or_block_is_the_same_error() {
+    fn modified_iv_or_ciphertext_is_rejected() {
         let keys = keys(1);
         let place = Place { number: 0, context: b"here", keys: &keys };
         let plain = Plain { bytes: &[b'x'; 64], ..Plain::default() };

@@ -1,7 +1,7 @@
-//! Decoders that see foreign bytes, as functions that break if the bytes can break them.
+//! Fuzz targets for the decoders that handle untrusted input.
 //!
-//! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
-//! `tests/corpus`, so that what was found stays found.
+//! `make fuzz` searches for inputs that make a target panic. The test in this module replays
+//! `tests/corpus` to prevent regressions.
 
 use std::{
     pin::pin,
@@ -26,10 +26,10 @@ use crate::{
     transport::ContentRange,
 };
 
-/// Takes any bytes. Panics if they break something.
+/// A function that accepts arbitrary bytes and panics if they expose a bug.
 pub type Target = fn(&[u8]);
 
-/// All of this crate, by the names of their folders.
+/// The fuzz targets of this crate, named after their corpus directories.
 pub const TARGETS: [(&str, Target); 6] = [
     ("chunk", chunk::fuzz::chunk),
     ("location", chunk::fuzz::location),
@@ -43,15 +43,15 @@ const CLUSTER: ClusterId = ClusterId::new([0xc1; 16]);
 
 fn keks() -> Keks {
     let text = Keks::generate("k1", &SeededEntropy::new(9));
-    Keks::parse(&text).expect("a generated file is read")
+    Keks::parse(&text).expect("a generated key file is valid")
 }
 
-/// Any bytes as a key object and as a snapshot, and as what a key object holds.
+/// Fuzzes the key object and snapshot decoders, and the plaintext of a key object.
 fn sealed(bytes: &[u8]) {
     let (keks, entropy) = (keks(), SeededEntropy::new(1));
-    let stream_id = StreamId::new(77).expect("77 is an id");
+    let stream_id = StreamId::new(77).expect("77 is a valid stream id");
     let open = |object: &[u8]| KeyObject::open("k", object, CLUSTER, stream_id, &keks);
-    assert!(open(bytes).is_err(), "nobody knows this key");
+    assert!(open(bytes).is_err(), "the fuzzer cannot guess the key");
     let place = SnapshotPlace { index: 5, term: 2 };
     assert!(snapshot_object::open("s", bytes, CLUSTER, place, &keks).is_err());
     let name = Name { kind: Kind::StreamKey, cluster_id: CLUSTER, ident: [stream_id.get(), 0] };
@@ -60,31 +60,37 @@ fn sealed(bytes: &[u8]) {
     if let Ok(key) = open(&object)
         && key.name.len() < 1_000
     {
-        let again = open(&key.seal(CLUSTER, &keks, &entropy)).expect("what was opened is sealed");
+        let again = open(&key.seal(CLUSTER, &keks, &entropy)).expect("a resealed key object opens");
         assert_eq!((again.name, again.settings), (key.name, key.settings));
     }
 }
 
-/// Names of objects below a cluster's prefix, and the files in clear: `cluster.json` and the key file.
+/// Fuzzes object names and the two plaintext formats: `cluster.json` and the key file.
 fn objects(bytes: &[u8]) {
     if ClusterFile::decode(bytes).is_some() {
-        assert!(!ClusterFile::is_of_another_format(bytes), "a file of two formats");
+        assert!(
+            !ClusterFile::is_of_another_format(bytes),
+            "a decoded file must have the current format"
+        );
     }
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Ok(keks) = Keks::parse(text) {
-        assert!(keks.ids().count() > 0, "a key file without a key");
+        assert!(keks.ids().count() > 0, "a parsed key file must contain a key");
     }
-    let names = ObjectNames::new("a", CLUSTER).expect("a is a prefix");
+    let names = ObjectNames::new("a", CLUSTER).expect("the prefix is valid");
     let Ok(key) = format!("{}{text}", names.root_prefix()).parse::<ObjectKey>() else { return };
     let kinds = [
         names.parse_chunk(&key).is_some(),
         names.parse_key_object(&key).is_some(),
         names.parse_snapshot(&key).is_some(),
     ];
-    assert!(kinds.iter().filter(|is| **is).count() <= 1, "{key} is two things");
+    assert!(
+        kinds.iter().filter(|is| **is).count() <= 1,
+        "{key} parses as more than one kind of object"
+    );
 }
 
-/// URLs as a Writer tells them, and the range that a server says it answers with.
+/// Fuzzes chunk URLs and the `Content-Range` header.
 fn urls(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Some(path) = file_url::path(text) {
@@ -98,7 +104,7 @@ fn urls(bytes: &[u8]) {
     let fetcher = Fetcher::new().with_memory(Arc::new(MemoryStore::new()));
     let mut opening = pin!(fetcher.open(text, 3..9));
     let opened = opening.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(opened, Poll::Ready(_)), "{text} leads out of memory");
+    assert!(matches!(opened, Poll::Ready(_)), "opening {text} started I/O");
 }
 
 pyramid_protocol::fuzz_corpus_test!();

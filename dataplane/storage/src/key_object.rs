@@ -1,7 +1,8 @@
-//! Key objects: a stream's key, name and settings, sealed under a KEK.
+//! A key object stores a stream's key, name and settings, sealed under a KEK.
 //!
-//! With the key file and these objects the bucket alone gives back every shipped record. One is
-//! stored before the first chunk of its stream; deleting all of a stream's erases the stream.
+//! The key file and the bucket are therefore enough to restore every shipped record. A key object
+//! is stored before the first chunk of its stream. Deleting all key objects of a stream makes its
+//! chunks unreadable.
 
 use bytes::Bytes;
 use prost::Message;
@@ -18,13 +19,12 @@ use crate::{
     sealed_object::{self, Kind, Name},
 };
 
-/// Longest key object. Unit: bytes. Ask the store for one more, so that a longer one is noticed.
+/// The maximum size of a key object in bytes. Request one extra byte to detect an oversized object.
 pub const KEY_OBJECT_BYTES_MAX: u64 = 128 << 10;
 
-/// What a key object holds.
+/// The content of a key object.
 #[derive(Clone, Debug)]
 pub struct KeyObject {
-    /// Whose key.
     pub stream_id: StreamId,
     /// The stream's name, for recovery.
     pub name: String,
@@ -34,37 +34,27 @@ pub struct KeyObject {
     pub settings: Option<pb::StreamSettings>,
 }
 
-/// Why a key object does not open.
+/// An error from opening a key object or a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The key file lacks a key: add it.
-    #[error("the key file has no key {kek_id:?}, which {object} was sealed with; add it")]
-    UnknownKek {
-        /// The object's key.
-        object: String,
-        /// What its header names.
-        kek_id: String,
-    },
-    /// The key file holds another key under this id: restore the right key file. That part of the
-    /// object is not authenticated yet, so it may also be damage.
+    /// The required KEK must be added to the key file.
+    #[error("{object} was sealed with key {kek_id:?}, which is missing; add it to the key file")]
+    UnknownKek { object: String, kek_id: String },
+    /// The key file has a different key under this id, so the correct file must be restored. The
+    /// header is not yet authenticated at this point, so the object may also be damaged.
     #[error(
-        "the key {kek_id:?} of the key file does not open {object}; restore the key file that \
-         sealed it, or the object, if other objects open under this key"
+        "key {kek_id:?} in the key file cannot decrypt {object}; restore the original key file, \
+         or restore the object if this key decrypts other objects"
     )]
-    WrongKek {
-        /// The object's key.
-        object: String,
-        /// What its header names.
-        kek_id: String,
-    },
-    /// It is not what was stored, or belongs to another stream or cluster. If the stream has
-    /// several key objects, try the others.
+    WrongKek { object: String, kek_id: String },
+    /// The object is corrupt, or belongs to another stream or cluster. If the stream has other key
+    /// objects, the caller should try them.
     #[error(transparent)]
     Damaged(#[from] Damaged),
 }
 
 impl OpenError {
-    /// Says which object it was.
+    /// Adds the object key to the error.
     pub(crate) fn of(object: &str, error: sealed_object::OpenError) -> Self {
         let object = object.to_owned();
         match error {
@@ -76,11 +66,11 @@ impl OpenError {
 }
 
 impl KeyObject {
-    /// The bytes of the object.
+    /// Seals the key object under the newest KEK.
     ///
     /// # Panics
     ///
-    /// If name and settings have more than 60 KiB; names have at most 512 bytes.
+    /// Panics if the name and settings exceed 60 KiB. Valid names have at most 512 bytes.
     #[must_use]
     pub fn seal(&self, cluster_id: ClusterId, keks: &Keks, entropy: &dyn Entropy) -> Bytes {
         let mut message = stored::StreamKey {
@@ -92,14 +82,15 @@ impl KeyObject {
         let content = Zeroizing::new(message.encode_to_vec());
         wipe(&mut message.key);
         sealed_object::seal(&name(cluster_id, self.stream_id), &content, keks, entropy)
-            .expect("a name and a key are below the limit of a key object")
+            .expect("a stream name and key fit in a key object")
     }
 
-    /// Opens the key object of `stream_id` whose key in the store is `object`.
+    /// Opens a key object of `stream_id`. `object` is its object key, for error messages.
     ///
     /// # Errors
     ///
-    /// It does not open, or is another stream's.
+    /// Fails if the KEK is missing or wrong, or if the object is damaged or belongs to another
+    /// stream.
     pub fn open(
         object: &str,
         bytes: &[u8],
@@ -110,7 +101,7 @@ impl KeyObject {
         let damaged = || Damaged { object: object.to_owned() };
         let content = sealed_object::open(&name(cluster_id, stream_id), bytes, keks);
         let content = content.map_err(|error| OpenError::of(object, error))?;
-        // From a slice, so that the message has a copy of the key which can be wiped.
+        // Decoding from a slice gives the message its own copy of the key, which can be wiped.
         let message = stored::StreamKey::decode(content.as_slice()).map_err(|_| damaged())?;
         let stored::StreamKey { stream_id: found, name, key: mut bytes, settings } = message;
         let key = StreamKey::from_slice(&bytes).ok_or_else(damaged);
@@ -122,8 +113,8 @@ impl KeyObject {
     }
 }
 
-/// Which KEK has sealed the key object with these bytes. It is authentic only if they open. `None`: they are
-/// no key object.
+/// Returns the id of the KEK that sealed a key object, or `None` if the header is invalid. The id
+/// is unauthenticated until the object has been opened.
 #[must_use]
 pub fn sealing_kek_id(bytes: &[u8]) -> Option<String> {
     sealed_object::claims(bytes).map(|(_, kek_id)| kek_id)
@@ -133,11 +124,11 @@ fn name(cluster_id: ClusterId, stream_id: StreamId) -> Name {
     Name { kind: Kind::StreamKey, cluster_id, ident: [stream_id.get(), 0] }
 }
 
-/// Wipes bytes that nobody else holds.
+/// Zeroes a buffer that is not shared.
 fn wipe(bytes: &mut Bytes) {
     match std::mem::take(bytes).try_into_mut() {
         Ok(mut own) => own.as_mut().zeroize(),
-        // Somebody shares them: only a change of the code above could do that.
+        // The callers in this module never share the buffer.
         Err(shared) => debug_assert!(shared.is_empty(), "a key is shared and cannot be wiped"),
     }
 }
@@ -184,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_object_gives_back_key_name_and_settings() {
+    fn key_object_round_trips() {
         let opened = open(&sealed(7), 7, &keks(1)).unwrap();
         let expected = key_object(7);
         assert_eq!(opened.key.as_bytes(), expected.key.as_bytes());
@@ -196,15 +187,15 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_key_object_is_within_its_limit() {
+    fn largest_key_object_is_within_the_limit() {
         let longest = KeyObject { name: "n".repeat(60 << 10), ..key_object(7) };
         let bytes = longest.seal(CLUSTER, &keks(1), &SeededEntropy::new(2));
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
     }
 
-    /// I6.
+    /// Covers invariant I6.
     #[test]
-    fn a_key_object_of_another_stream_or_key_file_is_refused() {
+    fn wrong_stream_or_kek_is_rejected() {
         assert_eq!(open(&sealed(7), 8, &keks(1)).unwrap_err(), damaged());
         let wrong = OpenError::WrongKek { object: "k/1.pyk".to_owned(), kek_id: "k1".to_owned() };
         assert_eq!(open(&sealed(7), 7, &keks(2)).unwrap_err(), wrong);
@@ -214,9 +205,9 @@ mod tests {
         assert_eq!(open(&sealed(7), 7, &other).unwrap_err(), unknown);
     }
 
-    /// I1, I2.
+    /// Covers invariants I1 and I2.
     #[test]
-    fn each_flipped_bit_and_each_cut_is_noticed() {
+    fn flipped_bits_and_truncation_are_detected() {
         let (object, keks) = (sealed(7), keks(1));
         for bit in 0..object.len() * 8 {
             let mut changed = object.to_vec();
@@ -228,9 +219,9 @@ mod tests {
         }
     }
 
-    /// I6: each wrong key has an error of its own that says what to do, and the right one opens.
+    /// Covers invariant I6.
     #[test]
-    fn each_wrong_kek_says_what_to_do() {
+    fn each_kek_error_suggests_a_fix() {
         let line = |id: &str, seed| {
             let file = Keks::generate(id, &SeededEntropy::new(seed));
             file.lines().last().unwrap().to_owned()
@@ -239,24 +230,24 @@ mod tests {
         let message =
             |id, lines: &[String]| open(&sealed(7), id, &file(lines)).unwrap_err().to_string();
         let (right, other, newer) = (line("k1", 1), line("k1", 5), line("k2", 5));
-        // Also behind a newer key: all keys of the file unwrap.
+        // An older key still unwraps after a newer one was added.
         for lines in [&[right.clone()][..], &[right.clone(), newer.clone()]] {
             assert!(open(&sealed(7), 7, &file(lines)).is_ok());
         }
         assert_eq!(
             message(7, &[other]),
-            "the key \"k1\" of the key file does not open k/1.pyk; restore the key file that sealed \
-             it, or the object, if other objects open under this key"
+            "key \"k1\" in the key file cannot decrypt k/1.pyk; restore the original key file, \
+             or restore the object if this key decrypts other objects"
         );
-        // The old key was taken out of the file too early.
+        // The old key was removed from the file too early.
         assert_eq!(
             message(7, &[newer]),
-            "the key file has no key \"k1\", which k/1.pyk was sealed with; add it"
+            "k/1.pyk was sealed with key \"k1\", which is missing; add it to the key file"
         );
-        // The right key, and the key object of another stream.
+        // The KEK is correct, but the key object belongs to another stream.
         assert_eq!(
             message(8, &[right]),
-            "k/1.pyk is damaged: it is not what was stored, and nothing of it is used"
+            "k/1.pyk is damaged: it failed verification, so its content is not used"
         );
     }
 }

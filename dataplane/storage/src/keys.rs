@@ -1,4 +1,4 @@
-//! The key chain: KEK → stream key → chunk key → what encrypts and authenticates one chunk.
+//! The key hierarchy: a KEK wraps stream keys, and a stream key wraps chunk keys.
 //!
 //! ```text
 //! KEK          32 bytes from a file, several by id; the newest wraps, all unwrap
@@ -9,26 +9,11 @@
 //!        └ mac     HKDF-SHA256(chunk key, "pyramid chunk mac v1")
 //! ```
 //!
-//! HKDF has no salt, the label is its `info`. Wrapping is AES-256 key wrap (RFC 3394), 40 bytes: it
-//! needs no nonce, so it has no limit on how many keys one KEK wraps, and it notices a wrong key.
+//! HKDF uses no salt and takes the label as `info`. Keys are wrapped into 40 bytes with AES-256 key
+//! wrap (RFC 3394). Key wrap detects a wrong key and needs no nonce, so one KEK can wrap any number
+//! of keys.
 //!
-//! No type here shows its bytes in `Debug`, and all wipe their memory when dropped.
-//!
-//! The KEKs of a Writer by id: in one file, or in a directory as Kubernetes mounts a Secret.
-//!
-//! ```text
-//! # Anything behind '#' is a comment.
-//! 2026-01 = 64 lower-case hexadecimal digits
-//! 2026-11 = 64 lower-case hexadecimal digits
-//! ```
-//!
-//! The last line is the newest key: it wraps. All others only unwrap, so a key is added at the end
-//! and removed when nothing is wrapped by it any more. Ids are 1 to 32 letters, digits, `.`, `_`
-//! and `-`; no id is there twice.
-//!
-//! A directory has one file for each key, of exactly 32 bytes. Its name is the id: a whole number
-//! from 1. The key with the highest number wraps. Names that begin with a dot are not looked at:
-//! the kubelet keeps what the others lead to below them.
+//! All key types hide their bytes in `Debug` output and zero their memory on drop.
 
 use std::{
     fmt,
@@ -45,50 +30,42 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use crate::cluster_id::decode_hex;
 
-/// Length of a key under AES key wrap. Unit: bytes.
+/// The length of a wrapped key in bytes.
 pub const WRAPPED_KEY_LEN: usize = 40;
 
-/// Length of every key. Unit: bytes.
+/// The length of every key in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// Why a stream key cannot be used.
+/// An error from unwrapping a stream key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnwrapError {
-    /// The key file lacks this KEK: add it.
+    /// The required KEK must be added to the key file.
     #[error("the key file has no key {kek_id:?}; add the key that wrapped this stream's key")]
-    UnknownKek {
-        /// The id that was stored with the wrapped key.
-        kek_id: String,
-    },
-    /// The KEK with this id did not wrap it: either the key file holds another key under this id,
-    /// or the wrapped key is damaged.
+    UnknownKek { kek_id: String },
+    /// The key file has a different key under this id, or the wrapped key is damaged.
     #[error(
-        "the key {kek_id:?} of the key file does not open this stream's key; restore the right key \
-         file"
+        "key {kek_id:?} in the key file cannot unwrap this stream's key; restore the original \
+         key file"
     )]
-    WrongKey {
-        /// The id that was stored with the wrapped key.
-        kek_id: String,
-    },
+    WrongKey { kek_id: String },
 }
 
-/// The key under which all chunk keys of one stream are wrapped.
+/// The key that wraps all chunk keys of one stream.
 #[derive(Clone, Debug)]
 pub struct StreamKey(Secret);
 
 impl StreamKey {
-    /// A new random key.
     #[must_use]
     pub fn random(entropy: &dyn Entropy) -> Self {
         Self(Secret::random(entropy))
     }
 
-    /// The key in these bytes, or `None` if they are not 32.
+    /// Returns `None` unless `bytes` has exactly 32 bytes.
     pub(crate) fn from_slice(bytes: &[u8]) -> Option<Self> {
         Secret::from_slice(bytes).map(Self)
     }
 
-    /// For the one place that seals it into a key object.
+    /// Exposes the raw key so that it can be sealed into a key object.
     pub(crate) fn as_bytes(&self) -> &[u8; KEY_LEN] {
         self.0.as_bytes()
     }
@@ -97,7 +74,7 @@ impl StreamKey {
         wrap(&self.0, &key.0)
     }
 
-    /// The chunk key in `wrapped`, or `None` if this key did not wrap it.
+    /// Unwraps a chunk key. Returns `None` if it was not wrapped by this key.
     pub(crate) fn unwrap(&self, wrapped: &[u8]) -> Option<ChunkKey> {
         unwrap(&self.0, wrapped).map(ChunkKey)
     }
@@ -107,7 +84,7 @@ impl StreamKey {
     }
 }
 
-/// The random key of one chunk, or of one sealed object.
+/// The random key of one chunk or sealed object.
 #[derive(Debug)]
 pub(crate) struct ChunkKey(Secret);
 
@@ -116,7 +93,7 @@ impl ChunkKey {
         Self(Secret::random(entropy))
     }
 
-    /// The keys of frames, for objects of the kind `kind`: `chunk`, or that of a sealed object.
+    /// Derives the frame keys. `kind` is `chunk` or the kind of a sealed object.
     pub(crate) fn frame_keys(&self, kind: &str) -> FrameKeys {
         FrameKeys {
             encryption: derive(&self.0, &format!("pyramid {kind} enc v1")),
@@ -125,7 +102,7 @@ impl ChunkKey {
     }
 }
 
-/// What opens the frames of one chunk and nothing else. A `ChunkLocation` carries it.
+/// The keys that open the frames of a single chunk. Readers receive them in a `ChunkLocation`.
 #[derive(Clone, Debug)]
 pub(crate) struct FrameKeys {
     encryption: Secret,
@@ -157,24 +134,24 @@ impl DigestKey {
 }
 
 impl Keks {
-    /// The stream key as the log and State hold it: under the newest KEK.
+    /// Wraps a stream key with the newest KEK, for storage in the log and the state.
     #[must_use]
     pub fn wrap(&self, key: &StreamKey) -> stored::WrappedKey {
         let (kek_id, kek) = self.newest();
         stored::WrappedKey { kek_id: kek_id.to_owned(), wrapped: wrap(kek, &key.0).to_vec().into() }
     }
 
-    /// The stream key in `wrapped`.
+    /// Unwraps a stream key.
     ///
     /// # Errors
     ///
-    /// The KEK is not in the key file, or does not open it.
+    /// Fails if the KEK is missing from the key file or does not match.
     pub fn unwrap(&self, wrapped: &stored::WrappedKey) -> Result<StreamKey, UnwrapError> {
         let stored::WrappedKey { kek_id, wrapped } = wrapped;
         self.unwrap_secret(kek_id, wrapped).map(StreamKey)
     }
 
-    /// The id of the KEK that wraps, and a key wrapped by it.
+    /// Wraps a key with the newest KEK, and also returns the id of that KEK.
     pub(crate) fn wrap_chunk_key(&self, key: &ChunkKey) -> (&str, [u8; WRAPPED_KEY_LEN]) {
         let (kek_id, kek) = self.newest();
         (kek_id, wrap(kek, &key.0))
@@ -200,7 +177,7 @@ fn wrap(by: &Secret, key: &Secret) -> [u8; WRAPPED_KEY_LEN] {
     let mut wrapped = [0; WRAPPED_KEY_LEN];
     KwAes256::new(by.as_bytes().into())
         .wrap_key(key.as_bytes(), &mut wrapped)
-        .expect("32 bytes wrap into 40");
+        .expect("a 32-byte key wraps into 40 bytes");
     wrapped
 }
 
@@ -217,10 +194,10 @@ fn derive(key: &Secret, label: &str) -> Secret {
     Secret::fill_with(|derived| {
         Hkdf::<Sha256>::new(None, key.as_bytes()).expand(label.as_bytes(), derived).ok()
     })
-    .expect("HKDF-SHA256 gives up to 8,160 bytes, and 32 are asked for")
+    .expect("32 bytes are within the HKDF output limit")
 }
 
-/// On the heap, so that moving a key moves a pointer and leaves no copy behind.
+/// A 32-byte key that is zeroed on drop. It is boxed so that moves do not leave copies in memory.
 #[derive(Clone)]
 pub(crate) struct Secret(Box<[u8; KEY_LEN]>);
 
@@ -235,7 +212,7 @@ impl Secret {
         Self::fill_with(|key| (bytes.len() == KEY_LEN).then(|| key.copy_from_slice(bytes)))
     }
 
-    /// The key that `fill` writes, or `None` if it cannot.
+    /// Creates a key that `fill` writes in place. Returns `None` if `fill` fails.
     pub(crate) fn fill_with(fill: impl FnOnce(&mut [u8; KEY_LEN]) -> Option<()>) -> Option<Self> {
         let mut secret = Self::zero();
         fill(&mut secret.0)?;
@@ -265,7 +242,7 @@ impl Drop for Secret {
 
 impl ZeroizeOnDrop for Secret {}
 
-/// Both are known to whoever compares them: how long it takes tells nobody anything.
+/// The comparison need not be constant-time, because neither side comes from an attacker.
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
         self.0 == other.0
@@ -274,65 +251,70 @@ impl PartialEq for Secret {
 
 impl Eq for Secret {}
 
-/// Longest id of a KEK. Unit: bytes. The header of a sealed object has this much room.
+/// The maximum length of a KEK id in bytes. It is the size of the field in a sealed object's
+/// header.
 pub const KEK_ID_BYTES_MAX: usize = 32;
 
-/// Longest key file. Unit: bytes. Some hundred keys.
+/// The maximum size of a key file in bytes, which is enough for several hundred keys.
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-/// The KEKs of a Writer. There is at least one; without one there is no encryption, and without
-/// encryption nothing is stored.
+/// The key encryption keys of a Writer. There is always at least one, because nothing is stored
+/// unencrypted.
+///
+/// KEKs are loaded from a key file, or from a directory such as a mounted Secret:
+///
+/// ```text
+/// # Anything behind '#' is a comment.
+/// 2026-01 = 64 lower-case hexadecimal digits
+/// 2026-11 = 64 lower-case hexadecimal digits
+/// ```
+///
+/// The last line holds the newest key, which is used for wrapping. The others only unwrap. To
+/// rotate, append a key, and remove the old one once it wraps nothing. Ids are unique and consist
+/// of 1 to 32 letters, digits, `.`, `_` or `-`.
+///
+/// A directory has one file of exactly 32 bytes per key. The file name is the id, a positive
+/// integer, and the highest id is used for wrapping. Names that start with a dot are ignored,
+/// because the kubelet stores its symlink targets there.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keks {
-    /// Oldest first, not empty.
+    /// The ids and keys, oldest first. The list is never empty.
     keys: Vec<(String, Secret)>,
 }
 
-/// Why there are no KEKs. No message shows a part of a key.
+/// An error from loading KEKs. Messages never contain key material.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// There is no key file, or it cannot be read.
+    /// The key file is missing or unreadable.
     #[error(
-        "read the key file {}; nothing is stored without encryption, so name a file with at least \
-         one line \"id = 64 hexadecimal digits\", or a directory with a key of 32 bytes in the file \
-         \"1\"", path.display()
+        "read the key file {}; encryption is mandatory, so specify a file with at least one line \
+         \"id = 64 hexadecimal digits\", or a directory with a 32-byte key in a file named \"1\"", path.display()
     )]
-    Unreadable {
-        /// The file or directory.
-        path: PathBuf,
-        /// What the operating system said.
-        source: io::Error,
-    },
-    /// The text is no key file.
+    Unreadable { path: PathBuf, source: io::Error },
+    /// The key file has a syntax error.
     #[error("line {line} of the key file: {reason}")]
     Malformed {
-        /// Counted from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What must be changed.
         reason: &'static str,
     },
-    /// A file of a directory holds no key.
+    /// A file in the key directory is not a valid key.
     #[error("{}: {reason}", path.display())]
-    NotKey {
-        /// The file.
-        path: PathBuf,
-        /// What must be changed.
-        reason: &'static str,
-    },
-    /// There is no key.
+    NotKey { path: PathBuf, reason: &'static str },
+    /// The file or directory contains no keys.
     #[error(
-        "there is no key; nothing is stored without encryption, so add a line \"id = 64 hexadecimal \
-         digits\" to the key file, or to a directory of keys the file \"1\" with 32 random bytes"
+        "no encryption key found; add a line \"id = 64 hexadecimal digits\" to the key file, or \
+         a file named \"1\" with 32 random bytes to the key directory"
     )]
     Empty,
 }
 
 impl Keks {
-    /// Reads a key file, or a directory of keys. Blocks.
+    /// Loads a key file or a key directory. This function blocks.
     ///
     /// # Errors
     ///
-    /// All of [`LoadError`].
+    /// Fails if the path is unreadable, is malformed or contains no keys.
     pub fn load(path: &Path) -> Result<Self, LoadError> {
         if path.is_dir() {
             return load_directory(path);
@@ -345,14 +327,14 @@ impl Keks {
         Self::parse(&text)
     }
 
-    /// Reads the text of a key file.
+    /// Parses the text of a key file.
     ///
     /// # Errors
     ///
-    /// [`LoadError::Malformed`] and [`LoadError::Empty`].
+    /// Returns [`LoadError::Malformed`] or [`LoadError::Empty`].
     pub fn parse(text: &str) -> Result<Self, LoadError> {
         if text.len() > FILE_BYTES_MAX {
-            return Err(LoadError::Malformed { line: 1, reason: "the file is above 64 KiB" });
+            return Err(LoadError::Malformed { line: 1, reason: "the file exceeds 64 KiB" });
         }
         let mut keys = Vec::new();
         for (index, line) in text.lines().enumerate() {
@@ -367,14 +349,14 @@ impl Keks {
         if keys.is_empty() { Err(LoadError::Empty) } else { Ok(Self { keys }) }
     }
 
-    /// The text of a new key file with one random key.
+    /// Generates the text of a new key file with one random key.
     ///
     /// # Panics
     ///
-    /// If `id` is no id of a KEK.
+    /// Panics if `id` is not a valid KEK id.
     #[must_use]
     pub fn generate(id: &str, entropy: &dyn Entropy) -> Zeroizing<String> {
-        assert!(is_kek_id(id), "{id:?} is no id of a key");
+        assert!(is_kek_id(id), "invalid key id {id:?}");
         let key = Secret::random(entropy);
         let digits = Zeroizing::new(hex::encode(key.as_bytes()));
         Zeroizing::new(format!(
@@ -386,19 +368,19 @@ impl Keks {
         ))
     }
 
-    /// Ids of the keys, oldest first. The last one wraps.
+    /// Returns the key ids, oldest first.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.keys.iter().map(|(id, _)| id.as_str())
     }
 
-    /// The id of the key that wraps.
+    /// Returns the id of the key that is used for wrapping.
     #[must_use]
     pub fn newest_id(&self) -> &str {
         self.newest().0
     }
 
     fn newest(&self) -> (&str, &Secret) {
-        let (id, key) = self.keys.last().expect("a key file without keys is refused");
+        let (id, key) = self.keys.last().expect("there is always at least one key");
         (id, key)
     }
 
@@ -422,14 +404,14 @@ fn parse_line(
     };
     let id = id.trim_end();
     if !is_kek_id(id) {
-        return Err("an id is 1 to 32 letters, digits, '.', '_' and '-'");
+        return Err("a key id must be 1 to 32 letters, digits, '.', '_' or '-'");
     }
     if before.iter().any(|(other, _)| other == id) {
-        return Err("this id is there twice");
+        return Err("duplicate key id");
     }
     let key = decode_hex::<KEY_LEN>(digits.trim_start()).map(Zeroizing::new);
-    let key = key.ok_or("a key is 64 lower-case hexadecimal digits")?;
-    let key = Secret::from_slice(key.as_slice()).ok_or("a key has 32 bytes")?;
+    let key = key.ok_or("a key must be 64 lowercase hexadecimal digits")?;
+    let key = Secret::from_slice(key.as_slice()).ok_or("a key must be 32 bytes long")?;
     Ok((id.to_owned(), key))
 }
 
@@ -438,14 +420,14 @@ pub(crate) fn is_kek_id(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// Most keys of a directory.
+/// The maximum number of keys in a directory.
 const KEYS_MAX: usize = 1_000;
 
-/// Reads all keys of a directory.
+/// Loads a directory that has one file per key.
 fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
     let unreadable = |path: &Path, source| LoadError::Unreadable { path: path.to_owned(), source };
-    // All names lead through one link that the kubelet turns: what it led to at the first file
-    // counts for all.
+    // The kubelet updates a Secret by swapping the `..data` symlink. Resolve it once, so that all
+    // files come from the same version.
     let directory =
         fs::canonicalize(directory.join("..data")).unwrap_or_else(|_| directory.to_owned());
     let entries = fs::read_dir(&directory).map_err(|source| unreadable(&directory, source))?;
@@ -460,14 +442,14 @@ fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
         let not_key = |reason| LoadError::NotKey { path: path.clone(), reason };
         let Some(number) = number(&name) else {
             return Err(not_key(
-                "the name of a key's file is a whole number from 1, without leading zeros",
+                "the name of a key file must be a positive integer without leading zeros",
             ));
         };
         if keys.len() == KEYS_MAX {
-            return Err(not_key("a directory holds at most 1000 keys"));
+            return Err(not_key("a key directory may contain at most 1000 keys"));
         }
         let key = read_key(&path).map_err(|source| unreadable(&path, source))?;
-        let key = key.ok_or_else(|| not_key("a key's file has exactly 32 bytes"))?;
+        let key = key.ok_or_else(|| not_key("a key file must be exactly 32 bytes long"))?;
         keys.push((number, key));
     }
     keys.sort_unstable_by_key(|(number, _)| *number);
@@ -477,14 +459,14 @@ fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
     Ok(Keks { keys: keys.into_iter().map(|(number, key)| (number.to_string(), key)).collect() })
 }
 
-/// The number that a name is, in its one form.
+/// Parses a file name as a positive integer in canonical form.
 fn number(name: &str) -> Option<u32> {
     let number: u32 = name.parse().ok()?;
     (number > 0 && number.to_string() == name).then_some(number)
 }
 
 fn read_key(path: &Path) -> io::Result<Option<Secret>> {
-    // One more byte than a key shows that there are too many.
+    // Read one extra byte to detect an oversized file.
     let mut bytes = Zeroizing::new([0; KEY_LEN + 1]);
     let mut file = File::open(path)?;
     let mut len = 0;
@@ -520,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_ordered_as_numbers_and_the_highest_wraps() {
+    fn highest_numbered_key_is_newest() {
         let files: [(&str, &[u8]); 3] = [("10", &[10; 32]), ("9", &[9; 32]), ("1", &[1; 32])];
         let directory = directory(&files);
         assert_eq!(ids(directory.path()), Ok(["1", "9", "10"].map(str::to_owned).to_vec()));
@@ -530,9 +512,9 @@ mod tests {
         assert_eq!(keks.by_id("9").unwrap().as_bytes(), &[9; 32]);
     }
 
-    /// As the kubelet mounts a Secret: links to a hidden directory, which it exchanges.
+    /// The kubelet mounts a Secret as symlinks into a hidden directory.
     #[test]
-    fn a_mounted_secret_is_read_through_its_links() {
+    fn mounted_secret_is_read_through_symlinks() {
         let directory = directory(&[]);
         let path = directory.path();
         fs::create_dir(path.join("..v1")).unwrap();
@@ -545,12 +527,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_refused_with_its_file() {
+    fn invalid_key_file_is_named_in_the_error() {
         assert_eq!(ids(directory(&[("1", &[1; 32])]).path()), Ok(vec!["1".into()]));
         for len in [0, 31, 33, 64] {
             let directory = directory(&[("1", &vec![1; len])]);
             let refused = ids(directory.path()).unwrap_err();
-            assert!(refused.ends_with("/1: a key's file has exactly 32 bytes"), "{len}: {refused}");
+            assert!(
+                refused.ends_with("/1: a key file must be exactly 32 bytes long"),
+                "{len}: {refused}"
+            );
         }
         for name in ["0", "01", "+1", "a", "1.key", "-1", "4294967296"] {
             let directory = directory(&[(name, &[1; 32]), ("2", &[1; 32])]);
@@ -562,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_holds_at_most_1000_keys() {
+    fn directory_is_limited_to_1000_keys() {
         let many = directory(&[]);
         for number in 1..=KEYS_MAX {
             fs::write(many.path().join(number.to_string()), [1; 32]).unwrap();
@@ -584,8 +569,8 @@ mod tests {
     }
 
     #[test]
-    fn wrapping_is_that_of_rfc_3394() {
-        // Section 4.6: 256 bits of key data with a 256-bit KEK.
+    fn wrap_matches_rfc_3394_test_vector() {
+        // The vector is from section 4.6: 256 bits of key data with a 256-bit KEK.
         let kek = secret("000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f");
         let key = secret("00112233445566778899aabbccddeeff000102030405060708090a0b0c0d0e0f");
         let wrapped =
@@ -605,8 +590,8 @@ mod tests {
     }
 
     #[test]
-    fn derived_keys_are_those_of_hkdf_sha256_without_salt() {
-        // Computed by hand: hmac(hmac(32 zeros, key), label + "\x01").
+    fn derivation_is_unsalted_hkdf_sha256() {
+        // The expected values were computed as hmac(hmac(32 zeros, key), label + "\x01").
         let key = secret("000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f");
         for (label, expected) in [
             (
@@ -631,9 +616,9 @@ mod tests {
         assert_eq!(digest.as_bytes(), derive(&key, "pyramid digest v1").as_bytes());
     }
 
-    /// I6: a key that is missing, wrong or of another id, as State holds it.
+    /// Covers invariant I6 for wrapped keys in the Writer's state.
     #[test]
-    fn the_newest_kek_wraps_and_all_unwrap() {
+    fn newest_kek_wraps_and_all_keks_unwrap() {
         let entropy = SeededEntropy::new(1);
         let key = StreamKey::random(&entropy);
         let old = Keks::parse(&kek_file(&["a", "b"])).unwrap();
@@ -659,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generated_key_file_is_one() {
+    fn generated_key_file_parses() {
         let text = Keks::generate("2026-11", &SeededEntropy::new(1));
         let keks = Keks::parse(&text).unwrap();
         assert_eq!(keks.ids().collect::<Vec<_>>(), ["2026-11"]);
@@ -667,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_blanks_and_line_ends_do_not_matter() {
+    fn comments_and_whitespace_are_ignored() {
         let digits = hex::encode([9; 32]);
         let text =
             format!("\r\n# a comment\r\n  first={digits}  # old\r\n\n\tsecond   =   {digits}");
@@ -675,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_none_is_refused_without_showing_it() {
+    fn parse_errors_do_not_leak_key_material() {
         let digits = hex::encode([0xab; 32]);
         for (line, text) in [
             (1, digits.clone()),
@@ -704,18 +689,18 @@ mod tests {
     }
 
     #[test]
-    fn without_a_key_file_there_are_no_keys_and_the_error_says_what_to_do() {
+    fn missing_key_file_error_suggests_a_fix() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("kek");
         let error = Keks::load(&path).unwrap_err();
         assert!(matches!(error, LoadError::Unreadable { .. }));
-        assert!(error.to_string().contains("name a file with at least one line"), "{error}");
+        assert!(error.to_string().contains("specify a file with at least one line"), "{error}");
         fs::write(&path, Keks::generate("k", &SeededEntropy::new(1)).as_bytes()).unwrap();
         assert_eq!(Keks::load(&path).unwrap().ids().count(), 1);
     }
 
     #[test]
-    fn no_key_shows_its_bytes() {
+    fn debug_output_hides_key_bytes() {
         let key = StreamKey::from_slice(&[0xab; 32]).unwrap();
         let chunk_key = ChunkKey(Secret::from_slice(&[0xab; 32]).unwrap());
         let keks = Keks::parse(&format!("k = {}", hex::encode([0xab; 32]))).unwrap();

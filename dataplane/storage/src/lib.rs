@@ -1,18 +1,19 @@
-//! Sealed chunks, keys and the object store.
+//! Encrypted chunks, key management and object store access.
 //!
-//! The way of a range of records into the object store: the Writer hands its batches to
-//! [`chunk::seal`], which packs, encrypts and authenticates them under a new key; the
-//! [`SealedChunk`] is opened again and compared, then put into an
-//! [`ObjectStore`] under a name of [`ObjectNames`]. The way back: [`chunk::location`] tells a
-//! reader a URL, the keys of this one chunk and the SHA-256 of its head; [`ChunkReader`] opens the
-//! URL through a [`Fetcher`], checks the head, then each frame before it decrypts it, and hands out
-//! batches. Stream keys come from [`keys`] and are kept, sealed, in [`key_object`]s, images of the Writer's
-//! state in [`snapshot_object`]s; which history a bucket holds says [`cluster_file`].
+//! On the write path, [`chunk::seal`] compresses, encrypts and authenticates batches under a new
+//! key. The Writer verifies the resulting [`SealedChunk`] and uploads it to an [`ObjectStore`]
+//! under a key from [`ObjectNames`].
 //!
-//! Absent on purpose: any decision (what to seal, when to delete, whom to answer), any retry (the
-//! caller has the one layer that retries; work on a whole bucket takes
-//! [`object_store::PatientStore`] for it), and any way to store something in clear, except
-//! `cluster.json`, which holds no secret.
+//! On the read path, [`chunk::location`] gives a reader a URL, the keys of that one chunk and the
+//! SHA-256 of its head. [`ChunkReader`] downloads the chunk through a [`Fetcher`], verifies the
+//! head and each frame before decrypting, and returns batches.
+//!
+//! [`keys`] defines the key hierarchy, [`key_object`] stores stream keys, [`snapshot_object`]
+//! stores images of the Writer's state, and [`cluster_file`] records which history a bucket holds.
+//!
+//! This crate deliberately contains no policy, such as what to seal or when to delete. Retries are
+//! left to the caller; jobs that scan a whole bucket can use [`object_store::RetryingStore`].
+//! Everything is stored encrypted except `cluster.json`, which holds no secret.
 
 pub mod chunk;
 pub mod cluster_file;

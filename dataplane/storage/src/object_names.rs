@@ -1,4 +1,4 @@
-//! Where objects lie in the object store.
+//! The layout of object keys in the object store.
 //!
 //! ```text
 //! <prefix>/<cluster id>/cluster.json
@@ -7,11 +7,13 @@
 //! <prefix>/<cluster id>/s/<epoch>-<index>-<term>-<r>.pys             snapshot
 //! ```
 //!
-//! Cluster ids have 32 and `r` has 16 hexadecimal digits; stream ids have 16 decimal digits, `base`
-//! and `intent` 20, so the keys of a stream's chunks are listed in the order of their offsets. Epochs
-//! have 10, log indexes and terms 20, so the newest snapshot is listed last. `hh` is the first byte
-//! of SHA-256 of the stream id (8 bytes, little endian): 256 prefixes let an object store spread its
-//! load. `r` is drawn anew for every attempt, so a late put can never overwrite what is committed.
+//! A cluster id has 32 hexadecimal digits and `r` has 16. Stream ids have 16 decimal digits, and
+//! `base` and `intent` have 20, so a stream's chunks are listed in offset order. Epochs have 10
+//! digits, and log indexes and terms have 20, so the newest snapshot is listed last.
+//!
+//! `hh` is the first byte of the SHA-256 of the stream id (8 bytes, little endian). The 256
+//! prefixes let the store spread its load. `r` is random for every upload attempt, so a delayed put
+//! can never overwrite a committed object.
 
 use pyramid_protocol::{Offset, StreamId, pb::stored::v1 as stored};
 use sha2::{Digest, Sha256};
@@ -21,49 +23,46 @@ use crate::{
     object_store::{InvalidKey, ObjectKey},
 };
 
-/// Longest prefix. Unit: bytes. The names behind it need 140.
+/// The maximum length of a prefix in bytes. The rest of a key takes up to 140 bytes.
 pub const PREFIX_BYTES_MAX: usize = 512;
 
-/// Names the objects of one cluster.
+/// Builds and parses the object keys of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectNames {
-    /// Prefix and cluster id.
+    /// The prefix followed by the cluster id.
     root: String,
     cluster_id: ClusterId,
 }
 
-/// What the name of a chunk says.
+/// The fields of a chunk's object key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkName {
-    /// Whose chunk.
     pub stream_id: StreamId,
-    /// Its first offset.
     pub base_offset: Offset,
-    /// Log index of its Seal.
+    /// The log index of the `Seal` command.
     pub intent: u64,
-    /// Drawn for the upload.
+    /// A random number that is unique to the upload attempt.
     pub r: u64,
 }
 
-/// What the name of a snapshot says. The newest of several is the greatest.
+/// The fields of a snapshot's object key. Newer snapshots compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotName {
-    /// Of the history that it holds.
     pub epoch: u32,
-    /// The last log index that is in it.
+    /// The last log index that the snapshot includes.
     pub index: u64,
-    /// Term of the entry at that index.
+    /// The term of the entry at that index.
     pub term: u64,
-    /// Drawn for the upload.
+    /// A random number that is unique to the upload attempt.
     pub r: u64,
 }
 
 impl ObjectNames {
-    /// Names below `prefix`, which may be empty or have several parts.
+    /// Creates the names under `prefix`, which may be empty or have several segments.
     ///
     /// # Errors
     ///
-    /// The prefix is no key, or above [`PREFIX_BYTES_MAX`].
+    /// Fails if the prefix is not a valid object key or exceeds [`PREFIX_BYTES_MAX`].
     pub fn new(prefix: &str, cluster_id: ClusterId) -> Result<Self, InvalidKey> {
         let root = if prefix.is_empty() {
             cluster_id.to_string()
@@ -77,19 +76,18 @@ impl ObjectNames {
         Ok(Self { root, cluster_id })
     }
 
-    /// Whose objects these are.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
-    /// `cluster.json`.
+    /// Returns the key of `cluster.json`.
     #[must_use]
     pub fn cluster_file(&self) -> ObjectKey {
         self.key("cluster.json")
     }
 
-    /// A chunk.
+    /// Returns the key of a chunk.
     #[must_use]
     pub fn chunk(&self, name: &ChunkName) -> ObjectKey {
         let ChunkName { stream_id, base_offset, intent, r } = name;
@@ -97,7 +95,7 @@ impl ObjectNames {
         self.key(&format!("{folder}{:020}-{intent:020}-{r:016x}.pyc", base_offset.get()))
     }
 
-    /// The chunk that State refers to.
+    /// Returns the key of a chunk that the Writer's state references.
     #[must_use]
     pub fn chunk_of(&self, stream_id: StreamId, chunk: &stored::ChunkRef) -> ObjectKey {
         self.chunk(&ChunkName {
@@ -108,19 +106,19 @@ impl ObjectNames {
         })
     }
 
-    /// What the keys of all chunks of a stream begin with.
+    /// Returns the common prefix of a stream's chunks.
     #[must_use]
     pub fn chunks_prefix(&self, stream_id: StreamId) -> String {
         format!("{}/{}", self.root, chunk_folder(stream_id))
     }
 
-    /// What the keys of the chunks of all streams begin with.
+    /// Returns the common prefix of the chunks of all streams.
     #[must_use]
     pub fn all_chunks_prefix(&self) -> String {
         format!("{}/c/", self.root)
     }
 
-    /// What a chunk's key says, or `None` if the key is not one of ours.
+    /// Parses the key of a chunk. Returns `None` for any other key.
     #[must_use]
     pub fn parse_chunk(&self, key: &ObjectKey) -> Option<ChunkName> {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/c/")?;
@@ -133,35 +131,36 @@ impl ObjectNames {
             intent: parts.next()?.parse().ok()?,
             r: u64::from_be_bytes(decode_hex(parts.next()?)?),
         };
-        // One form only: what is read is what would be written.
+        // Accept only the canonical form.
         (self.chunk(&name) == *key).then_some(name)
     }
 
-    /// A key object.
+    /// Returns the object key of a key object.
     #[must_use]
     pub fn key_object(&self, stream_id: StreamId, r: u64) -> ObjectKey {
         self.key(&format!("k/{:016}-{r:016x}.pyk", stream_id.get()))
     }
 
-    /// What the keys of all key objects of a stream begin with.
+    /// Returns the common prefix of a stream's key objects.
     #[must_use]
     pub fn key_objects_prefix(&self, stream_id: StreamId) -> String {
         format!("{}/k/{:016}-", self.root, stream_id.get())
     }
 
-    /// What the keys of the key objects of all streams begin with.
+    /// Returns the common prefix of the key objects of all streams.
     #[must_use]
     pub fn all_key_objects_prefix(&self) -> String {
         format!("{}/k/", self.root)
     }
 
-    /// Whose key object this is, or `None` if the key is not one of ours.
+    /// Returns the stream that a key object belongs to, or `None` for any other key.
     #[must_use]
     pub fn parse_key_object(&self, key: &ObjectKey) -> Option<StreamId> {
         self.parse_key_object_name(key).map(|(stream_id, _)| stream_id)
     }
 
-    /// The same, with the `r` that was drawn for the upload.
+    /// Returns the stream id and the random part `r` of a key object's name, or `None` for any
+    /// other key.
     #[must_use]
     pub fn parse_key_object_name(&self, key: &ObjectKey) -> Option<(StreamId, u64)> {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/k/")?;
@@ -171,20 +170,19 @@ impl ObjectNames {
         (self.key_object(stream_id, r) == *key).then_some((stream_id, r))
     }
 
-    /// A snapshot: `epoch` of its history, `index` and `term` of the last log entry in it, and `r`
-    /// drawn for the upload.
+    /// Returns the key of a snapshot. The arguments are the fields of [`SnapshotName`].
     #[must_use]
     pub fn snapshot(&self, epoch: u32, index: u64, term: u64, r: u64) -> ObjectKey {
         self.key(&format!("s/{epoch:010}-{index:020}-{term:020}-{r:016x}.pys"))
     }
 
-    /// What the keys of all snapshots begin with.
+    /// Returns the common prefix of all snapshots.
     #[must_use]
     pub fn snapshots_prefix(&self) -> String {
         format!("{}/s/", self.root)
     }
 
-    /// What a snapshot's key says, or `None` if the key is not one of ours.
+    /// Parses the key of a snapshot. Returns `None` for any other key.
     #[must_use]
     pub fn parse_snapshot(&self, key: &ObjectKey) -> Option<SnapshotName> {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/s/")?;
@@ -199,14 +197,14 @@ impl ObjectNames {
         (self.snapshot(epoch, index, term, r) == *key).then_some(name)
     }
 
-    /// What the keys of all objects begin with.
+    /// Returns the common prefix of all objects of the cluster.
     #[must_use]
     pub fn root_prefix(&self) -> String {
         format!("{}/", self.root)
     }
 
     fn key(&self, rest: &str) -> ObjectKey {
-        format!("{}/{rest}", self.root).parse().expect("names are keys below a checked prefix")
+        format!("{}/{rest}", self.root).parse().expect("the prefix was validated")
     }
 }
 
@@ -234,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_as_documented() {
+    fn names_match_documented_layout() {
         let root = "dev/a/abababababababababababababababab";
         assert_eq!(names().cluster_file().as_str(), format!("{root}/cluster.json"));
         assert_eq!(
@@ -253,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_chunks_sort_by_offset() {
+    fn chunk_keys_sort_by_offset() {
         let offsets = [0, 9, 10, 99, 1 << 20, u64::MAX - 1, u64::MAX];
         let keys: Vec<_> = offsets.iter().map(|&base| names().chunk(&name(base))).collect();
         assert!(keys.is_sorted());
@@ -264,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunks_key_is_read_as_it_is_written_and_no_other() {
+    fn only_canonical_chunk_keys_parse() {
         for base in [0, 7, u64::MAX] {
             assert_eq!(names().parse_chunk(&names().chunk(&name(base))), Some(name(base)));
         }
@@ -284,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_a_key_object_is_read_as_it_is_written_and_no_other() {
+    fn only_canonical_key_object_keys_parse() {
         let stream_id = StreamId::new(77).unwrap();
         let key = names().key_object(stream_id, 0x1f);
         assert_eq!(names().parse_key_object_name(&key), Some((stream_id, 0x1f)));
@@ -306,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_a_snapshot_is_read_as_it_is_written_and_no_other() {
+    fn only_canonical_snapshot_keys_parse() {
         let key = names().snapshot(1, 500, 2, 0x1f);
         let name = SnapshotName { epoch: 1, index: 500, term: 2, r: 0x1f };
         assert_eq!(names().parse_snapshot(&key), Some(name));
@@ -332,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_snapshot_is_listed_last_and_is_the_greatest() {
+    fn newest_snapshot_sorts_last() {
         let places = [(1, 9, 7), (1, 10, 7), (2, 3, 1), (10, 1, 1), (10, u64::MAX, 1)];
         let keys = places.map(|(epoch, index, term)| names().snapshot(epoch, index, term, 5));
         assert!(keys.is_sorted());
@@ -340,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_that_is_no_key_is_refused() {
+    fn invalid_prefix_is_rejected() {
         let long = "a/".repeat(PREFIX_BYTES_MAX / 2);
         for prefix in ["/a", "a/", "../a", "a b", &format!("{long}b")] {
             assert!(ObjectNames::new(prefix, ClusterId::new([1; 16])).is_err(), "{prefix}");

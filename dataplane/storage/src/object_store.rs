@@ -1,7 +1,7 @@
-//! The object store: five calls that S3, a directory and memory can all keep.
+//! The object store interface, with implementations for S3, a local directory and memory.
 //!
-//! A key is written once and read many times; only `cluster.json` and damaged key objects are ever
-//! replaced, and only on a condition. Nothing here knows what the bytes mean.
+//! Objects are written once and read many times. Only `cluster.json` and damaged key objects are
+//! ever replaced, always by a conditional write. This module treats object content as opaque.
 
 mod api;
 mod directory;
@@ -29,11 +29,11 @@ pub use self::{
 };
 
 impl StoreSettings {
-    /// Opens the store. A bucket is not asked yet: [`probe()`] does that.
+    /// Opens the store without contacting the bucket. Use [`probe()`] to check the connection.
     ///
     /// # Errors
     ///
-    /// What must be changed before a start can succeed.
+    /// Fails if the directory, the CA file or the region is unusable.
     pub async fn open(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
         match self {
             Self::Directory(directory) => {
@@ -47,12 +47,12 @@ impl StoreSettings {
         }
     }
 
-    /// As [`Self::open`], for callers that neither put nor delete: a directory may lie on a read-only
+    /// Opens the store for callers that never put or delete. A directory may be on a read-only
     /// volume.
     ///
     /// # Errors
     ///
-    /// As [`Self::open`], and a directory must be there.
+    /// Fails like [`Self::open`], and also if the directory does not exist.
     pub async fn open_to_read(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
         match self {
             Self::Directory(directory) => {
@@ -82,7 +82,7 @@ mod tests {
         Bytes::from_static(text.as_bytes())
     }
 
-    /// Both stores, and what keeps the directory.
+    /// Returns a directory store, a memory store and the guard of the temporary directory.
     async fn stores() -> ([Arc<dyn ObjectStore>; 2], tempfile::TempDir) {
         let root = tempfile::tempdir().unwrap();
         let directory = DirectoryStore::open(root.path()).await.unwrap();
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_is_read_as_it_was_put_until_it_is_deleted() {
+    async fn put_get_and_delete_round_trip() {
         let (stores, _root) = stores().await;
         for store in stores {
             assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_range_is_cut_at_the_end_of_the_object() {
+    async fn range_is_clamped_to_the_object() {
         let (stores, _root) = stores().await;
         for store in stores {
             store.put(&key("a"), bytes("0123456789"), Condition::None).await.unwrap();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn conditions_hold_or_nothing_is_written() {
+    async fn failed_condition_writes_nothing() {
         let (stores, _root) = stores().await;
         for store in stores {
             let failed = || Err(Error::ConditionFailed { key: "a".to_owned() });
@@ -164,7 +164,7 @@ mod tests {
         }
     }
 
-    /// Contents of those puts that were done, of 16 at once.
+    /// Runs 16 concurrent puts and returns the contents of those that succeeded.
     async fn race(store: &Arc<dyn ObjectStore>, condition: &Condition, first: u8) -> Vec<Bytes> {
         let mut putters = JoinSet::new();
         for number in first..first + 16 {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn of_16_conditional_puts_at_once_exactly_one_is_done() {
+    async fn exactly_one_concurrent_conditional_put_wins() {
         let (stores, _root) = stores().await;
         for store in stores {
             let winners = race(&store, &Condition::Absent, 0).await;
@@ -192,7 +192,7 @@ mod tests {
             let object = store.get(&key("race/a"), 0..100_000).await.unwrap();
             assert_eq!(object.bytes, winners[0]);
 
-            // Other contents: a store may give equal contents equal versions.
+            // Use new contents, because equal contents may have equal versions.
             let condition = Condition::Unchanged(object.version.unwrap());
             let winners = race(&store, &condition, 16).await;
             assert_eq!(winners.len(), 1);
@@ -200,17 +200,14 @@ mod tests {
         }
     }
 
-    /// All keys below `prefix`, page by page.
+    /// Lists all objects under `prefix`, following pagination.
     async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<Listed> {
         let mut listed = Vec::new();
         loop {
             let after = listed.last().map(|last: &Listed| last.key.clone());
             let Listing { objects, more } = store.list(prefix, after.as_ref()).await.unwrap();
             assert_eq!(objects.len() == LISTING_LEN_MAX, more || objects.len() == LISTING_LEN_MAX);
-            assert!(
-                !more || objects.len() == LISTING_LEN_MAX,
-                "a page before the last one is full"
-            );
+            assert!(!more || objects.len() == LISTING_LEN_MAX, "only the last page may be short");
             listed.extend(objects);
             if !more {
                 return listed;
@@ -219,9 +216,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_are_listed_in_order_whole_and_below_their_prefix() {
+    async fn list_is_ordered_and_filtered_by_prefix() {
         let (stores, _root) = stores().await;
-        // "-" and "." come before "/", "0" behind it.
+        // "-" and "." sort before "/", and "0" sorts after it.
         let keys = ["a/b", "a-b", "a.b", "a/b-c/d", "a0", "ab/c", "a/b.c", "b", "a/b0/x"];
         for store in stores {
             for text in keys {
@@ -253,9 +250,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_listing_of_several_pages_misses_and_repeats_nothing() {
+    async fn pagination_neither_skips_nor_repeats_keys() {
         let root = tempfile::tempdir().unwrap();
-        // Written as files: 2,100 synced puts would take their time.
+        // Write the files directly, because 2,100 synced puts would be slow.
         let directory = DirectoryStore::open(root.path()).await.unwrap();
         let memory = MemoryStore::new();
         for number in 0..2 * LISTING_LEN_MAX + 100 {
@@ -271,7 +268,7 @@ mod tests {
         assert_eq!(by_memory.len(), 2 * LISTING_LEN_MAX + 100);
         assert!(by_memory.is_sorted_by(|a, b| a.key < b.key));
 
-        // Exactly one page: there is no more.
+        // A listing of exactly one page does not set `more`.
         let exact = MemoryStore::new();
         (0..LISTING_LEN_MAX).for_each(|number| exact.tamper(&key(&number.to_string()), bytes("x")));
         let listing = exact.list("", None).await.unwrap();
@@ -279,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_location_names_the_object_and_its_range() {
+    async fn location_encodes_object_and_range() {
         let (stores, root) = stores().await;
         let root = root.path().canonicalize().unwrap();
         for (store, expected) in stores.iter().zip([
@@ -294,13 +291,14 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(8))]
 
         #[test]
-        fn a_directory_does_what_memory_does(
+        fn directory_store_matches_memory_store(
             calls in prop::collection::vec((0..5, "[ab]/[-.0]?[ab](/[ab])?", 0..3_u8), 1..30),
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
                 let (stores, _root) = stores().await;
-                // Paths that are object and folder at once are possible in S3 and memory only.
+                // Skip keys that would be both a file and a directory, which only S3 and memory
+                // support.
                 let mut folders = BTreeMap::new();
                 for (call, text, content) in calls {
                     let Ok(wanted) = text.parse::<ObjectKey>() else { continue };

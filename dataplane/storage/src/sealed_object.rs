@@ -1,4 +1,4 @@
-//! Sealed objects: anything that is not a chunk and must be read with the KEK alone.
+//! The format of key objects and snapshots, which can be opened with the KEK alone.
 //!
 //! ```text
 //! header (144) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
@@ -12,11 +12,10 @@
 //! 104 40 random key, wrapped by that KEK
 //! ```
 //!
-//! Rows, MAC and frames are those of `frame.rs`; a row's first offset is a position in the
-//! content, its time and batch count are zero. With `<kind>` the name of the kind: keys are derived
-//! with the labels `pyramid <kind> enc v1` and `pyramid <kind> mac v1`, and the context of tags is
-//! `<kind> ‖ cluster id ‖ ident`. So an object of one kind never opens as another, and none opens
-//! under another name.
+//! The table, MAC and frames are described in `frame.rs`. A row's first offset is a byte position
+//! in the content, and its time and batch count are zero. Keys are derived with the labels `pyramid
+//! <kind> enc v1` and `pyramid <kind> mac v1`, and the tag context is `<kind> ‖ cluster id ‖
+//! ident`. An object therefore cannot be opened as another kind or under another name.
 
 use std::ops::Range;
 
@@ -30,18 +29,18 @@ use crate::{
     keys::{ChunkKey, FrameKeys, KEK_ID_BYTES_MAX, Keks, UnwrapError, WRAPPED_KEY_LEN},
 };
 
-/// Unit: bytes.
+/// The length of the header in bytes.
 const HEADER_LEN: usize = 144;
 
 const MAGIC: &[u8; 8] = b"PYRSEAL1";
 const VERSION: u16 = 1;
 
-/// What a sealed object holds.
+/// The type of a sealed object's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A stream's key and name: `stored.v1.StreamKey`.
     StreamKey,
-    /// An image of the whole State: `stored.v1.State`.
+    /// An image of the Writer's whole state: `stored.v1.State`.
     Snapshot,
 }
 
@@ -64,7 +63,7 @@ impl Kind {
         }
     }
 
-    /// Longest content. Unit: bytes.
+    /// Returns the maximum content size in bytes.
     fn plain_bytes_max(self) -> u64 {
         match self {
             Self::StreamKey => 64 << 10,
@@ -73,11 +72,11 @@ impl Kind {
     }
 }
 
-/// [`frame::TARGET_LEN`], as a length on disk.
+/// [`frame::TARGET_LEN`] as a `u64`.
 const TARGET_LEN: u64 = 256 << 10;
-const _: () = assert!(frame::TARGET_LEN == 256 << 10, "both are the same length");
+const _: () = assert!(frame::TARGET_LEN == 256 << 10, "the two constants must be equal");
 
-/// Which object it is: the only one that its bytes open as.
+/// The identity that a sealed object is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     pub(crate) kind: Kind,
@@ -85,16 +84,16 @@ pub(crate) struct Name {
     pub(crate) ident: [u64; 2],
 }
 
-/// Why a sealed object does not open.
+/// An error from opening a sealed object.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum OpenError {
-    /// The KEK that its header names is missing. The header is not authenticated at that point, so
-    /// it may also be damage.
+    /// The KEK named in the header is missing. The header is not yet authenticated at this point,
+    /// so the object may also be damaged.
     UnknownKek { kek_id: String },
-    /// The KEK that its header names does not open it: the key file holds another one under this
-    /// id, or the header is damaged.
+    /// The KEK named in the header cannot unwrap the object's key. Either the key file has a
+    /// different key under this id, or the header is damaged.
     WrongKek { kek_id: String },
-    /// Anything else.
+    /// The object failed any other check.
     Damaged,
 }
 
@@ -114,7 +113,8 @@ struct Header {
     wrapped_key: [u8; WRAPPED_KEY_LEN],
 }
 
-/// Seals `content` under a new random key. `None` if it is empty or above the kind's limit.
+/// Seals `content` under a new random key. Returns `None` if the content is empty or too large for
+/// its kind.
 pub(crate) fn seal(
     name: &Name,
     content: &[u8],
@@ -153,7 +153,7 @@ pub(crate) fn seal(
     Some(object.into())
 }
 
-/// The content of the object `name`, or nothing of it.
+/// Authenticates and decrypts a whole object. It never returns partial content.
 pub(crate) fn open(
     name: &Name,
     object: &[u8],
@@ -175,8 +175,8 @@ pub(crate) fn open(
     Ok(content)
 }
 
-/// A sealed object whose head is authenticated. Its frames are opened one at a time, so that one
-/// that is larger than memory can be checked too.
+/// A sealed object with an authenticated head. Its frames are opened one at a time, so an object
+/// larger than memory can still be verified.
 #[derive(Clone, Debug)]
 pub(crate) struct Sealed {
     keys: FrameKeys,
@@ -186,7 +186,7 @@ pub(crate) struct Sealed {
 }
 
 impl Sealed {
-    /// Opens the head of the object `name`, which `bytes` begin with.
+    /// Opens the head at the start of `bytes`, which must belong to the object `name`.
     pub(crate) fn open(name: &Name, bytes: &[u8], keks: &Keks) -> Result<Self, OpenError> {
         let header = Header::decode(bytes)?;
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Bad)?;
@@ -212,13 +212,13 @@ impl Sealed {
         Ok(Self { keys, context: name.frame_context(), table, plain_bytes: header.plain_bytes })
     }
 
-    /// Length of the head that begins with `bytes`, or `None` if it is no sealed object of this
-    /// version. Unit: bytes.
+    /// Returns the head length in bytes of the object that starts with `bytes`, or `None` if the
+    /// header is invalid.
     pub(crate) fn head_len(bytes: &[u8]) -> Option<usize> {
         frame::head_len(HEADER_LEN, Header::decode(bytes).ok()?.frame_count)
     }
 
-    /// Length of the object. Unit: bytes.
+    /// Returns the length of the object in bytes.
     pub(crate) fn total_len(&self) -> u64 {
         self.table.end()
     }
@@ -227,12 +227,12 @@ impl Sealed {
         self.table.rows().len()
     }
 
-    /// Where the ciphertext of a frame lies in the object.
+    /// Returns the byte range of a frame's ciphertext within the object.
     pub(crate) fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
         self.table.range(frame)
     }
 
-    /// The content of one frame. `ciphertext` is exactly [`Sealed::frame_range`] of the object.
+    /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`Sealed::frame_range`].
     pub(crate) fn open_frame(
         &self,
         frame: usize,
@@ -251,15 +251,15 @@ impl Sealed {
     }
 }
 
-/// What the header says of itself, and the id of its KEK. Not authenticated: to tell what is wrong
-/// with an object that does not open.
+/// Returns the unauthenticated name and KEK id from the header, to diagnose an object that fails to
+/// open.
 pub(crate) fn claims(bytes: &[u8]) -> Option<(Name, String)> {
     let Header { name, kek_id, .. } = Header::decode(bytes).ok()?;
     Some((name, kek_id))
 }
 
-/// Whether `bytes` begin like a sealed object of a version or kind that this build does not know.
-/// Not authenticated: for people only.
+/// Returns whether `bytes` look like a sealed object with a version or kind that this build does
+/// not support. The result is unauthenticated, so use it for diagnostics only.
 pub(crate) fn is_of_another_version(bytes: &[u8]) -> bool {
     let Some(mut rest) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.get(..8)) else {
         return false;
@@ -333,7 +333,7 @@ impl Header {
     }
 }
 
-/// The id in a field that is filled up with zeros.
+/// Decodes the zero-padded KEK id field.
 fn kek_id_of(field: &[u8]) -> Option<String> {
     let len = field.iter().position(|&byte| byte == 0).unwrap_or(field.len());
     let (id, zeros) = field.split_at_checked(len)?;
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn content_of_any_length_comes_back() {
+    fn content_of_any_length_round_trips() {
         let snapshot = Name { kind: Kind::Snapshot, ident: [5, 2], ..NAME };
         for len in [1, 15, 16, 17, 262_143, 262_144, 262_145, 1_000_000] {
             for random in [true, false] {
@@ -377,17 +377,17 @@ mod tests {
     }
 
     #[test]
-    fn content_without_or_above_the_limit_is_not_sealed() {
+    fn empty_or_oversized_content_is_rejected() {
         let seal = |content: &[u8]| seal(&NAME, content, &keks(), &SeededEntropy::new(1)).is_some();
         assert!(!seal(b""));
         assert!(seal(&vec![0; 64 << 10]));
         assert!(!seal(&vec![0; (64 << 10) + 1]));
     }
 
-    /// I1, I2.
+    /// Covers invariants I1 and I2.
     #[test]
-    fn each_flipped_bit_each_cut_and_each_appendix_is_noticed() {
-        let (object, keks) = (sealed(&NAME, b"what nobody may change"), keks());
+    fn flipped_bits_and_length_changes_are_detected() {
+        let (object, keks) = (sealed(&NAME, b"authenticated content"), keks());
         for bit in 0..object.len() * 8 {
             let mut changed = object.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
@@ -402,9 +402,9 @@ mod tests {
         }
     }
 
-    /// I4.
+    /// Covers invariant I4.
     #[test]
-    fn an_object_opens_under_its_own_name_only() {
+    fn object_is_bound_to_its_name() {
         let object = sealed(&NAME, b"content");
         let others = [
             Name { kind: Kind::Snapshot, ..NAME },
@@ -414,11 +414,11 @@ mod tests {
         ];
         for other in others {
             assert_eq!(open(&other, &object, &keks()), Err(OpenError::Damaged), "{other:?}");
-            // Whoever writes to the bucket can also write the name that is asked for.
+            // An attacker with bucket access can also rewrite the name in the header.
             let mut renamed = object.clone();
             renamed[..64].copy_from_slice(&sealed(&other, b"CONTENT")[..64]);
             assert_eq!(open(&other, &renamed, &keks()), Err(OpenError::Damaged), "{other:?}");
-            // And put a good head of the one before frames of the other.
+            // The attacker can also combine one object's valid head with another object's frames.
             let other_object = sealed(&other, b"CONTENT");
             let head_len = HEADER_LEN + 80 + 32;
             let mixed = [&other_object[..head_len], &object[head_len..]].concat();
@@ -426,9 +426,9 @@ mod tests {
         }
     }
 
-    /// I6.
+    /// Covers invariant I6.
     #[test]
-    fn another_kek_opens_nothing() {
+    fn wrong_or_unknown_kek_is_rejected() {
         let object = sealed(&NAME, b"content");
         let other_key = Keks::parse(&Keks::generate("k1", &SeededEntropy::new(10))).unwrap();
         let wrong = OpenError::WrongKek { kek_id: "k1".to_owned() };
@@ -438,9 +438,9 @@ mod tests {
         assert_eq!(open(&NAME, &object, &other_id), Err(unknown));
     }
 
-    /// I3, I5.
+    /// Covers invariants I3 and I5.
     #[test]
-    fn exchanged_wrapped_keys_and_frames_are_noticed() {
+    fn swapped_wrapped_keys_and_frames_are_detected() {
         let content = vec![0; 600_000];
         let name = Name { kind: Kind::Snapshot, ..NAME };
         let entropy = SeededEntropy::new(1);
@@ -449,7 +449,7 @@ mod tests {
         let mut exchanged = one.clone();
         exchanged[104..144].copy_from_slice(&two[104..144]);
         assert_eq!(open(&name, &exchanged, &keks()), Err(OpenError::Damaged));
-        // Both full frames of zeros have ciphertexts of the same length.
+        // The two full frames of zeros have ciphertexts of equal length.
         let head_len = HEADER_LEN + 3 * 80 + 32;
         let frame_len =
             usize::try_from(frame::Row::decode(&one[144..224], 1 << 20).unwrap().cipher_len());
@@ -461,11 +461,11 @@ mod tests {
         assert_eq!(open(&name, &swapped, &keks()), Err(OpenError::Damaged));
     }
 
-    /// I8.
+    /// Covers invariant I8.
     #[test]
-    fn headers_that_claim_more_than_there_is_are_refused() {
+    fn header_with_oversized_fields_is_rejected() {
         let object = sealed(&NAME, b"content");
-        // frame_count, zero, plain_bytes, total_len, and a KEK id behind its zeros.
+        // Corrupt frame_count, the reserved field, plain_bytes, total_len and the KEK id padding.
         for (at, value) in
             [(48, 0xff), (51, 0xff), (52, 1), (56, 0xff), (63, 0xff), (71, 0xff), (103, b'x')]
         {

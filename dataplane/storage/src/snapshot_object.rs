@@ -1,7 +1,7 @@
-//! Snapshot objects: an image of the Writer's whole State, sealed under a KEK.
+//! A snapshot object stores an image of the Writer's whole state, sealed under a KEK.
 //!
-//! With the newest one, the key objects and the key file the bucket alone gives back every shipped
-//! record and all that was declared. What the image holds is the Writer's.
+//! The newest snapshot, the key objects and the key file are enough to restore all shipped records
+//! and all declared configuration from the bucket. The Writer defines the content of the image.
 
 use bytes::Bytes;
 use pyramid_protocol::Entropy;
@@ -14,16 +14,14 @@ use crate::{
     sealed_object::{self, Kind, Name},
 };
 
-/// The last log entry that is in a snapshot.
+/// Identifies the last log entry that a snapshot includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPlace {
-    /// Its place in the log.
     pub index: u64,
-    /// Its term.
     pub term: u64,
 }
 
-/// The bytes of the object. `None`: the image is empty or above 4 GiB.
+/// Seals a state image. Returns `None` if the image is empty or larger than 4 GiB.
 #[must_use]
 pub fn seal(
     cluster_id: ClusterId,
@@ -35,11 +33,12 @@ pub fn seal(
     sealed_object::seal(&name(cluster_id, place), image, keks, entropy)
 }
 
-/// Opens the snapshot of `place` whose key in the store is `object`.
+/// Opens the snapshot taken at `place`. `object` is its object key, for error messages.
 ///
 /// # Errors
 ///
-/// It does not open, or is of another place or cluster.
+/// Fails if the KEK is missing or wrong, or if the object is damaged or belongs to another log
+/// entry or cluster.
 pub fn open(
     object: &str,
     bytes: &[u8],
@@ -62,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_opens_in_its_place_only() {
+    fn snapshot_is_bound_to_cluster_and_log_entry() {
         let keks = Keks::parse(&Keks::generate("kek-1", &SystemEntropy)).unwrap();
         let (cluster_id, place) = (ClusterId::new([1; 16]), SnapshotPlace { index: 7, term: 2 });
         let image = vec![9; 600_000];

@@ -1,4 +1,4 @@
-//! A server for tests: keeps what it was asked and answers what a test says, over HTTP or TLS.
+//! An HTTP and HTTPS test server that records requests and returns canned responses.
 
 use std::{
     collections::VecDeque,
@@ -27,11 +27,11 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// A request as it came.
+/// A request that the server has received.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
     pub(crate) method: Method,
-    /// Path and query.
+    /// The path and query.
     pub(crate) target: String,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -43,7 +43,7 @@ impl Asked {
     }
 }
 
-/// What follows the last piece of a body.
+/// How a response body ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Complete,
@@ -51,7 +51,7 @@ enum End {
     Stall,
 }
 
-/// An answer.
+/// A canned HTTP response.
 #[derive(Clone, Debug)]
 pub(crate) struct Canned {
     status: u16,
@@ -67,7 +67,7 @@ impl Canned {
         Self { status, headers, pieces: [body].into(), end: End::Complete }
     }
 
-    /// An error of S3.
+    /// Builds an S3 error response.
     pub(crate) fn s3_error(status: u16, code: &str, more: &str) -> Self {
         let body = format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>text \
@@ -76,7 +76,7 @@ impl Canned {
         Self::new(status, body).with("content-type", "application/xml")
     }
 
-    /// Bytes from `start` on of an object of `total` bytes.
+    /// Builds a 206 response for the range at `start` of an object of `total` bytes.
     pub(crate) fn part(body: impl Into<Bytes>, start: u64, total: u64) -> Self {
         let body = body.into();
         let end = start + u64::try_from(body.len()).unwrap();
@@ -84,25 +84,23 @@ impl Canned {
         Self::new(206, body).with("content-range", &range)
     }
 
-    /// Sets a header.
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
         self.headers.retain(|(known, _)| known != name);
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Takes a header away.
     pub(crate) fn without(mut self, name: &str) -> Self {
         self.headers.retain(|(known, _)| known != name);
         self
     }
 
-    /// The connection breaks after `len` bytes of the body.
+    /// Drops the connection after `len` bytes of the body.
     pub(crate) fn cut_after(self, len: usize) -> Self {
         self.short(len, End::Cut)
     }
 
-    /// Nothing comes after `len` bytes of the body.
+    /// Stops sending after `len` bytes of the body.
     pub(crate) fn stalled_after(self, len: usize) -> Self {
         self.short(len, End::Stall)
     }
@@ -114,7 +112,7 @@ impl Canned {
         Self { end, ..self }
     }
 
-    /// The body again and again, `times` in all; the announced length stays.
+    /// Sends the body `times` times without changing the announced length.
     pub(crate) fn repeated(mut self, times: usize) -> Self {
         let piece = self.pieces[0].clone();
         self.pieces = (0..times).map(|_| piece.clone()).collect();
@@ -144,7 +142,7 @@ impl Body for CannedBody {
     }
 }
 
-/// A running server; ends when it is dropped.
+/// A running test server. It stops when it is dropped.
 pub(crate) struct Server {
     address: SocketAddr,
     scheme: &'static str,
@@ -153,12 +151,11 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Over plain HTTP.
     pub(crate) async fn start(answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static) -> Self {
         Self::serve("http", None, answer).await
     }
 
-    /// Over TLS, with a certificate for `127.0.0.1` and `localhost`.
+    /// Starts a TLS server with the given certificate.
     pub(crate) async fn start_tls(
         certificate: &Certificate,
         answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static,
@@ -188,7 +185,6 @@ impl Server {
         Self { address, scheme, asked, _task: task }
     }
 
-    /// Scheme, host and port.
     pub(crate) fn url(&self) -> String {
         format!("{}://{}", self.scheme, self.address)
     }
@@ -197,12 +193,11 @@ impl Server {
         self.address.port()
     }
 
-    /// All requests so far.
     pub(crate) fn asked(&self) -> Vec<Asked> {
         self.asked.lock().unwrap().clone()
     }
 
-    /// The one request so far.
+    /// Asserts that exactly one request was received, and returns it.
     pub(crate) fn one(&self) -> Asked {
         let mut asked = self.asked();
         assert_eq!(asked.len(), 1, "{asked:?}");
@@ -235,7 +230,7 @@ async fn connection<A>(
         }
     });
     let http = hyper::server::conn::http1::Builder::new();
-    // What a client does to the connection shows at the client.
+    // Tests check connection errors on the client side.
     let _ended = match tls {
         None => http.serve_connection(TokioIo::new(socket), service).await.is_ok(),
         Some(tls) => match tls.accept(socket).await {
@@ -245,7 +240,7 @@ async fn connection<A>(
     };
 }
 
-/// Signs certificates.
+/// A self-signed test CA.
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -260,12 +255,12 @@ impl Authority {
         self.0.pem()
     }
 
-    /// For `127.0.0.1` and `localhost`.
+    /// Issues a certificate for `127.0.0.1` and `localhost`.
     pub(crate) fn issue(&self) -> Certificate {
         self.issue_until("127.0.0.1", 4000)
     }
 
-    /// For another name, or one that has ended.
+    /// Issues a certificate for `address` and `localhost` that expires in `year`.
     pub(crate) fn issue_until(&self, address: &str, year: i32) -> Certificate {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.subject_alt_names.push(SanType::IpAddress(address.parse().unwrap()));
@@ -277,7 +272,7 @@ impl Authority {
     }
 }
 
-/// What a server shows.
+/// A server certificate and its private key, in PEM format.
 pub(crate) struct Certificate {
     chain: String,
     key: String,

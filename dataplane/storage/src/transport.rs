@@ -1,10 +1,5 @@
-//! Why a server gave no answer at all: one reading of the errors of sockets, TLS and HTTP, for the
-//! S3 store and for the fetcher.
-//!
-//! Addresses that no URL may lead to.
-//!
-//! A machine in a cloud hands its credentials to everybody who asks a certain address from inside.
-//! A Writer that told a pusher to fetch from there would have the pusher's network for its own.
+//! Network code that the S3 store and the fetcher share: connection error diagnosis, CA loading,
+//! the address blocklist and `Content-Range` parsing.
 
 use std::{
     error::Error,
@@ -23,40 +18,39 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject},
 };
 
-/// Longest text of somebody else in our errors. Unit: characters.
+/// The maximum number of characters of remote text that an error message quotes.
 const TEXT_LEN_MAX: usize = 200;
 
-/// What was in the way. Each variant is another thing to do for whoever reads the text.
+/// The cause of a connection failure. Each variant has its own advice for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The name has no address.
+    /// The DNS lookup failed.
     NameUnknown,
-    /// Nothing listens there.
+    /// No server is listening on the port.
     ConnectRefused,
-    /// No way leads there.
+    /// There is no route to the host.
     Unreachable,
-    /// No answer in time.
+    /// The server did not respond in time.
     Timeout,
-    /// The other side ended the connection before its answer was complete.
+    /// The server closed the connection before the response was complete.
     Closed,
-    /// The server's certificate is signed by nobody who is trusted here.
+    /// The server's certificate is signed by an untrusted CA.
     UntrustedIssuer,
-    /// The server's certificate is for another name.
+    /// The server's certificate does not match the host name.
     WrongName,
-    /// The server's certificate is past its end, or before its beginning.
+    /// The server's certificate has expired or is not yet valid.
     NotValidNow,
     /// The server does not speak TLS.
     NotTls,
-    /// The server does not speak HTTP, or only inside of TLS.
+    /// The server does not speak HTTP, or requires TLS.
     NotHttp,
     /// The handshake failed for another reason.
     Tls(String),
-    /// Something else.
     Other(String),
 }
 
 impl Cause {
-    /// Trying again fails again until somebody changes a setting, a certificate or a clock.
+    /// Returns whether retries will keep failing until a setting, certificate or clock is changed.
     pub(crate) fn is_lasting(&self) -> bool {
         match self {
             Self::UntrustedIssuer
@@ -74,28 +68,33 @@ impl Cause {
         }
     }
 
-    /// What happened with `server` and what to do. `ca_setting` names the setting that holds the
-    /// certificate authority of that server.
+    /// Describes the failure and how to fix it. `ca_setting` is the flag that sets the CA for
+    /// `server`.
     pub(crate) fn text(&self, server: &str, ca_setting: &str) -> String {
         match self {
-            Self::NameUnknown => format!("the name of {server} has no address; is it right?"),
+            Self::NameUnknown => format!("cannot resolve {server}; check the host name"),
             Self::ConnectRefused => {
-                format!("nothing listens at {server}; is the address right and the server running?")
+                format!(
+                    "connection refused by {server}; check the address and that the server is \
+                     running"
+                )
             }
-            Self::Unreachable => format!("no network route leads to {server}"),
-            Self::Timeout => format!("{server} did not answer in time"),
-            Self::Closed => format!("{server} ended the connection before its answer was complete"),
+            Self::Unreachable => format!("no route to {server}"),
+            Self::Timeout => format!("{server} did not respond in time"),
+            Self::Closed => {
+                format!("{server} closed the connection before the response was complete")
+            }
             Self::UntrustedIssuer => format!(
-                "the certificate of {server} is signed by an authority that is not trusted here; \
-                 give the right one with {ca_setting}"
+                "the certificate of {server} is signed by an untrusted CA; set the correct CA \
+                 with {ca_setting}"
             ),
             Self::WrongName => format!(
-                "the certificate of {server} is for another name; use a name that stands in it, \
-                 or give the server a certificate for this one"
+                "the certificate of {server} does not match the host name; use a name that the \
+                 certificate lists, or reissue it for this one"
             ),
             Self::NotValidNow => format!(
-                "the certificate of {server} is not valid at this time; renew it, or set the clock \
-                 of this machine"
+                "the certificate of {server} has expired or is not yet valid; renew it or \
+                 correct the local clock"
             ),
             Self::NotTls => format!("{server} does not speak TLS; use http:// or another port"),
             Self::NotHttp => {
@@ -107,7 +106,7 @@ impl Cause {
     }
 }
 
-/// Looks through an error and all that it was made from.
+/// Classifies a connection error by walking its source chain.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> Cause {
     let mut current = Some(error);
     let mut fallback = None;
@@ -116,7 +115,7 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> Cause {
         if let Some(cause) = of_tls(error) {
             return cause;
         }
-        // Deeper errors say it better, unless there are none.
+        // Prefer the innermost error that can be classified.
         fallback = of_socket(error).or(fallback);
         last = error;
         let inside = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
@@ -131,7 +130,7 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> Cause {
 fn of_tls(error: &(dyn Error + 'static)) -> Option<Cause> {
     let error = error.downcast_ref::<rustls::Error>()?;
     if let rustls::Error::InvalidCertificate(error) = error {
-        // An authority of the same name with another key shows as a bad signature.
+        // A CA with the right name but a different key results in a bad signature.
         if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
             return Some(Cause::UntrustedIssuer);
         }
@@ -192,58 +191,55 @@ fn of_socket(error: &(dyn Error + 'static)) -> Option<Cause> {
         }
         return None;
     }
-    // The connector's own type is private; its text is not likely to change.
+    // The connector's error type is private, so match on its message.
     error.to_string().starts_with("dns error").then_some(Cause::NameUnknown)
 }
 
-/// Text of somebody else, in one line of a bearable length.
+/// Truncates remote text and puts it on one line.
 pub(crate) fn shortened(text: &str) -> String {
     text.chars().map(|one| if one.is_control() { ' ' } else { one }).take(TEXT_LEN_MAX).collect()
 }
 
-/// Longest file with certificate authorities. Unit: bytes. Debian's bundle has 220 kB.
+/// The maximum size of a CA file in bytes. Debian's bundle is 220 kB.
 const CA_FILE_LEN_MAX: u64 = 4 << 20;
 
-/// Why there is nobody to believe.
+/// An error from loading the trusted CA certificates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
-    /// The file of the settings cannot be used.
-    #[error("{path}: {reason}; give a PEM file with the certificate authority of the object store")]
-    File {
-        /// The file.
-        path: String,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// The machine has none of its own.
+    /// The configured CA file is unreadable or invalid.
+    #[error("{path}: {reason}; provide a PEM file with the object store's CA certificate")]
+    File { path: String, reason: String },
+    /// The system has no CA bundle.
     #[error(
-        "this machine has no bundle of certificate authorities; install ca-certificates or name a \
-         file with the authority of the object store"
+        "no system CA bundle found; install ca-certificates or provide a file with the object \
+         store's CA certificate"
     )]
     NoNativeRoots,
 }
 
-/// The text of a file of certificate authorities that was seen to be right.
+/// Reads and validates a CA file, and returns its PEM text.
 pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<u8>, TrustError> {
     let failed = |reason: String| TrustError::File { path: path.display().to_string(), reason };
     let len = std::fs::metadata(path).map_err(|error| failed(error.to_string()))?.len();
     if len > CA_FILE_LEN_MAX {
-        return Err(failed(format!("it has {len} bytes, at most {CA_FILE_LEN_MAX} are read")));
+        return Err(failed(format!(
+            "the file has {len} bytes, but the limit is {CA_FILE_LEN_MAX}"
+        )));
     }
     let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
     roots(&pem).map_err(failed)?;
     Ok(pem)
 }
 
-/// The authorities of a PEM text; at least one.
+/// Parses PEM text that must contain at least one CA certificate.
 fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|error| format!("it is not PEM: {error}"))?;
-        roots.add(certificate).map_err(|error| format!("a certificate in it is bad: {error}"))?;
+        let certificate = certificate.map_err(|error| format!("invalid PEM: {error}"))?;
+        roots.add(certificate).map_err(|error| format!("invalid certificate: {error}"))?;
     }
     if roots.is_empty() {
-        return Err("no certificate is in it".to_owned());
+        return Err("the file contains no certificate".to_owned());
     }
     Ok(roots)
 }
@@ -253,13 +249,11 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
 pub(crate) fn client_config(pem: Option<&[u8]>) -> Result<ClientConfig, TrustError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("ring has cipher suites for the default versions of TLS");
+        .expect("ring supports the default TLS versions");
     let builder = match pem {
         Some(pem) => {
-            let roots = roots(pem).map_err(|reason| TrustError::File {
-                path: "the file with certificate authorities".to_owned(),
-                reason,
-            })?;
+            let roots = roots(pem)
+                .map_err(|reason| TrustError::File { path: "the CA file".to_owned(), reason })?;
             builder.with_root_certificates(roots)
         }
         None => builder.with_native_roots().map_err(|_| TrustError::NoNativeRoots)?,
@@ -267,21 +261,22 @@ pub(crate) fn client_config(pem: Option<&[u8]>) -> Result<ClientConfig, TrustErr
     Ok(builder.with_no_client_auth())
 }
 
-/// A client that believes nobody.
+/// Builds a TLS client configuration that trusts no CA.
 pub(crate) fn trusting_nobody() -> ClientConfig {
     ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("ring has cipher suites for the default versions of TLS")
+        .expect("ring supports the default TLS versions")
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth()
 }
 
-/// Handed in everywhere, so that nothing depends on a default that some program has set.
+/// Returns the crypto provider. It is passed explicitly so that the process-wide default does not
+/// matter.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Metadata services outside of the link-local ranges.
+/// The addresses of metadata services outside the link-local ranges.
 const METADATA_V4: [Ipv4Addr; 3] = [
     Ipv4Addr::new(100, 100, 100, 200),
     Ipv4Addr::new(168, 63, 129, 16),
@@ -292,7 +287,11 @@ const METADATA_V6: [Ipv6Addr; 2] = [
     Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
 ];
 
-/// Whether an object store can be at this address. Loopback and private networks can have one.
+/// Returns whether an object store may have this address. Loopback and private addresses are
+/// allowed.
+///
+/// Cloud metadata services return the machine's credentials to any local caller. Blocking their
+/// addresses prevents a Writer from using a reader for server-side request forgery.
 pub(crate) fn is_allowed_address(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_allowed_v4(address),
@@ -315,7 +314,7 @@ fn is_allowed_v4(address: Ipv4Addr) -> bool {
         || METADATA_V4.contains(&address))
 }
 
-/// The IPv4 address that a mapped, a translated, a 6to4 or a compatible one leads to.
+/// Returns the IPv4 address embedded in a mapped, NAT64, 6to4 or IPv4-compatible address.
 fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let of = |high: u16, low: u16| {
         let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
@@ -325,22 +324,22 @@ fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
         [0, 0, 0, 0, 0, 0xffff, high, low]
         | [0x64, 0xff9b, 0, 0, 0, 0, high, low]
         | [0x2002, high, low, ..] => Some(of(high, low)),
-        // Loopback has this form too.
+        // The guard excludes `::1`, which has the same form.
         [0, 0, 0, 0, 0, 0, high, low] if high != 0 => Some(of(high, low)),
         _ => None,
     }
 }
 
-/// Which part of an object an answer holds, such as `bytes 3-9/20`.
+/// A parsed `Content-Range` header, such as `bytes 3-9/20`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ContentRange {
-    /// Not empty, and within the object. Unit: bytes from its front.
+    /// A non-empty byte range within the object.
     pub(crate) range: Range<u64>,
-    /// Length of the whole object. Unit: bytes.
+    /// The length of the whole object in bytes.
     pub(crate) total_len: u64,
 }
 
-/// The header says something else, for instance that the length is not known.
+/// The header is malformed or does not state the total length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InvalidContentRange;
 
@@ -364,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_services_and_links_are_not_allowed_and_their_neighbours_are() {
+    fn metadata_and_link_local_addresses_are_blocked() {
         for (address, allowed) in [
             ("169.254.169.254", false),
             ("169.254.0.0", false),
@@ -411,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_lies_within_its_object_or_is_none() {
+    fn content_range_must_be_within_the_object() {
         for (text, range, total_len) in
             [("bytes 3-9/20", 3..10, 20), ("bytes 0-0/1", 0..1, 1), ("bytes 19-19/20", 19..20, 20)]
         {

@@ -1,20 +1,21 @@
-//! Checking everything that a cluster has stored, with the KEKs alone and without its Writer.
+//! Verifies all objects of a cluster offline, using only the KEKs.
 //!
-//! [`verify`] lists all objects of one cluster, opens the key objects, reads every chunk from its
-//! first byte to its last and follows each stream from chunk to chunk: header and name agree, MAC
-//! and tags are right, frames decrypt and unpack, batches match their checksums and counts, offsets
-//! have no gap, times do not go back, and the digest chain runs through. [`clusters()`] finds the
-//! cluster ids below a prefix.
+//! [`verify`] lists the objects, opens the key objects, reads every chunk completely and follows
+//! each stream from chunk to chunk. It checks that headers match object keys, that MACs and tags
+//! are valid, that frames decrypt and decompress, that batches match their checksums and counts,
+//! that offsets are contiguous, that times never decrease, and that the digest chain is unbroken.
+//! [`clusters()`] finds the cluster ids under a prefix.
 //!
-//! What the bucket alone cannot tell: whether the last chunks of a stream are missing, whether
-//! the first ones were trimmed or lost, and whether a whole stream with its key object is gone. A
-//! [`WriterView`] tells: each chunk that the Writer refers to must be there, with the SHA-256 of its
-//! head.
+//! The bucket alone cannot show whether a stream's last chunks are missing, whether its first
+//! chunks were trimmed or lost, or whether a whole stream is gone. A [`WriterView`] closes this
+//! gap: every chunk that the Writer references must exist and have the expected head hash.
 //!
-//! Memory has bounds: [`Options::parallel`] chunks at once, of each one piece of 4 MiB and one
-//! frame; of each stream some hundred bytes, and of each chunk of the streams in work about 300.
+//! Memory use is bounded. At most [`Options::parallel`] chunks are read concurrently, each holding
+//! one 4 MiB piece and one frame. In addition, each stream takes a few hundred bytes, and each
+//! chunk of the streams in progress takes about 300.
 //!
-//! Absent on purpose: any repair. An object that does not verify is named; what to do is for people.
+//! Verification deliberately repairs nothing. It reports bad objects and leaves the decision to the
+//! user.
 
 mod chain;
 mod objects;
@@ -47,20 +48,21 @@ use crate::{
     object_store::{self, Listed, ObjectKey, ObjectStore},
 };
 
-/// Chunks that are read at once, unless said otherwise.
+/// The default number of objects that are read concurrently.
 pub const PARALLEL_DEFAULT: usize = 4;
 
-/// Objects that may be unreadable before the whole run gives up: then it is the store.
+/// The number of unreadable objects at which the store is assumed to be down and verification
+/// aborts.
 pub const UNREADABLE_MAX: u64 = 20;
 
-/// What is checked, and how.
+/// Options for [`verify`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Objects that are read at once, at least 1.
+    /// The number of objects to read concurrently. Zero is treated as 1.
     pub parallel: usize,
-    /// Only the streams of these names. Empty: all, and whatever else lies there.
+    /// The names of the streams to verify. If it is empty, all objects of the cluster are verified.
     pub streams: Vec<String>,
-    /// What the Writer refers to, taken before the verification.
+    /// The chunks that the Writer references. The view must be taken before verification starts.
     pub writer: Option<WriterView>,
 }
 
@@ -70,52 +72,42 @@ impl Default for Options {
     }
 }
 
-/// How far a run has come.
+/// The progress of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Objects that were looked at.
+    /// The number of objects checked.
     pub objects: u64,
-    /// Their length. Unit: bytes.
+    /// The total size of the checked objects in bytes.
     pub bytes: u64,
 }
 
-/// Why there is no report.
+/// An error that prevents verification from producing a report.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The store did not list its objects. Its error says what to do; nothing is known about the
-    /// objects.
+    /// The listing failed, so the state of the objects is unknown.
     #[error("list the objects")]
     Store(#[source] object_store::Error),
-    /// Too many objects were not delivered: look at the store, then verify again.
+    /// Too many objects were unreadable. Check the store and verify again.
     #[error(
-        "the object store did not deliver {UNREADABLE_MAX} objects and more, the last one because: \
-         {reason}; nothing is known about the objects behind"
+        "verification aborted after {UNREADABLE_MAX} unreadable objects, so the remaining \
+         objects were not checked; last error: {reason}"
     )]
-    GaveUp {
-        /// What the store said last.
-        reason: String,
-    },
-    /// No key object that opens is that of a stream of this name: look at the name, or verify all
-    /// streams.
-    #[error("no key object of this cluster that opens is that of a stream {name:?}")]
-    NoStream {
-        /// The name that was asked for.
-        name: String,
-    },
-    /// Nothing is there at all: the prefix or the cluster id is another one.
-    #[error("there is no object of the cluster below {prefix}; look at prefix and cluster id")]
-    NothingThere {
-        /// What the keys of its objects begin with.
-        prefix: String,
-    },
+    GaveUp { reason: String },
+    /// No readable key object belongs to a stream with this name.
+    #[error("no readable key object in this cluster belongs to stream {name:?}")]
+    NoStream { name: String },
+    /// The cluster has no objects, so the prefix or the cluster id is probably wrong.
+    #[error("no objects found under {prefix}; check the prefix and the cluster id")]
+    NothingThere { prefix: String },
 }
 
-/// Checks all objects of one cluster. `progress` is called after each object.
+/// Verifies all objects of one cluster, starting with the key objects. `progress` is called after
+/// each object.
 ///
 /// # Errors
 ///
-/// The store does not answer, or holds nothing of the cluster. Everything that is wrong with single
-/// objects is in the report.
+/// Fails if the store is unavailable or has no objects of the cluster. Problems with individual
+/// objects are returned in the report.
 pub async fn verify(
     store: Arc<dyn ObjectStore>,
     names: &ObjectNames,
@@ -154,7 +146,7 @@ pub async fn verify(
     run.finish(wanted.as_ref(), cluster_file_is_there).await
 }
 
-/// Returns whether there is one.
+/// Verifies `cluster.json` and returns whether it exists.
 async fn check_cluster_file(
     store: &Patient,
     names: &ObjectNames,
@@ -190,7 +182,7 @@ async fn check_cluster_file(
     Ok(true)
 }
 
-/// Reads and opens all key objects, a few at once.
+/// Downloads all key objects concurrently and opens them.
 async fn read_keys(
     store: &Patient,
     names: &ObjectNames,
@@ -209,7 +201,7 @@ async fn read_keys(
     };
     let mut pages = Pages::new(names.all_key_objects_prefix());
     while let Some(Listed { key, len }) = pages.next(store).await? {
-        // The listing of all objects names what has another name.
+        // Unrecognised names are reported later, by the full listing.
         let Some(stream_id) = names.parse_key_object(&key) else { continue };
         if tasks.len() >= options.parallel.max(1)
             && let Some(read) = tasks.join_next().await
@@ -218,7 +210,7 @@ async fn read_keys(
         }
         let store = store.clone();
         tasks.spawn(async move {
-            // One more than there can be, so that a longer one is noticed.
+            // Request one extra byte to detect an oversized object.
             let bytes = match store.get(&key, 0..KEY_OBJECT_BYTES_MAX + 1).await {
                 Ok(Some((bytes, _))) => Ok(bytes),
                 Ok(None) => return None,
@@ -234,7 +226,7 @@ async fn read_keys(
     Ok(KeyTable::open(objects, names, keks))
 }
 
-/// The streams of the names that were asked for. `None`: all.
+/// Resolves the requested stream names to ids. Returns `None` if all streams are selected.
 fn wanted(keys: &KeyTable, options: &Options) -> Result<Option<BTreeSet<StreamId>>, Error> {
     if options.streams.is_empty() {
         return Ok(None);
@@ -253,7 +245,7 @@ fn wanted(keys: &KeyTable, options: &Options) -> Result<Option<BTreeSet<StreamId
     Ok(Some(wanted))
 }
 
-/// Objects page by page.
+/// Iterates over a paginated listing.
 struct Pages {
     prefix: String,
     page: VecDeque<Listed>,
@@ -278,7 +270,7 @@ impl Pages {
     }
 }
 
-/// What one task has found.
+/// The result of one verification task.
 enum Checked {
     Chunk(StreamId, Option<Box<Candidate>>),
     Snapshot(ObjectKey, Option<Kind>),
@@ -289,7 +281,7 @@ enum Checked {
 struct Open {
     candidates: Vec<Candidate>,
     outstanding: u64,
-    /// The listing is past it.
+    /// Whether all chunks of the stream have been listed.
     is_listed: bool,
 }
 
@@ -300,7 +292,7 @@ struct Run<'a, 'p> {
     record: Record<'p>,
     tasks: JoinSet<(Checked, u64)>,
     open: BTreeMap<StreamId, Open>,
-    /// Streams that are judged.
+    /// The streams whose chains have been checked.
     done: BTreeSet<StreamId>,
 }
 
@@ -316,7 +308,7 @@ impl Run<'_, '_> {
         while let Some(listed) = pages.next(&self.context.store).await? {
             let names = &self.context.names;
             if let Some(name) = names.parse_chunk(&listed.key) {
-                // Keys of one stream are neighbours.
+                // The chunks of one stream are adjacent in the listing.
                 if current != Some(name.stream_id) {
                     self.listed(current.replace(name.stream_id));
                 }
@@ -338,7 +330,7 @@ impl Run<'_, '_> {
         let Listed { key, len } = listed;
         let stream_id = name.stream_id;
         if self.context.keys.of(stream_id).is_empty() {
-            // Nothing opens it, and that is said once, of the stream.
+            // The chunk cannot be opened without a key. This is reported once per stream.
             self.record.looked_at(len);
             let lost = Candidate {
                 key,
@@ -375,7 +367,7 @@ impl Run<'_, '_> {
         Ok(())
     }
 
-    /// Waits until one more object may be read.
+    /// Waits until the concurrency limit allows another task.
     async fn make_room(&mut self) -> Result<(), Error> {
         while self.tasks.len() >= self.options.parallel.max(1) {
             self.take_next().await?;
@@ -385,7 +377,7 @@ impl Run<'_, '_> {
 
     async fn take_next(&mut self) -> Result<(), Error> {
         let Some(checked) = self.tasks.join_next().await else { return Ok(()) };
-        // A task is lost only by a panic or when the runtime ends.
+        // A task fails only if it panics or the runtime shuts down.
         let (checked, len) = checked.map_err(|lost| Error::GaveUp { reason: lost.to_string() })?;
         self.record.looked_at(len);
         match checked {
@@ -442,7 +434,7 @@ impl Run<'_, '_> {
         self.options.writer.as_ref()?.streams.get(&stream_id)
     }
 
-    /// Chunks that nothing opens.
+    /// Reports a stream that has chunks but no usable key.
     fn without_key(
         &mut self,
         label: &StreamLabel,
@@ -450,7 +442,7 @@ impl Run<'_, '_> {
         expected: Option<&Expected>,
     ) {
         if self.context.keys.holds(label.id) {
-            // The key object is a finding already.
+            // The key object has already been reported.
             return;
         }
         let from = candidates.first().map_or(Offset::START, |first| first.name.base_offset);
@@ -472,7 +464,7 @@ impl Run<'_, '_> {
         while !self.tasks.is_empty() {
             self.take_next().await?;
         }
-        // Streams without a single chunk: nothing of them may be missing.
+        // Streams without any chunk must be checked too, because all their chunks could be missing.
         let known: BTreeSet<StreamId> = self.context.keys.iter().map(|(id, _)| id).collect();
         let of_writer = self.options.writer.iter().flat_map(|writer| writer.streams.keys());
         let all: BTreeSet<StreamId> = known.iter().chain(of_writer).copied().collect();
@@ -499,10 +491,10 @@ impl Run<'_, '_> {
     }
 }
 
-/// A report, and how often the store has failed.
+/// Accumulates a report and counts store failures.
 struct Record<'p> {
     report: Report,
-    /// Objects that the store did not deliver.
+    /// The number of objects that could not be read.
     unreadable: u64,
     progress: &'p mut (dyn FnMut(Progress) + Send),
 }
@@ -530,7 +522,8 @@ impl<'p> Record<'p> {
         (self.progress)(Progress { objects: report.objects, bytes: report.bytes });
     }
 
-    /// Ends the run when it is the store that fails, not some objects.
+    /// Counts an unreadable object, and fails once there are so many that the store itself must be
+    /// down.
     fn count_unreadable(&mut self, problem: Option<&Kind>) -> Result<(), Error> {
         if let Some(Kind::Unreadable { reason }) = problem {
             self.unreadable += 1;
@@ -559,7 +552,7 @@ impl<'p> Record<'p> {
         }
     }
 
-    /// What the key objects of one stream come to.
+    /// Records the findings and notes for the key objects of one stream.
     fn keys_of(&mut self, label: &StreamLabel, keys: &StreamKeys) {
         let note = |object: &ObjectKey, kind| Note {
             kind,
@@ -568,7 +561,7 @@ impl<'p> Record<'p> {
             offsets: None,
         };
         for (key, problem) in &keys.bad {
-            // One that opens is enough.
+            // One valid key object is enough.
             if keys.opens() {
                 self.note(note(key, NoteKind::BadExtra { problem: problem.clone() }));
             } else {
@@ -586,8 +579,7 @@ impl<'p> Record<'p> {
     }
 }
 
-/// Brings a report into the order of streams and offsets: they were found in the order in which
-/// objects were read.
+/// Sorts a report by stream and offset. Entries were added in the order in which reads completed.
 fn sort(report: &mut Report) {
     report.streams.sort_by_key(|stream| stream.stream_id);
     report.findings.sort_by(|a, b| {
@@ -600,7 +592,7 @@ fn sort(report: &mut Report) {
 
 type Place<'a> = (Option<StreamId>, Option<Offset>, Option<&'a str>);
 
-/// Where a finding stands in a list.
+/// Returns the sort key of a finding or note.
 fn place<'a>(
     stream: &Option<StreamLabel>,
     offsets: Option<Span>,
@@ -609,23 +601,22 @@ fn place<'a>(
     (stream.as_ref().map(|stream| stream.id), offsets.map(|span| span.from), object.as_deref())
 }
 
-/// Clusters that are told apart below one prefix.
+/// The maximum number of clusters that [`clusters()`] returns.
 pub const CLUSTERS_MAX: usize = 1000;
 
-/// A cluster that has objects.
+/// A cluster that has objects in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// Its id.
     pub id: ClusterId,
-    /// Whether its `cluster.json` is there. Without one it may be a left-over, or damaged.
+    /// Whether `cluster.json` exists. A cluster without it may be abandoned or damaged.
     pub has_cluster_file: bool,
 }
 
-/// The clusters that have objects below `prefix`, by id; at most [`CLUSTERS_MAX`].
+/// Lists up to [`CLUSTERS_MAX`] clusters that have objects under `prefix`, sorted by id.
 ///
 /// # Errors
 ///
-/// [`Error::Store`].
+/// Returns [`Error::Store`] if a request fails.
 pub async fn clusters(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Cluster>, Error> {
     let store = Patient::new(store);
     let folder = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
@@ -639,14 +630,14 @@ pub async fn clusters(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<C
             let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
             found.push(Cluster { id, has_cluster_file });
         }
-        // Behind everything of this folder: '0' comes after '/'.
+        // Skip the rest of this directory: '0' sorts right after '/'.
         let behind = if is_folder { format!("{folder}{segment}0").parse().ok() } else { None };
         after = Some(behind.unwrap_or_else(|| first.key.clone()));
     }
     Ok(found)
 }
 
-/// The part of a key behind the prefix, and whether more follows.
+/// Returns the first segment after the prefix, and whether more segments follow.
 fn first_segment<'k>(folder: &str, key: &'k ObjectKey) -> (&'k str, bool) {
     let rest = key.as_str().strip_prefix(folder).unwrap_or_default();
     rest.split_once('/').map_or((rest, false), |(segment, _)| (segment, true))

@@ -1,4 +1,4 @@
-//! What answers to probes are decided from: who is alive, and since when nothing moves.
+//! Building blocks for health probes: heartbeats and stall detection.
 
 use std::{
     sync::{
@@ -10,56 +10,59 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Without a sign of life for this long, a thread or a start counts as hung.
+/// A thread or a startup phase is considered hung after this long without progress.
 pub const STILL_MAX: Duration = Duration::from_secs(60);
 
-/// How often whoever waits shows a sign of life. Well below [`STILL_MAX`].
+/// How often an idle thread sends a heartbeat. It is well below [`STALL_TIMEOUT`].
 pub const BEAT_EVERY: Duration = Duration::from_secs(1);
 
-/// Yes, or why not, for people: one line, without names of streams, keys or addresses.
+/// The result of a probe. The error is a one-line reason that must not contain stream names, keys
+/// or addresses.
 pub type Answer = Result<(), String>;
 
-/// Answers to probes. None of them waits.
+/// The health probes of a process. Implementations must not block.
 pub trait Health: Send + Sync + 'static {
-    /// Whether the start goes on or is over. While it is not so for long, the process is restarted.
+    /// Checks that startup is making progress or has finished. Repeated failures restart the
+    /// process.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Returns the reason why the probe fails.
     fn started(&self) -> Answer;
 
-    /// Whether the process works at all. While it is not so for long, the process is restarted.
+    /// Checks that the process is not hung. Repeated failures restart the process.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Returns the reason why the probe fails.
     fn alive(&self) -> Answer;
 
-    /// Whether the process should get requests.
+    /// Checks that the process should receive requests.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Returns the reason why the probe fails.
     fn ready(&self) -> Answer;
 }
 
-/// Signs of life of one thread or task. Cheap to give; clones are the same pulse.
+/// A cheap heartbeat counter for one thread or task. Clones share the counter.
 #[derive(Clone, Debug, Default)]
 pub struct Pulse(Arc<AtomicU64>);
 
 impl Pulse {
-    /// Gives one.
+    /// Records a heartbeat.
     pub fn beat(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many were given.
+    /// Returns the number of heartbeats so far.
     #[must_use]
     pub fn beats(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Gives one every [`BEAT_EVERY`], for ever: shows that a runtime runs tasks and timers.
+    /// Records a heartbeat every [`HEARTBEAT_INTERVAL`] forever, which shows that the runtime still
+    /// runs tasks and timers.
     pub async fn keep_beating(self) {
         let mut ticks = tokio::time::interval(BEAT_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -70,11 +73,11 @@ impl Pulse {
     }
 }
 
-/// Is shown a number that moves now and then, and tells for how long it has been still.
+/// Measures how long a progress counter has remained unchanged.
 #[derive(Debug)]
 pub struct Monitor(Mutex<Seen>);
 
-/// The number at the last change that was seen, and when it was seen.
+/// The latest counter value and the time at which it was first observed.
 #[derive(Debug)]
 struct Seen {
     number: u64,
@@ -82,14 +85,14 @@ struct Seen {
 }
 
 impl Monitor {
-    /// Begins now, with the number as it is.
+    /// Starts monitoring at the current counter value.
     #[must_use]
     pub fn new(number: u64) -> Self {
         Self(Mutex::new(Seen { number, at: Instant::now() }))
     }
 
-    /// The time since a change was seen last, if the number is `number` now. A change counts from
-    /// the look that finds it, so looks that are far apart can only be too kind.
+    /// Records the current counter value and returns the time since it last changed. A change is
+    /// dated when it is observed, so infrequent calls can only underestimate a stall.
     pub fn still_for(&self, number: u64) -> Duration {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if seen.number != number {
@@ -99,26 +102,26 @@ impl Monitor {
     }
 }
 
-/// Whether something has moved within [`STILL_MAX`].
+/// Checks that `what` has made progress within [`STALL_TIMEOUT`].
 ///
 /// # Errors
 ///
-/// That `what` has not.
+/// Returns a message with the length of the stall.
 pub fn moves(what: &str, still_for: Duration) -> Answer {
     if still_for <= STILL_MAX {
         Ok(())
     } else {
-        Err(format!("{what} has not moved for {} s", still_for.as_secs()))
+        Err(format!("{what} has made no progress for {} s", still_for.as_secs()))
     }
 }
 
-/// When something was true last, to forgive a short loss.
+/// Tracks when a condition last held, so that probes can tolerate a brief interruption.
 #[derive(Debug, Default)]
 pub struct LastTrue(Mutex<Option<Instant>>);
 
 impl LastTrue {
-    /// Takes note of how it is now, and tells for how long it has not been true: zero while it is,
-    /// `None` if it never was.
+    /// Records the current state and returns how long the condition has been false. Returns zero
+    /// while it holds, and `None` if it never has.
     pub fn lost_for(&self, is_true: bool) -> Option<Duration> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if is_true {
@@ -138,14 +141,14 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_number_is_still_from_its_last_change_on() {
+    async fn stall_is_measured_from_the_last_change() {
         let pulse = Pulse::default();
         let monitor = Monitor::new(pulse.beats());
         let verdict = || moves("the disk", monitor.still_for(pulse.beats()));
         advance(STILL_MAX).await;
         assert_eq!(verdict(), Ok(()));
         advance(SECOND).await;
-        assert_eq!(verdict(), Err("the disk has not moved for 61 s".to_owned()));
+        assert_eq!(verdict(), Err("the disk has made no progress for 61 s".to_owned()));
         pulse.beat();
         assert_eq!(verdict(), Ok(()));
         advance(SECOND).await;
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_runtime_beats_every_second() {
+    async fn runtime_beats_every_second() {
         let pulse = Pulse::default();
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(pulse.clone().keep_beating());
@@ -162,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_loss_is_counted_from_the_last_time_that_it_was_true() {
+    async fn outage_is_measured_from_the_last_success() {
         let last = LastTrue::default();
         assert_eq!(last.lost_for(false), None);
         assert_eq!(last.lost_for(true), Some(Duration::ZERO));

@@ -1,11 +1,11 @@
-//! Logs, health and metrics of every program.
+//! Logging, health probes and metrics for all Pyramid programs.
 //!
-//! [`logs`] starts the log lines of a process. [`metrics`] has the building blocks of metrics: a
-//! program names its own in its `metrics.rs`, and only there. [`health`] has what the answers to
-//! probes are decided from. [`ops`] serves health and metrics over plain HTTP.
+//! [`logs`] sets up logging. [`metrics`] provides the metric types; each program defines all of its
+//! metrics in its own `metrics.rs`. [`health`] provides the building blocks for probes. [`ops`]
+//! serves probes and metrics over plain HTTP.
 //!
-//! Absent on purpose: global state besides the subscriber of log lines, a push of metrics to
-//! somewhere, and TLS: a probe cannot show a certificate.
+//! There is deliberately no global state other than the log subscriber, and metrics are never
+//! pushed. The endpoint does not use TLS because kubelet probes cannot present a certificate.
 
 pub mod health;
 pub mod logs;

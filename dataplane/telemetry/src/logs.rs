@@ -1,7 +1,8 @@
-//! Log lines on standard error: one for each event that is worth reading.
+//! Sets up logging to standard error.
 //!
-//! As text for people, or as one JSON object per line with `timestamp`, `level`, `target`, `message`
-//! and the event's own fields beside them. Spans are left out: what a line needs stands in it.
+//! Each event is one line, either as text or as a JSON object with `timestamp`, `level`, `target`,
+//! `message` and the event's own fields. JSON lines omit spans, so each event must carry the fields
+//! that it needs.
 
 use std::{backtrace::Backtrace, io, panic::PanicHookInfo};
 
@@ -13,49 +14,47 @@ use tracing_subscriber::{
     layer::SubscriberExt,
 };
 
-/// Flags of logging, the same in every program.
+/// The logging flags that all programs share.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// What is logged: a level, or more finely `pyramid_writer=debug,warn`.
+    /// Log filter: a level, or per-target levels such as `pyramid_writer=debug,warn`.
     #[arg(long, env = "PYRAMID_LOG", default_value = "info,openraft=warn", value_name = "FILTER")]
     pub log: String,
 
-    /// How log lines look.
+    /// Log output format.
     #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
     pub log_format: LogFormat,
 }
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// Logging cannot begin.
+/// An error from setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Change the filter.
-    #[error("--log {filter:?}: give a level such as info, or targets such as pyramid_writer=debug")]
-    Filter {
-        /// What was given.
-        filter: String,
-        /// What is wrong with it.
-        source: ParseError,
-    },
-    /// The process logs already: start it once.
-    #[error("this process logs already")]
+    /// The filter is invalid.
+    #[error(
+        "--log {filter:?}: expected a level such as info, or a filter such as \
+         pyramid_writer=debug"
+    )]
+    Filter { filter: String, source: ParseError },
+    /// A global subscriber is already installed.
+    #[error("logging is already initialised")]
     Twice,
 }
 
-/// Starts to log to standard error, and lets a panic end the process ([`abort_on_panic`]).
+/// Sets up logging to standard error and calls [`abort_on_panic`].
 ///
 /// # Errors
 ///
-/// [`Error`].
+/// Fails if the filter is invalid or logging is already set up.
 pub fn start(args: &Args) -> Result<(), Error> {
     let Args { log, log_format } = args;
     init(log, *log_format)?;
@@ -63,17 +62,17 @@ pub fn start(args: &Args) -> Result<(), Error> {
     Ok(())
 }
 
-/// Starts to log to standard error; `filter` is in the syntax of `tracing`.
+/// Sets up logging to standard error. `filter` uses the syntax of [`EnvFilter`].
 ///
 /// # Errors
 ///
-/// [`Error`].
+/// Fails if the filter is invalid or logging is already set up.
 pub fn init(filter: &str, format: LogFormat) -> Result<(), Error> {
     let lines = subscriber(filter, format, io::stderr)?;
     tracing::subscriber::set_global_default(lines).map_err(|_already| Error::Twice)
 }
 
-/// Libraries that log requests whole below `warn`, with signatures, tokens and signed URLs.
+/// Libraries that log whole requests below `warn`, including signatures, tokens and presigned URLs.
 const TELL_REQUESTS: [&str; 9] = [
     "aws_config",
     "aws_runtime",
@@ -86,11 +85,12 @@ const TELL_REQUESTS: [&str; 9] = [
     "hyper_util",
 ];
 
-/// What [`init`] installs, with another place to write to. Tests read it there.
+/// Builds the subscriber that [`init`] installs, with a custom writer so that tests can capture the
+/// output.
 ///
 /// # Errors
 ///
-/// [`Error::Filter`].
+/// Returns [`Error::Filter`] if the filter is invalid.
 pub fn subscriber(
     filter: &str,
     format: LogFormat,
@@ -109,14 +109,15 @@ pub fn subscriber(
     Ok(Box::new(tracing_subscriber::registry().with(lines.with_filter(filter))))
 }
 
-/// Whether an event may be logged at all, whatever the filter says.
+/// Returns whether an event is free of request dumps. This check applies regardless of the user's
+/// filter.
 fn is_told(event: &Metadata<'_>) -> bool {
     let library = event.target().split("::").next().unwrap_or_default();
     *event.level() <= Level::WARN || !TELL_REQUESTS.contains(&library)
 }
 
-/// From now on a panic is logged, and ends no more than its task: for a program that catches panics
-/// of requests and supervises all else.
+/// Installs a hook that logs panics without aborting. It is for programs that catch panics in
+/// request handlers and supervise all other tasks.
 pub fn tell_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -128,8 +129,8 @@ pub fn tell_panics() {
     }));
 }
 
-/// From now on a panic ends the process after it was logged: with a panic in one task the others
-/// would limp on, and a restart is safe and fast.
+/// Installs a hook that logs a panic and aborts. A restart is safe and fast, whereas the remaining
+/// tasks would keep running in a degraded state.
 pub fn abort_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_that_log_whole_requests_are_silent_below_warn() {
+    fn request_dumps_are_suppressed_below_warn() {
         for filter in ["trace", "warn,aws_sigv4=trace", "info,hyper::proto=trace"] {
             let lines = Lines::default();
             let writer = lines.clone();
@@ -177,15 +178,15 @@ mod tests {
             tracing::subscriber::with_default(subscriber, || {
                 tracing::trace!(target: "aws_sigv4::http_request", "a signature");
                 tracing::info!(target: "hyper::proto::h1", "a URL");
-                tracing::warn!(target: "hyper", "a loss");
+                tracing::warn!(target: "hyper", "connection lost");
             });
             let written = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
             assert!(!written.contains("a signature") && !written.contains("a URL"), "{written}");
-            assert!(written.contains("a loss"), "{written}");
+            assert!(written.contains("connection lost"), "{written}");
         }
     }
 
-    /// What is written for one event at `info` and one at `debug`, both inside a span.
+    /// Returns the output for one `info` and one `debug` event inside a span.
     fn written(filter: &str, format: LogFormat) -> String {
         let lines = Lines::default();
         let writer = lines.clone();
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_json_line_has_its_fields_beside_time_level_and_target() {
+    fn json_line_has_flattened_fields() {
         let text = written("info", LogFormat::Json);
         assert_eq!(text.lines().count(), 1);
         let mut line: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_line_says_the_same() {
+    fn text_line_has_level_target_and_fields() {
         let text = written("info", LogFormat::Text);
         assert_eq!(text.lines().count(), 1, "{text}");
         for part in ["INFO", module_path!(), "shipped", "stream=7"] {
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_filter_decides_what_is_written() {
+    fn filter_selects_events() {
         assert_eq!(written("debug", LogFormat::Json).lines().count(), 2);
         assert_eq!(written("warn", LogFormat::Json), "");
         let other = format!("warn,{}=debug", module_path!());
@@ -234,10 +235,10 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_cannot_be_read_is_named() {
+    fn invalid_filter_is_named_in_the_error() {
         let error = subscriber("pyramid=loud", LogFormat::Text, io::sink).err().unwrap();
-        let expected = "--log \"pyramid=loud\": give a level such as info, or targets such as \
-                        pyramid_writer=debug";
+        let expected = "--log \"pyramid=loud\": expected a level such as info, or a filter such as \
+             pyramid_writer=debug";
         assert_eq!(error.to_string(), expected);
     }
 }

@@ -1,11 +1,12 @@
-//! Building blocks of metrics. Recording is one or two atomic operations: no lock, no allocation.
+//! Metric types and their export. Recording takes one or two atomic operations and never locks or
+//! allocates.
 //!
-//! A program makes its metrics once, registers them in a [`Registry`] with name, unit and help, and
-//! keeps the cheap clones. What is only known by looking is looked at when somebody asks: a
-//! [`Collector`] writes it through a [`Scrape`].
+//! A program creates its metrics once, registers them in a [`Registry`] with a name, unit and help
+//! text, and keeps cheap clones. Values that are computed at scrape time come from a [`Collector`],
+//! which writes them to a [`Scrape`].
 //!
-//! The format of `/metrics` is `OpenMetrics` text: the unit is put behind a name, and `_total` behind
-//! that of a counter.
+//! `/metrics` uses the `OpenMetrics` text format. The unit is appended to each name, followed by
+//! `_total` for counters.
 
 mod families;
 mod reference;
@@ -30,42 +31,42 @@ pub use self::{
 /// The content type of [`text`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// All metrics, as text.
+/// Encodes all metrics in the `OpenMetrics` text format.
 #[must_use]
 pub fn text(registry: &Registry) -> String {
     let mut text = String::new();
-    // A string takes everything; a metric that cannot be written is a mistake in the program, and
-    // what was written before it is still worth reading.
+    // Writing to a string cannot fail, so an error is a bug in a metric. The partial output is
+    // still useful.
     if prometheus_client::encoding::text::encode(&mut text, registry).is_err() {
-        tracing::error!("a metric cannot be written");
+        tracing::error!("failed to encode a metric");
     }
     text
 }
 
-/// Looks, each time somebody asks.
+/// Computes metrics at scrape time.
 pub trait Collector: Send + Sync + 'static {
-    /// Writes what it finds. Every metric is named each time, also one without series, so that the
-    /// list of names is always the whole one.
+    /// Writes the current values. Every metric must be declared on every scrape, even if it has no
+    /// series, so that the list of names is always complete.
     ///
     /// # Errors
     ///
-    /// What the [`Scrape`] says.
+    /// Propagates errors from the [`Scrape`].
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result;
 }
 
-/// Where a [`Collector`] writes.
+/// The output that a [`Collector`] writes to.
 pub struct Scrape<'a>(DescriptorEncoder<'a>);
 
-/// Labels of one series.
+/// The labels of one series.
 type Labels<'a> = [(&'static str, &'a str)];
 
-#[expect(clippy::needless_pass_by_value, reason = "a line for each metric is easier to read")]
+#[expect(clippy::needless_pass_by_value, reason = "passing values keeps call sites short")]
 impl Scrape<'_> {
-    /// A gauge with one series.
+    /// Writes a gauge with one series.
     ///
     /// # Errors
     ///
-    /// The text cannot be written.
+    /// Fails if encoding fails.
     pub fn gauge(
         &mut self,
         name: &str,
@@ -76,11 +77,11 @@ impl Scrape<'_> {
         self.metric(name, unit.as_ref(), help, MetricType::Gauge)?.encode_gauge(&value)
     }
 
-    /// A gauge with one series if there is a value, else with none.
+    /// Writes a gauge that has a series only if `value` is set.
     ///
     /// # Errors
     ///
-    /// The text cannot be written.
+    /// Fails if encoding fails.
     pub fn gauge_if(
         &mut self,
         name: &str,
@@ -92,11 +93,11 @@ impl Scrape<'_> {
         value.map_or(Ok(()), |value| metric.encode_gauge(&value))
     }
 
-    /// A counter with one series.
+    /// Writes a counter with one series.
     ///
     /// # Errors
     ///
-    /// The text cannot be written.
+    /// Fails if encoding fails.
     pub fn counter(
         &mut self,
         name: &str,
@@ -108,11 +109,11 @@ impl Scrape<'_> {
         metric.encode_counter::<[(&str, &str); 0], _, u64>(&value, None)
     }
 
-    /// A gauge with a series for each labels.
+    /// Writes a gauge with one series per label set.
     ///
     /// # Errors
     ///
-    /// The text cannot be written.
+    /// Fails if encoding fails.
     pub fn gauges<'l, V: EncodeGaugeValue, const N: usize>(
         &mut self,
         name: &str,
@@ -128,11 +129,11 @@ impl Scrape<'_> {
         Ok(())
     }
 
-    /// A counter with a series for each labels.
+    /// Writes a counter with one series per label set.
     ///
     /// # Errors
     ///
-    /// The text cannot be written.
+    /// Fails if encoding fails.
     pub fn counters<'l, V: EncodeCounterValue, const N: usize>(
         &mut self,
         name: &str,
@@ -150,11 +151,11 @@ impl Scrape<'_> {
         Ok(())
     }
 
-    /// Facts that do not change, as labels.
+    /// Writes an info metric, which exposes constant values as labels.
     ///
     /// # Errors
     ///
-    /// The text cannot be written.
+    /// Fails if encoding fails.
     pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) -> fmt::Result {
         self.metric(name, None, help, MetricType::Info)?.encode_info(&labels)
     }
@@ -166,7 +167,7 @@ impl Scrape<'_> {
         help: &str,
         kind: MetricType,
     ) -> Result<MetricEncoder<'s>, fmt::Error> {
-        // Registered metrics get their full stop from the registry.
+        // The registry appends a full stop to the help text of its metrics, so do the same here.
         self.0.encode_descriptor(name, &format!("{help}."), unit, kind)
     }
 }
@@ -185,26 +186,26 @@ impl<C: Collector> collector::Collector for Registered<C> {
     }
 }
 
-/// Has `collector` asked each time that metrics are asked for.
+/// Registers a collector that runs on every scrape.
 pub fn register(registry: &mut Registry, collector: impl Collector) {
     registry.register_collector(Box::new(Registered(collector)));
 }
 
-/// How a program's certificate is.
+/// The state of a program's TLS certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its end. Unit: milliseconds since 1970 UTC.
+    /// The expiry time in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
-    /// How often it was read anew.
+    /// The number of successful reloads.
     pub reloads: u64,
-    /// How often that failed; the one before is then kept.
+    /// The number of failed reloads. The previous certificate stays in use after a failure.
     pub reload_failures: u64,
 }
 
-/// Looks at the certificate that is used now; `None` without TLS.
+/// Returns the state of the current certificate, or `None` if TLS is disabled.
 pub type WatchCertificate = Arc<dyn Fn() -> Option<Certificate> + Send + Sync>;
 
-/// Registers the metrics of a certificate.
+/// Registers the certificate metrics, which are the same in every program.
 pub fn register_certificate(registry: &mut Registry, watch: WatchCertificate) {
     register(registry, Watched(watch));
 }
@@ -219,19 +220,21 @@ impl Collector for Watched {
         scrape.gauge_if(
             "certificate_not_after_timestamp",
             Some(Unit::Seconds),
-            "When the certificate in use ends, in seconds since 1970; missing without TLS",
+            "Expiry time of the current certificate in seconds since the Unix epoch; absent \
+             without TLS",
             certificate.map(|_| std::time::Duration::from_millis(not_after_ms).as_secs_f64()),
         )?;
         scrape.counter(
             "certificate_reloads",
             None,
-            "Times that a changed certificate or trust bundle was taken up",
+            "Number of successful reloads of the certificate or trust bundle",
             reloads,
         )?;
         scrape.counter(
             "certificate_reload_failures",
             None,
-            "Times that a changed certificate or trust bundle could not be used; the one before is kept",
+            "Number of failed reloads of the certificate or trust bundle; the previous one stays \
+             in use",
             reload_failures,
         )
     }
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_have_a_series_for_each_value_from_the_start() {
+    fn counters_export_every_series_from_the_start() {
         let mut registry = Registry::with_prefix("p");
         let counters = Counters::<Kind>::default();
         registry.register_with_unit("sent", "Bytes sent", Unit::Bytes, counters.clone());
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_is_in_the_first_bucket_that_it_does_not_exceed() {
+    fn bucket_bounds_are_inclusive() {
         let mut registry = Registry::default();
         let histogram = Histogram::default();
         registry.register_with_unit("took", "Time taken", Unit::Seconds, histogram.clone());
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_are_told_apart_by_their_label() {
+    fn histograms_have_one_series_per_label() {
         let mut registry = Registry::default();
         let histograms = Histograms::<Kind>::default();
         registry.register_with_unit("took", "Time taken", Unit::Seconds, histograms.clone());
@@ -313,17 +316,17 @@ mod tests {
 
     impl Collector for Looks {
         fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-            scrape.gauge("open", None, "How many are open", 3_u64)?;
+            scrape.gauge("open", None, "Open reads", 3_u64)?;
             scrape.gauge_if("age", Some(Unit::Seconds), "Age of the oldest", None::<f64>)?;
             scrape.counter("turns", None, "Turns taken", 4_u64)?;
             let series = [([("stream", "a\"b")], 1_u64), ([("stream", "c")], 2)];
-            scrape.gauges("next_offset", None, "Where streams end", series)?;
-            scrape.info("build", "What runs", &[("version", "1")])
+            scrape.gauges("next_offset", None, "Next offset of each stream", series)?;
+            scrape.info("build", "Build information", &[("version", "1")])
         }
     }
 
     #[test]
-    fn what_is_looked_at_is_written_and_named() {
+    fn collector_output_is_encoded() {
         let mut registry = Registry::with_prefix("p");
         register(&mut registry, Looks);
         let text = text(&registry);
@@ -336,15 +339,15 @@ mod tests {
             "p_build_info{version=\"1\"} 1",
         ];
         assert_eq!(series, expected);
-        // Named also while there is no series.
+        // A metric is declared even if it has no series.
         assert!(text.contains("# TYPE p_age_seconds gauge\n"), "{text}");
     }
 
     #[test]
-    fn a_gauge_counts_what_is_held() {
+    fn gauge_counts_live_guards() {
         let mut registry = Registry::default();
         let gauges = Gauges::<Kind>::default();
-        registry.register("open", "How many are open", gauges.clone());
+        registry.register("open", "Open reads", gauges.clone());
         let series = || {
             let text = text(&registry);
             let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_shown_once_there_is_one() {
+    fn certificate_expiry_is_exported_only_with_tls() {
         let series = |certificate: Option<Certificate>| {
             let mut registry = Registry::with_prefix("p");
             register_certificate(&mut registry, Arc::new(move || certificate));

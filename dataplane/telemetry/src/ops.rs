@@ -1,10 +1,9 @@
-//! Health and metrics over plain HTTP: what kubelet and Prometheus ask for.
+//! Serves health probes and metrics over plain HTTP, for the kubelet and Prometheus.
 //!
-//! Anybody who reaches the port may ask, so nothing here can be made to hold much or to work for
-//! long: a connection carries one request without a body, has [`CONNECTION_TIMEOUT`] to end, and is
-//! one of at most [`CONNECTIONS_MAX`]. One more ends the oldest of the address that has most, so that a
-//! crowd that only holds connections does not keep a probe away. Metrics are collected at most once in
-//! [`METRICS_AGE_MAX`], whoever asks.
+//! The port is unauthenticated, so all resources are bounded. A connection carries one request
+//! without a body and must finish within [`CONNECTION_TIMEOUT`]. Above [`CONNECTIONS_MAX`], a new
+//! connection evicts the oldest one from the address with the most connections, so idle clients
+//! cannot block probes. Metrics are collected at most once per [`METRICS_AGE_MAX`].
 
 use std::{
     convert::Infallible,
@@ -37,23 +36,23 @@ use crate::{
     metrics::{self, Registry},
 };
 
-/// Connections at once; one more ends the oldest of the address that has most. So few that open files are
-/// left for them also while the process refuses other connections.
+/// The maximum number of concurrent connections. It is low enough that file descriptors remain
+/// available for probes while the process refuses other connections.
 pub const CONNECTIONS_MAX: usize = 64;
-/// The head of a request must have come by then.
+/// The timeout for receiving the request headers.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// From the first byte to the last one of an answer, also to a reader that is slow.
+/// The maximum lifetime of a connection, including sending the response to a slow reader.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// A request's head at most. Unit: bytes.
+/// The maximum size of the request line and headers in bytes.
 pub const HEAD_BYTES_MAX: usize = 16 << 10;
-/// How old metrics may be that are given out again.
+/// How long encoded metrics are cached.
 pub const METRICS_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Headers of a request at most.
+/// The maximum number of request headers.
 const HEADERS_MAX: usize = 64;
-/// Answers that are on their way at a stop have this long.
+/// How long in-flight responses may take to finish during shutdown.
 const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A listener that cannot take a connection is left alone for this long.
+/// The delay after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 const PATHS: &str = "/healthz  whether the process works\n\
@@ -67,7 +66,7 @@ struct Ops {
     collected: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Serves until `shutdown`.
+/// Serves requests until `shutdown` is cancelled.
 pub async fn serve(
     accept: impl Accept,
     health: Arc<dyn Health>,
@@ -81,7 +80,7 @@ pub async fn serve(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            // Whether it ended well is of no interest to anybody here.
+            // Reap finished tasks. They log their own errors.
             Some(_ended) = connections.join_next() => {}
             accepted = accept.accept() => match accepted {
                 Ok(connection) => {
@@ -89,7 +88,7 @@ pub async fn serve(
                     connections.spawn(answer_one(Arc::clone(&ops), connection, permit));
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a connection to health and metrics was not taken");
+                    tracing::debug!(%error, "failed to accept a connection on the metrics port");
                     sleep(ACCEPT_BACKOFF).await;
                 }
             },
@@ -120,9 +119,9 @@ async fn answer_one(ops: Arc<Ops>, connection: Accepted, mut permit: Permit) {
     };
     match served {
         Ok(Ok(())) => {}
-        // Whoever sent what is no request, or went away, knows it.
-        Ok(Err(error)) => tracing::trace!(%error, "a connection to health and metrics broke"),
-        Err(_elapsed) => tracing::debug!("a connection to health and metrics was too slow"),
+        // Malformed requests and disconnects are client errors.
+        Ok(Err(error)) => tracing::trace!(%error, "connection on the metrics port failed"),
+        Err(_elapsed) => tracing::debug!("connection on the metrics port timed out"),
     }
 }
 
@@ -147,7 +146,8 @@ impl Ops {
         }
     }
 
-    /// Under one lock, so that many that ask at once share the work.
+    /// Returns the cached metrics. They are collected under the lock, so concurrent scrapes share
+    /// the work.
     fn metrics(&self) -> Bytes {
         let mut collected = self.collected.lock().unwrap_or_else(PoisonError::into_inner);
         match &*collected {

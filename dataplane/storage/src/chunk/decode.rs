@@ -1,4 +1,4 @@
-//! Chunk → batches, frame by frame. No I/O: callers bring the bytes.
+//! Authenticates a chunk and decodes its frames into batches. This module does no I/O.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use crate::{
     object_names::ObjectNames,
 };
 
-/// A chunk whose head is authenticated. Its frames are opened one at a time, in any order.
+/// A chunk with an authenticated head. Its frames can be opened individually, in any order.
 #[derive(Clone, Debug)]
 pub struct Chunk {
     object: String,
@@ -26,7 +26,7 @@ pub struct Chunk {
     context: Vec<u8>,
 }
 
-/// What a reader was told beforehand. The head must say the same.
+/// The values from a location or reference that the chunk's head must match.
 struct Expected<'a> {
     cluster_id: ClusterId,
     stream_id: u64,
@@ -39,12 +39,12 @@ struct Expected<'a> {
 }
 
 impl Chunk {
-    /// Opens the head of the chunk that a Writer told a reader of. `head` is the first `head_len`
-    /// bytes, or more.
+    /// Opens the head of the chunk at `location`. `head` must hold at least the first `head_len`
+    /// bytes.
     ///
     /// # Errors
     ///
-    /// The head is not the one that the log names.
+    /// Fails if the head does not match the location.
     pub fn open_location(location: &pb::ChunkLocation, head: &[u8]) -> Result<Self, Damaged> {
         let object = object_of(&location.url);
         Self::checked_location(object, location, head).map_err(Damaged::because(object))
@@ -72,12 +72,12 @@ impl Chunk {
         Self::authenticated(object, header, head, keys)
     }
 
-    /// Opens the head of a chunk that State refers to. `head` is the first `head_len` bytes, or
-    /// more.
+    /// Opens the head of a chunk that the Writer's state references. `head` must hold at least the
+    /// first `head_len` bytes.
     ///
     /// # Errors
     ///
-    /// The head is not the one that State names.
+    /// Fails if the head does not match the reference.
     pub fn open_ref(
         names: &ObjectNames,
         stream_id: StreamId,
@@ -114,13 +114,12 @@ impl Chunk {
         open().map_err(Damaged::because(object.as_str()))
     }
 
-    /// Opens the head of any chunk of a stream by what its own header says: for `chunk inspect` and
-    /// recovery, which must compare the header with what they look for. `bytes` begin with the
-    /// head.
+    /// Opens the head at the start of `bytes` without a reference. This is for `chunk inspect` and
+    /// recovery, which must check for themselves that the header is the expected one.
     ///
     /// # Errors
     ///
-    /// It is no chunk, or was not sealed under this stream key.
+    /// Fails if the bytes are not a chunk, or if it was sealed under another stream key.
     pub fn open(object: &str, stream_key: &StreamKey, bytes: &[u8]) -> Result<Self, Damaged> {
         let open = || {
             let header = Header::decode(bytes)?;
@@ -150,36 +149,36 @@ impl Chunk {
         Ok(Self { object: object.to_owned(), header, table, keys, context })
     }
 
-    /// The object's key, or its URL without what signs it.
+    /// The object key, or the URL without its signature.
     #[must_use]
     pub fn object(&self) -> &str {
         &self.object
     }
 
-    /// What the chunk says of itself.
+    /// Returns the authenticated header.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// How many frames there are. At least 1.
+    /// Returns the number of frames, which is at least 1.
     #[must_use]
     pub fn frame_count(&self) -> usize {
         self.table.rows().len()
     }
 
-    /// The frames, in order.
+    /// Iterates over the frames in order.
     pub fn frames(&self) -> impl Iterator<Item = Frame> {
         table_frames(&self.table)
     }
 
-    /// Where the ciphertext of a frame lies in the chunk, or `None` behind the last one.
+    /// Returns the byte range of a frame's ciphertext, or `None` if there is no such frame.
     #[must_use]
     pub fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
         self.table.range(frame)
     }
 
-    /// The frame that holds `offset`, or `None` if the chunk does not.
+    /// Returns the frame that contains `offset`, or `None` if the offset is outside the chunk.
     #[must_use]
     pub fn frame_of_offset(&self, offset: Offset) -> Option<usize> {
         if offset < self.header.base_offset || offset >= self.header.next_offset {
@@ -189,8 +188,8 @@ impl Chunk {
         behind.checked_sub(1)
     }
 
-    /// The frame that holds the first batch of this time or later, or `None` if all are older.
-    /// The batch may be the first of the frame behind.
+    /// Returns the frame at which to start searching for the first batch at or after `time_ms`, or
+    /// `None` if all batches are older. That batch may turn out to be the first of the next frame.
     #[must_use]
     pub fn frame_of_time(&self, time_ms: u64) -> Option<usize> {
         if time_ms > self.header.last_time_ms {
@@ -200,31 +199,30 @@ impl Chunk {
         Some(behind.saturating_sub(1))
     }
 
-    /// Checks, decrypts and unpacks one frame: whole batches that follow one another, each with its
-    /// checksum compared. `ciphertext` is exactly [`Chunk::frame_range`] of the object.
+    /// Authenticates, decrypts and decompresses one frame, and returns its consecutive, checksummed
+    /// batches. `ciphertext` must be exactly the bytes in [`Chunk::frame_range`].
     ///
     /// # Errors
     ///
-    /// The frame is not the one that the head names.
+    /// Fails if the frame does not match the head.
     pub fn open_frame(&self, frame: usize, ciphertext: &[u8]) -> Result<Vec<Batch>, Damaged> {
         self.checked_frame(frame, ciphertext, &mut Decompressor::default())
             .map_err(Damaged::because(&self.object))
     }
 
-    /// All batches. `bytes` are exactly the whole chunk.
+    /// Returns all batches. `bytes` must be exactly the whole chunk.
     ///
     /// # Errors
     ///
-    /// A frame is not the one that the head names, or the chunk is longer or shorter than its head
-    /// says.
+    /// Fails if a frame or the total length does not match the head.
     pub fn open_all(&self, bytes: &[u8]) -> Result<Vec<Batch>, Damaged> {
         let mut all = Vec::new();
         self.open_each(bytes, |batches| all.extend(batches))?;
         Ok(all)
     }
 
-    /// Passes the batches of each frame to `take`, in order, so that a chunk can be checked with the memory
-    /// for one frame. `bytes` are exactly the whole chunk.
+    /// Passes the batches of each frame to `take` in order, so that only one frame is in memory at
+    /// a time. `bytes` must be exactly the whole chunk.
     pub(super) fn open_each(
         &self,
         bytes: &[u8],
@@ -261,7 +259,7 @@ impl Chunk {
         if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(Bad) }
     }
 
-    /// Whether the batches of a frame are those that its row and the next one tell of.
+    /// Returns whether the batches of a frame are consistent with its row and the next row.
     fn batches_agree(&self, frame: usize, row: &Row, batches: &[Batch]) -> bool {
         let next_row = frame.checked_add(1).and_then(|next| self.table.row(next));
         let (next_offset, last_time_is_possible) = match next_row {
@@ -290,7 +288,7 @@ impl Chunk {
 }
 
 impl Expected<'_> {
-    /// The head within `bytes`, compared with its SHA-256.
+    /// Returns the head at the start of `bytes` if its SHA-256 matches.
     fn hashed<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], Bad> {
         let head = bytes.get(..usize::try_from(self.head_len).map_err(|_| Bad)?).ok_or(Bad)?;
         if Sha256::digest(head).as_slice() == self.head_sha256 { Ok(head) } else { Err(Bad) }
@@ -307,8 +305,8 @@ impl Expected<'_> {
     }
 }
 
-/// Whether header and table tell the same story. Both are authentic by now; a chunk that
-/// contradicts itself was sealed by a bug, and a reader must not follow it.
+/// Returns whether the header and the table are consistent. Both are already authenticated, so a
+/// mismatch indicates a bug in the sealing code, and the chunk must not be read.
 fn rows_agree(header: &Header, rows: &[Row]) -> bool {
     let batch_count: u64 = rows.iter().map(|row| u64::from(row.batch_count)).sum();
     let starts = rows.first().is_some_and(|first| {
@@ -326,7 +324,7 @@ fn rows_agree(header: &Header, rows: &[Row]) -> bool {
         && rows.is_sorted_by_key(|row| row.first_time_ms)
 }
 
-/// A URL without query and fragment: the query of a presigned one is a secret.
+/// Strips the query and fragment from a URL. The query of a presigned URL is a secret.
 pub(super) fn object_of(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or(url)
 }

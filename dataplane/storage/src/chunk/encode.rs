@@ -1,4 +1,4 @@
-//! Batches → chunk.
+//! Seals batches into a chunk and builds the reference that the log stores for it.
 
 use std::ops::Range;
 
@@ -20,28 +20,27 @@ use crate::{
     object_store::ObjectKey,
 };
 
-/// What a chunk is, beside its batches.
+/// The metadata and the key that a chunk is sealed with.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
-    /// Whose chunk, and where it will lie.
+    /// Determines the cluster id and the object key.
     pub names: &'a ObjectNames,
-    /// The history in which it is sealed.
+    /// The epoch in which the chunk is sealed.
     pub epoch: u32,
-    /// Which stream.
     pub stream_id: StreamId,
-    /// Log index of the Seal.
+    /// The log index of the `Seal` command.
     pub intent: u64,
-    /// 0, until chunks are merged.
+    /// Always 0. Higher generations are reserved for merged chunks.
     pub generation: u32,
-    /// Wraps the chunk key and keys the digests.
+    /// Wraps the chunk key. The digest key is also derived from it.
     pub stream_key: &'a StreamKey,
-    /// The stream's last digest; [`super::DIGEST_START`] for its first chunk.
+    /// The stream's latest digest, or [`super::DIGEST_START`] for its first chunk.
     pub digest_before: [u8; DIGEST_LEN],
 }
 
 impl Identity<'_> {
-    /// The stream's digest after `batches`. The next chunk of the stream needs it, and can be sealed at the
-    /// same time as this one.
+    /// Returns the stream's digest after `batches`. Computing it separately allows the next chunk,
+    /// which needs it, to be sealed concurrently with this one.
     #[must_use]
     pub fn digest_after(&self, batches: &[Batch]) -> [u8; DIGEST_LEN] {
         let mut digest = DigestChain::new(self.stream_key, self.digest_before);
@@ -50,39 +49,27 @@ impl Identity<'_> {
     }
 }
 
-/// Why batches do not make a chunk.
+/// An error from [`seal`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// There is no batch: the range was empty.
-    #[error("there is no batch to seal")]
+    /// The range is empty.
+    #[error("cannot seal an empty range")]
     Empty,
-    /// The batches do not follow one another: they are not a range of one stream.
-    #[error("the batch at offset {found} follows offset {expected}")]
-    NotContiguous {
-        /// Where the batch before ended.
-        expected: Offset,
-        /// Where this one begins.
-        found: Offset,
-    },
-    /// Log time goes back: the batches are not those that were applied.
-    #[error("the batch at offset {base_offset} is older than the one before it")]
-    TimeWentBack {
-        /// The younger of the two.
-        base_offset: Offset,
-    },
-    /// A batch does not match its checksum, or is longer than an append can be: what it was read
-    /// from is damaged.
+    /// The batches have a gap or an overlap, so they are not a range of one stream.
+    #[error("expected a batch at offset {expected}, found offset {found}")]
+    NotContiguous { expected: Offset, found: Offset },
+    /// Log time decreases, so these cannot be the batches that were applied.
+    #[error("the batch at offset {base_offset} has an earlier time than the previous batch")]
+    TimeWentBack { base_offset: Offset },
+    /// A batch fails its checksum or exceeds the append limit, so its source is corrupt.
     #[error("the batch at offset {base_offset} is damaged")]
-    DamagedBatch {
-        /// The batch.
-        base_offset: Offset,
-    },
-    /// The range must be cut smaller.
-    #[error("the range has more than {PLAIN_BYTES_MAX} bytes")]
+    DamagedBatch { base_offset: Offset },
+    /// The caller must split the range.
+    #[error("the range exceeds {PLAIN_BYTES_MAX} bytes")]
     TooLarge,
 }
 
-/// A chunk in memory, with all that the log must know of it.
+/// A sealed chunk in memory, together with the metadata that the log stores for it.
 #[derive(Clone, Debug)]
 pub struct SealedChunk {
     bytes: Bytes,
@@ -92,13 +79,14 @@ pub struct SealedChunk {
     digest_after: [u8; DIGEST_LEN],
 }
 
-/// Seals a run of whole batches under a new random key, for an upload under a name that was never
-/// used. `digest_after` is that of [`Identity::digest_after`], which [`SealedChunk::verify`] compares with the
-/// content. It takes about 5 ms a megabyte, so callers do it on a thread that may block.
+/// Seals consecutive batches under a new random key and assigns a unique object key.
+///
+/// `digest_after` must come from [`Identity::digest_after`]; [`SealedChunk::verify`] checks it
+/// against the content. Sealing takes about 5 ms per megabyte, so call this on a blocking thread.
 ///
 /// # Errors
 ///
-/// The batches are not a range of one stream, or too many.
+/// Fails if the batches are not a valid range of one stream, or if the range is too large.
 pub fn seal(
     identity: &Identity<'_>,
     batches: &[Batch],
@@ -145,8 +133,7 @@ pub fn seal(
     })
 }
 
-/// The header of a chunk of these batches, as far as it is known without reading a record. The rest is
-/// zero.
+/// Builds the header fields that are known without reading any record. The others are zero.
 fn describe(identity: &Identity<'_>, batches: &[Batch]) -> Result<Header, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
     let (mut next_offset, mut last_time_ms) = (first.base_offset, first.append_time_ms);
@@ -190,7 +177,7 @@ fn describe(identity: &Identity<'_>, batches: &[Batch]) -> Result<Header, SealEr
     })
 }
 
-/// The batches of each frame: as many as [`frame::TARGET_LEN`] has room for, and at least one.
+/// Splits batches into frames of at most [`frame::TARGET_LEN`] bytes, with at least one batch each.
 fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
     let mut len = 0;
     batches.chunk_by(move |batch, next| {
@@ -203,7 +190,8 @@ fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
     })
 }
 
-/// Checks the batches of a frame and copies them into `buffer`: zstd compresses one piece of memory.
+/// Verifies the batches of a frame and copies them into `buffer`, because zstd needs contiguous
+/// input.
 fn encode_frame<'a>(
     batches: &[Batch],
     buffer: &'a mut Vec<u8>,
@@ -223,7 +211,7 @@ fn encode_frame<'a>(
     })
 }
 
-/// What State keeps of a chunk with this head.
+/// Builds the reference that the Writer's state stores for the chunk with this head.
 pub(super) fn chunk_ref(
     header: &Header,
     head: &[u8],
@@ -248,49 +236,51 @@ pub(super) fn chunk_ref(
 }
 
 impl SealedChunk {
-    /// What is uploaded.
+    /// Returns the bytes to upload.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Under which key.
+    /// Returns the object key to upload to.
     #[must_use]
     pub fn key(&self) -> &ObjectKey {
         &self.key
     }
 
-    /// What State keeps.
+    /// Returns the reference to store in the Writer's state.
     #[must_use]
     pub fn chunk_ref(&self) -> &stored::ChunkRef {
         &self.chunk_ref
     }
 
-    /// The stream's digest before this chunk.
+    /// Returns the stream's digest before this chunk.
     #[must_use]
     pub fn digest_before(&self) -> [u8; DIGEST_LEN] {
         self.digest_before
     }
 
-    /// The stream's digest after this chunk.
+    /// Returns the stream's digest after this chunk.
     #[must_use]
     pub fn digest_after(&self) -> [u8; DIGEST_LEN] {
         self.digest_after
     }
 
-    /// Header, table and MAC: what is read back after the upload. Unit: bytes.
+    /// Returns the length in bytes of the head (header, table and MAC), which is read back after
+    /// the upload.
     #[must_use]
     pub fn head_len(&self) -> u64 {
         u64::from(self.chunk_ref.head_len)
     }
 
-    /// Opens the chunk as a reader will, and compares the digest of its content with that of the batches
-    /// that it was made of. Done before every upload: neither a wrong bit in memory nor a bug in a codec
-    /// must reach the only copy.
+    /// Opens the chunk as a reader would, and compares the digest of its content with the digest of
+    /// the original batches. This runs before every upload, so that a memory error or a codec bug
+    /// cannot corrupt the only copy.
     ///
     /// # Errors
     ///
-    /// The chunk does not open, or holds something else. Seal the range again.
+    /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
+    /// again.
     pub fn verify(&self, identity: &Identity<'_>) -> Result<(), Damaged> {
         let Identity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
@@ -305,11 +295,11 @@ impl SealedChunk {
         if is_whole { Ok(()) } else { Err(Damaged::new(self.key.as_str())) }
     }
 
-    /// Compares what the store holds now with what was put: its length and the whole head.
+    /// Compares the length and head that were read back from the store with the uploaded chunk.
     ///
     /// # Errors
     ///
-    /// The store holds something else.
+    /// Fails if either differs.
     pub fn verify_read_back(&self, head: &[u8], total_len: u64) -> Result<(), Damaged> {
         let head_len = usize::try_from(self.chunk_ref.head_len).unwrap_or(usize::MAX);
         if total_len == self.chunk_ref.total_len && self.bytes.get(..head_len) == Some(head) {
@@ -320,15 +310,16 @@ impl SealedChunk {
     }
 }
 
-/// Length of the head of the chunk that begins with `bytes`. `None`: it is no chunk. Unit: bytes.
+/// Returns the head length in bytes of the chunk that starts with `bytes`, or `None` if the header
+/// is invalid.
 #[must_use]
 pub fn head_len(bytes: &[u8]) -> Option<u64> {
     let header = Header::decode(bytes).ok()?;
     u64::try_from(frame::head_len(HEADER_LEN, header.frame_count)?).ok()
 }
 
-/// A reference in place of chunks that are lost, so that the stream has no gap. It names an object that
-/// never was, and readers of the range learn the same as when an object was deleted.
+/// Builds a placeholder reference for a lost range, so that the recovered stream has no gap. It
+/// names an object that never existed, so readers get the same error as for a deleted object.
 #[must_use]
 pub fn lost(
     range: &Range<Offset>,
@@ -358,8 +349,9 @@ pub fn lost(
 }
 
 impl Chunk {
-    /// What the log keeps of this chunk. `head` begins with the bytes that it was opened with, and `r` is
-    /// that of its name. `None`: `head` is shorter.
+    /// Rebuilds the log's reference to this chunk during recovery. `head` must start with the bytes
+    /// that the chunk was opened with, and `r` is the random part of its object key. Returns `None`
+    /// if `head` is too short.
     #[must_use]
     pub fn to_ref(&self, head: &[u8], r: u64) -> Option<stored::ChunkRef> {
         let head_len = usize::try_from(self.frame_range(0)?.start).ok()?;
@@ -380,9 +372,8 @@ mod tests {
         outline,
     };
 
-    /// What verification must notice: a bit that changed after the chunk was sealed, wherever it is.
     #[test]
-    fn a_flipped_bit_in_a_sealed_chunk_fails_its_verification() {
+    fn verify_detects_any_flipped_bit() {
         let stream = Stream::new(1);
         let sealed =
             stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])]);
@@ -395,10 +386,8 @@ mod tests {
         }
     }
 
-    /// What a bit that changed before the MAC, or a bug in a codec, would leave: a chunk that opens, and
-    /// has other records than the batches whose digest it names.
     #[test]
-    fn other_content_under_valid_macs_fails_the_verification() {
+    fn verify_detects_wrong_content_under_valid_macs() {
         let (stream, right, wrong) =
             (Stream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
         let identity = stream.identity();
@@ -413,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn the_head_of_a_chunk_gives_back_what_the_log_had_of_it() {
+    fn reference_is_rebuilt_from_chunk_head() {
         let stream = Stream::new(1);
         let sealed = stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["3"])]);
         let head_len = head_len(sealed.bytes()).unwrap();
@@ -426,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_chunk_has_a_key_that_opens() {
+    fn lost_chunk_placeholder_has_valid_key() {
         let stream = Stream::new(1);
         let range = Offset::new(3)..Offset::new(9);
         let lost = lost(&range, 2, 1_000, &stream.key, &stream.entropy);
@@ -439,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn header_and_reference_say_what_was_sealed() {
+    fn header_and_reference_describe_the_batches() {
         let stream = Stream::new(1);
         let batches = run(100, 50, 20_000);
         let sealed = stream.seal(&batches);
@@ -463,13 +452,13 @@ mod tests {
         assert_eq!(
             *sealed.key(),
             stream.names.chunk_of(stream.identity().stream_id, chunk_ref),
-            "the name holds the attempt's own number"
+            "the key must include the attempt's random number"
         );
         assert!(sealed.key().as_str().ends_with(&format!("-{:016x}.pyc", chunk_ref.r)));
     }
 
     #[test]
-    fn frames_are_of_whole_batches_and_about_256_kib() {
+    fn frames_hold_about_256_kib_of_whole_batches() {
         let stream = Stream::new(1);
         let mut batches = run(0, 60, 20_000);
         batches.push(batch(120, 9_000, &[vec![1; 1_000_000], vec![2; 1_000_000]]));
@@ -500,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_is_a_protobuf_message_and_the_digest_is_chained_over_it() {
+    fn content_is_protobuf_and_digest_chains_over_it() {
         let stream = Stream::new(1);
         let batches = run(0, 20, 30_000);
         let sealed = stream.seal(&batches);
@@ -520,12 +509,12 @@ mod tests {
         assert_eq!(
             identity.digest_after(second),
             sealed.digest_after(),
-            "cuts do not change the chain"
+            "chunk boundaries must not affect the digest"
         );
     }
 
     #[test]
-    fn every_frame_has_an_iv_and_every_chunk_a_key_of_its_own() {
+    fn ivs_and_chunk_keys_are_unique() {
         let stream = Stream::new(1);
         let batches = run(0, 40, 30_000);
         let chunks = [stream.seal(&batches), stream.seal(&batches)];
@@ -548,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_that_is_read_back_changed_is_noticed() {
+    fn read_back_detects_a_changed_head() {
         let sealed = Stream::new(1).seal(&run(0, 10, 100));
         let head_len = usize::try_from(sealed.head_len()).unwrap();
         let (head, total_len) = (sealed.bytes().slice(..head_len), sealed.chunk_ref().total_len);
@@ -561,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_range_of_one_stream_is_sealed() {
+    fn seal_rejects_invalid_ranges() {
         let stream = Stream::new(1);
         let sealed = |batches: Vec<Batch>| {
             let sealed = seal(&stream.identity(), &batches, DIGEST_START, &stream.entropy);
@@ -594,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_and_times_are_found_in_their_frames() {
+    fn offsets_and_times_map_to_frames() {
         let stream = Stream::new(1);
         let batches = run(100, 60, 20_000);
         let sealed = stream.seal(&batches);
@@ -609,7 +598,7 @@ mod tests {
             let first = frame.first_offset.get();
             assert_eq!(chunk.frame_of_offset(Offset::new(first)), Some(number));
             assert_eq!(chunk.frame_of_offset(Offset::new(first + 1)), Some(number));
-            // A batch of just this time may also end the frame before.
+            // The previous frame may end with a batch that has the same time.
             let before = number.saturating_sub(1);
             assert_eq!(chunk.frame_of_time(frame.first_time_ms), Some(before));
             assert_eq!(chunk.frame_of_time(frame.first_time_ms + 1), Some(number));
@@ -623,7 +612,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(16))]
 
         #[test]
-        fn any_run_of_batches_comes_back(
+        fn any_batches_round_trip(
             base in 0..u64::MAX / 2,
             appends in prop::collection::vec(
                 (0_u64..5, prop::collection::vec(0_usize..3000, 1..40)),
@@ -637,7 +626,7 @@ mod tests {
                 time += pause;
                 let values: Vec<_> = lengths.iter().map(|&len| {
                     let mut value = vec![0; len];
-                    // Half of it does not shrink.
+                    // Make half of the value incompressible.
                     stream.entropy.fill(&mut value[..len / 2]);
                     value
                 }).collect();
@@ -650,7 +639,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_no_chunk(bytes: Vec<u8>, header in any::<bool>()) {
+        fn arbitrary_bytes_are_rejected(bytes: Vec<u8>, header in any::<bool>()) {
             let stream = Stream::new(1);
             let bytes = if header { [b"PYRCHNK1\x01\0\xe0\0\0\0\0\0".to_vec(), bytes].concat() } else { bytes };
             prop_assert!(Chunk::open("chunk", &stream.key, &bytes).is_err());

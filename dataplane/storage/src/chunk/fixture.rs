@@ -1,4 +1,4 @@
-//! Chunks for tests.
+//! Test helpers that build batches and chunks.
 
 use bytes::Bytes;
 use pyramid_protocol::{Batch, Entropy, Offset, Records, SeededEntropy, StreamId, pb::v1 as pb};
@@ -6,7 +6,7 @@ use pyramid_protocol::{Batch, Entropy, Offset, Records, SeededEntropy, StreamId,
 use super::{DIGEST_START, Identity, SealedChunk, seal};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};
 
-/// A stream that can be sealed.
+/// A test stream with its own key and object names.
 pub(crate) struct Stream {
     pub(crate) names: ObjectNames,
     pub(crate) key: StreamKey,
@@ -38,7 +38,7 @@ impl Stream {
     }
 }
 
-/// A batch of records with these values.
+/// Builds a batch with one record per value.
 pub(crate) fn batch<V: AsRef<[u8]>>(base: u64, time_ms: u64, values: &[V]) -> Batch {
     let records: Vec<_> = values
         .iter()
@@ -50,7 +50,8 @@ pub(crate) fn batch<V: AsRef<[u8]>>(base: u64, time_ms: u64, values: &[V]) -> Ba
     Batch::new(Offset::new(base), time_ms, &Records::encode(&records).unwrap())
 }
 
-/// `count` batches of two records of `len` bytes that shrink by about a half, from offset `base`.
+/// Builds `count` batches from offset `base`. Each has two records of `len` bytes that compress to
+/// about half.
 pub(crate) fn run(base: u64, count: u64, len: usize) -> Vec<Batch> {
     let entropy = SeededEntropy::new(base);
     (0..count)

@@ -1,11 +1,4 @@
-//! The fixed part at the front of a chunk.
-//!
-//! The digest chain: what a stream held, batch by batch, under a key of its own.
-//!
-//! `digest' = BLAKE3(digest key, record bytes ‖ base_offset ‖ append_time_ms ‖ record_count ‖ digest)`,
-//! in its keyed mode, integers little endian. Each chunk holds the digest before and after it, so chunks of
-//! one history follow one another and of another history do not. Without the stream key nobody can
-//! tell whether a guessed record is in it.
+//! The chunk format: the header, the frame plaintext and the digest chain.
 
 use std::ops::Range;
 
@@ -18,17 +11,17 @@ use crate::{
     keys::{StreamKey, WRAPPED_KEY_LEN},
 };
 
-/// Most plain bytes of one chunk. The default size is 8 MiB.
+/// The maximum plaintext size of a chunk in bytes. The default chunk size is 8 MiB.
 pub const PLAIN_BYTES_MAX: u64 = 256 << 20;
 
-/// Most frames of one chunk. Two neighbours always hold more than one target together, so a chunk
-/// of [`PLAIN_BYTES_MAX`] has at most 2,048 and some.
+/// The maximum number of frames in a chunk. Two adjacent frames together always exceed the target
+/// frame size, so a chunk of [`PLAIN_BYTES_MAX`] has little more than 2,048 frames.
 pub const FRAMES_MAX: u32 = 4096;
 
-/// What frame keys are derived for.
+/// The object kind in the labels from which frame keys are derived.
 pub(super) const KIND: &str = "chunk";
 
-/// Unit: bytes.
+/// The length of a chunk header in bytes.
 pub const HEADER_LEN: usize = 224;
 
 const MAGIC: &[u8; 8] = b"PYRCHNK1";
@@ -51,37 +44,34 @@ const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Whose chunk.
     pub cluster_id: ClusterId,
-    /// In which history it was sealed.
+    /// The epoch in which the chunk is sealed.
     pub epoch: u32,
-    /// Which stream.
     pub stream_id: StreamId,
-    /// First offset.
+    /// The offset of the first record.
     pub base_offset: Offset,
-    /// Offset after the last record. Above `base_offset`.
+    /// The offset after the last record. It is greater than `base_offset`.
     pub next_offset: Offset,
-    /// At least 1.
     pub batch_count: u32,
-    /// 1 to [`FRAMES_MAX`].
+    /// The number of frames, from 1 to [`FRAMES_MAX`].
     pub frame_count: u32,
-    /// Log index of the Seal.
+    /// The log index of the `Seal` command.
     pub intent: u64,
-    /// 0; merged chunks will have higher ones.
+    /// Always 0. Higher generations are reserved for merged chunks.
     pub generation: u32,
-    /// Log time of the first batch. Unit: milliseconds since 1970 UTC.
+    /// The log time of the first batch, in milliseconds since the Unix epoch.
     pub first_time_ms: u64,
-    /// Log time of the last batch. Not below `first_time_ms`.
+    /// The log time of the last batch. It is at least `first_time_ms`.
     pub last_time_ms: u64,
-    /// Length of the content, decrypted and unpacked. Unit: bytes.
+    /// The size of the decrypted and decompressed content in bytes.
     pub plain_bytes: u64,
-    /// Length of the chunk. Unit: bytes.
+    /// The size of the whole object in bytes.
     pub total_len: u64,
-    /// The chunk key under the stream key.
+    /// The chunk key, wrapped by the stream key.
     pub wrapped_key: [u8; WRAPPED_KEY_LEN],
-    /// Digest chain before the first batch. Keyed.
+    /// The stream's keyed digest before the first batch.
     pub digest_before: [u8; DIGEST_LEN],
-    /// Digest chain after the last batch. Keyed.
+    /// The stream's keyed digest after the last batch.
     pub digest_after: [u8; DIGEST_LEN],
 }
 
@@ -115,7 +105,7 @@ impl Header {
         bytes
     }
 
-    /// Reads the first 224 of `bytes`. What it says is possible, but not yet authenticated.
+    /// Decodes the first 224 bytes. The result is range-checked, but not yet authenticated.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Bad> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(Bad)?;
         let known = take::<8>(&mut rest)? == *MAGIC
@@ -163,8 +153,8 @@ impl Header {
         if known && header.is_possible() { Ok(header) } else { Err(Bad) }
     }
 
-    /// Whether `bytes` begin like a chunk of a version, codec or cipher that this build does not
-    /// know. Not authenticated: for people only.
+    /// Returns whether `bytes` look like a chunk with a version, codec or cipher that this build
+    /// does not support. The result is unauthenticated, so use it for diagnostics only.
     pub(crate) fn is_of_another_version(bytes: &[u8]) -> bool {
         let field = |at: usize, value: &[u8]| {
             bytes
@@ -186,7 +176,7 @@ impl Header {
             && self.plain_bytes <= PLAIN_BYTES_MAX
     }
 
-    /// The table behind this header in `head`.
+    /// Decodes the frame table that follows this header in `head`.
     pub(super) fn table(&self, head: &[u8]) -> Result<Table, Bad> {
         let bounds = Bounds {
             frame_len_max: FRAME_LEN_MAX,
@@ -196,7 +186,7 @@ impl Header {
         Table::decode(head, HEADER_LEN, &bounds)
     }
 
-    /// What tags of frames are bound to: this chunk's place.
+    /// Returns the context that binds frame tags to this chunk's position in its stream.
     pub(super) fn frame_context(&self) -> Vec<u8> {
         let mut context = Vec::with_capacity(36);
         context.put_slice(self.cluster_id.as_bytes());
@@ -213,13 +203,13 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Bad> {
     Ok(*taken)
 }
 
-/// An object is not what the Writer stored. Nothing of it may be used.
+/// An object differs from what the Writer stored, so none of its content may be used.
 ///
-/// Cut, changed, swapped, replayed and sealed under another key all look the same.
+/// The error does not distinguish truncation, modification, substitution, replay or a wrong key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{object} is damaged: it is not what was stored, and nothing of it is used")]
+#[error("{object} is damaged: it failed verification, so its content is not used")]
 pub struct Damaged {
-    /// The object's key, or its URL without what signs it.
+    /// The object key, or the URL without its signature.
     pub object: String,
 }
 
@@ -233,35 +223,38 @@ impl Damaged {
     }
 }
 
-/// Tag of `ChunkContent.batches`: field 1, length-delimited.
+/// The protobuf tag of `ChunkContent.batches`: field 1, length-delimited.
 const BATCHES_TAG: u8 = 1 << 3 | 2;
 
-/// Longest length in front of a batch. Unit: bytes.
+/// The maximum size of a batch's length prefix in bytes.
 const LEN_BYTES_MAX: usize = 5;
 
-/// Longest batch. Unit: bytes.
+/// The maximum size of an encoded batch in bytes.
 pub(super) const BATCH_LEN_MAX: usize = APPEND_BYTES_MAX + FIXED_LEN;
 
-/// Longest frame: one batch that is larger than the target. Unit: bytes.
+/// The maximum size of a frame in bytes. It is reached by a single batch of the maximum size.
 pub(super) const FRAME_LEN_MAX: usize = BATCH_LEN_MAX + 1 + LEN_BYTES_MAX;
 
-const _: () = assert!(frame::TARGET_LEN <= FRAME_LEN_MAX, "a frame of small batches fits too");
+const _: () = assert!(
+    frame::TARGET_LEN <= FRAME_LEN_MAX,
+    "the target frame size must not exceed the maximum"
+);
 
-/// Length of a batch with tag and length. Unit: bytes.
+/// Returns the encoded size of a batch in bytes, including its tag and length prefix.
 pub(super) fn field_len(batch: &Batch) -> usize {
     let len = batch.encoded_len();
     1 + prost::length_delimiter_len(len) + len
 }
 
-/// Puts a batch behind others.
+/// Appends a batch to the plaintext of a frame, as a `batches` field of `ChunkContent`.
 pub(super) fn encode_batch(batch: &Batch, content: &mut Vec<u8>) {
     content.push(BATCHES_TAG);
     prost::encode_length_delimiter(batch.encoded_len(), content)
-        .expect("a Vec takes all that is written");
+        .expect("writing to a Vec cannot fail");
     batch.encode_to(content);
 }
 
-/// The batches of a frame. Their checksums are compared; their places are not.
+/// Decodes the batches of a frame. Verifies their checksums, but not their offsets.
 pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, Bad> {
     let mut batches = Vec::new();
     while content.has_remaining() {
@@ -279,13 +272,21 @@ pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, Bad> {
     Ok(batches)
 }
 
-/// Unit: bytes.
+/// The length of a digest in bytes.
 pub const DIGEST_LEN: usize = 32;
 
 /// The digest of an empty stream.
 pub const DIGEST_START: [u8; DIGEST_LEN] = [0; DIGEST_LEN];
 
-/// The chain at one place of a stream.
+/// The running digest of a stream.
+///
+/// The digest chain covers a stream batch by batch, under a dedicated key:
+///
+/// `digest' = BLAKE3(digest key, records ‖ base_offset ‖ append_time_ms ‖ record_count ‖ digest)`
+///
+/// BLAKE3 runs in keyed mode, and integers are little endian. Each chunk stores the digest before
+/// and after its batches, so only chunks of the same history link up. Without the stream key, the
+/// digest cannot be used to confirm a guessed record.
 #[derive(Clone, Debug)]
 pub struct DigestChain {
     mac: Mac,
@@ -293,7 +294,7 @@ pub struct DigestChain {
 }
 
 impl DigestChain {
-    /// Continues after `digest`.
+    /// Creates a chain that continues from `digest`.
     #[must_use]
     pub fn new(stream_key: &StreamKey, digest: [u8; DIGEST_LEN]) -> Self {
         Self { mac: Mac::new(stream_key.digest_key().as_bytes()), digest }
@@ -309,44 +310,39 @@ impl DigestChain {
         self.digest = self.mac.finish();
     }
 
-    /// The digest of all batches so far.
+    /// Returns the digest of all batches added so far.
     #[must_use]
     pub fn digest(&self) -> [u8; DIGEST_LEN] {
         self.digest
     }
 }
 
-/// The layout that a chunk claims to have.
+/// The unauthenticated layout of a chunk. It can be read without a key and is for diagnostics only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outline {
-    /// What the chunk says of itself.
     pub header: Header,
-    /// Length of header, table and MAC. Unit: bytes.
+    /// The length of the header, table and MAC in bytes.
     pub head_len: usize,
-    /// The frames, in order.
     pub frames: Vec<Frame>,
 }
 
 /// One row of the frame table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// First offset in the frame.
     pub first_offset: Offset,
-    /// Log time of its first batch. Unit: milliseconds since 1970 UTC.
+    /// The log time of the first batch, in milliseconds since the Unix epoch.
     pub first_time_ms: u64,
-    /// Whole batches in the frame.
     pub batch_count: u32,
-    /// Length of its content. Unit: bytes.
     pub plain_len: u32,
-    /// Where its ciphertext lies in the chunk. Unit: bytes.
+    /// The byte range of the frame's ciphertext within the chunk.
     pub range: Range<u64>,
 }
 
-/// Reads the layout at the front of `bytes`, unauthenticated.
+/// Reads the layout at the start of `bytes` without authenticating it.
 ///
 /// # Errors
 ///
-/// It is no chunk.
+/// Fails if the bytes are not a chunk.
 pub fn outline(object: &str, bytes: &[u8]) -> Result<Outline, Damaged> {
     let read = || {
         let header = Header::decode(bytes)?;

@@ -1,4 +1,4 @@
-//! Any bytes as a chunk, and as what lies behind the MACs of one.
+//! Fuzz targets for chunks, including malformed chunks with valid MACs.
 
 use bytes::Buf;
 use prost::Message;
@@ -15,18 +15,18 @@ use crate::{
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
 };
 
-/// Frames of one input.
+/// The maximum number of frames decoded from one input.
 const FRAMES_MAX: usize = 8;
 
-/// A chunk under the right keys, of what the bytes say of its header and its frames. Nothing that is
-/// let through contradicts its head.
+/// Builds a chunk with valid MACs from the header and frames that `bytes` describe, and checks that
+/// any accepted content is consistent with the head.
 pub(crate) fn chunk(bytes: &[u8]) {
     let entropy = SeededEntropy::new(1);
     let stream_key = StreamKey::random(&entropy);
-    // As it comes from a store: the keys do not fit, but lengths are read before they are looked at.
-    assert!(Chunk::open("chunk", &stream_key, bytes).is_err(), "nobody knows this key");
+    // Try the raw bytes first. The key is wrong, but lengths are parsed before it is checked.
+    assert!(Chunk::open("chunk", &stream_key, bytes).is_err(), "the fuzzer cannot guess the key");
     if let Ok(outline) = outline("chunk", bytes) {
-        assert!(outline.head_len <= bytes.len(), "a table behind the end");
+        assert!(outline.head_len <= bytes.len(), "the table extends past the input");
     }
     let Some((header, frames)) = read(bytes) else { return };
     let object = forge_chunk(header, &frames, &stream_key, &entropy, |_| {});
@@ -35,33 +35,36 @@ pub(crate) fn chunk(bytes: &[u8]) {
     agree(&chunk, &batches);
 }
 
-/// What a Writer tells a reader of a chunk, and the head that the reader finds there. The hash is
-/// right: a Writer is believed, whatever else it says.
+/// Decodes a chunk location followed by a chunk head. The hash is made to match, so that the checks
+/// after it are reached.
 pub(crate) fn location(mut bytes: &[u8]) {
     let Ok(told) = pb::ChunkLocation::decode_length_delimited(&mut bytes) else { return };
     let head_len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let head_sha256 = Sha256::digest(bytes).to_vec().into();
     let location = pb::ChunkLocation { head_len, head_sha256, ..told };
-    assert!(Chunk::open_location(&location, bytes).is_err(), "nobody knows the key of a tag");
+    assert!(Chunk::open_location(&location, bytes).is_err(), "the fuzzer cannot forge a MAC");
 }
 
 fn agree(chunk: &Chunk, batches: &[Batch]) {
     let header = chunk.header();
     let mut next = header.base_offset;
     for batch in batches {
-        assert_eq!(batch.base_offset, next, "a gap between two batches");
-        let frame = chunk.frame_of_offset(next).expect("a frame for each batch");
+        assert_eq!(batch.base_offset, next, "batches must be contiguous");
+        let frame = chunk.frame_of_offset(next).expect("every batch is in a frame");
         assert!(frame < chunk.frame_count());
         next = batch.next_offset();
-        let frame = chunk.frame_of_time(batch.append_time_ms).expect("a frame for each time");
+        let frame =
+            chunk.frame_of_time(batch.append_time_ms).expect("every batch time maps to a frame");
         assert!(frame < chunk.frame_count());
     }
-    assert_eq!(next, header.next_offset, "the chunk ends elsewhere");
+    assert_eq!(next, header.next_offset, "the batches must end at next_offset");
     let times = batches.iter().map(|batch| batch.append_time_ms);
     assert_eq!(times.clone().min(), Some(header.first_time_ms));
     assert_eq!(times.max(), Some(header.last_time_ms));
 }
 
+/// Decodes a fuzz input with this layout (sizes in bytes):
+///
 /// ```text
 /// base 8, next 8, first time 8, last time 8, batches 4
 /// frames: first offset 8, first time 8, batches 4, form 1, length 2, bytes
@@ -93,7 +96,8 @@ fn read(mut rest: &[u8]) -> Option<(Header, Vec<Forged>)> {
     Some((header, frames))
 }
 
-/// Of its three forms the last one says that it is packed already, and how long it is unpacked.
+/// Decodes one frame. Form 0 is uncompressed and form 1 is compressed here. Any other form marks
+/// the bytes as already compressed, and is used as the claimed compression ratio.
 fn frame(rest: &mut &[u8]) -> Option<Forged> {
     let first_offset = rest.try_get_u64_le().ok()?;
     let first_time_ms = rest.try_get_u64_le().ok()?;
@@ -120,8 +124,9 @@ fn frame(rest: &mut &[u8]) -> Option<Forged> {
     })
 }
 
-/// A chunk of these frames. Its lengths, its count of frames and its key are true, whatever `header`
-/// says, until `change` has its turn.
+/// Builds a possibly malformed chunk under valid keys, as an attacker with a stolen key could. The
+/// lengths, frame count and wrapped key in `header` are filled in correctly before `change` is
+/// applied.
 pub(super) fn forge_chunk(
     mut header: Header,
     frames: &[Forged],
@@ -140,11 +145,12 @@ pub(super) fn forge_chunk(
             frame::seal_forged(frame, &place, &mut ciphertext)
         })
         .collect();
-    header.frame_count = u32::try_from(frames.len()).expect("frames are few");
+    header.frame_count = u32::try_from(frames.len()).expect("the frame count is small");
     header.plain_bytes = frames.iter().map(|frame| u64::from(frame.plain_len)).sum();
     header.wrapped_key = stream_key.wrap(&chunk_key);
-    let head_len = frame::head_len(HEADER_LEN, header.frame_count).expect("frames are few");
-    header.total_len = u64::try_from(head_len + ciphertext.len()).expect("frames are short");
+    let head_len =
+        frame::head_len(HEADER_LEN, header.frame_count).expect("the frame count is small");
+    header.total_len = u64::try_from(head_len + ciphertext.len()).expect("the frames are small");
     change(&mut header);
     let mut bytes = frame::seal_head(&header.encode(), &rows, &keys);
     bytes.extend_from_slice(&ciphertext);

@@ -1,7 +1,7 @@
-//! Reading a chunk as a stream: head first, then frames ahead of whoever takes them.
+//! Locates chunks and streams their batches with read-ahead.
 //!
-//! One request reads the chunk from the front (two, if the reader begins far behind the front).
-//! Frames are checked and decrypted on blocking threads, a few at once, and handed out in order.
+//! A chunk is read with one request, or with two if the reader starts far from the head. Frames are
+//! verified and decrypted concurrently on blocking threads, and are returned in order.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -27,50 +27,49 @@ use crate::{
     object_store::{self, ObjectStore},
 };
 
-/// Frames that are read and opened before anybody takes them. When they are full, the reader waits,
-/// and through it the object store.
+/// The maximum number of frames that are read ahead. At this limit the reader stops downloading
+/// until the caller consumes a frame.
 pub const FRAMES_AHEAD_MAX: usize = 4;
 
-/// Bytes that are read and thrown away rather than asking a second time. Unit: bytes.
+/// The maximum number of bytes to read and discard in order to avoid a second request.
 const SKIP_LEN_MAX: u64 = 1 << 20;
 
-/// Where in a chunk to begin.
+/// The position in a chunk at which reading starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// With the batch that holds this offset; [`Batch::skip_to`] shortens it. An offset below the
-    /// chunk means its front.
+    /// Starts with the batch that contains this offset; use [`Batch::skip_to`] to drop its earlier
+    /// records. An offset before the chunk selects the first batch.
     Offset(Offset),
-    /// With the first batch of this log time or later. Unit: milliseconds since 1970 UTC.
+    /// Starts with the first batch at or after this log time, in milliseconds since the Unix epoch.
     Time(u64),
 }
 
-/// Why a chunk cannot be read on.
+/// An error from reading a chunk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The bytes are not those that were stored. Reading them again may help only if they were
-    /// changed on the way.
+    /// The bytes differ from what was stored. A retry helps only if they were corrupted in transit.
     #[error(transparent)]
     Damaged(#[from] Damaged),
-    /// The object store did not deliver. Its error says what to do.
+    /// The request to the object store failed. The source error determines whether to retry.
     #[error("read a chunk")]
     Store(#[source] object_store::Error),
 }
 
 type Opened = Result<Vec<Batch>, ReadError>;
 
-/// Reads the batches of one chunk in order. Dropping it ends all that it has begun.
+/// Reads the batches of one chunk in order. Dropping the reader cancels its background work.
 #[derive(Debug)]
 pub struct ChunkReader {
     frames: mpsc::Receiver<Result<JoinHandle<Opened>, ReadError>>,
-    /// Taken from the queue and not yet done: kept here, so that `next` may be dropped.
+    /// The frame that `next` is waiting for. Storing it here makes `next` cancel safe.
     current: Option<JoinHandle<Opened>>,
     start: Start,
     object: String,
-    /// The one task that reads; ends with the reader.
+    /// The download task, which is aborted when the reader is dropped.
     _task: JoinSet<()>,
 }
 
-/// From where the bytes come.
+/// The source of a chunk's bytes.
 enum Source {
     Located {
         fetcher: Fetcher,
@@ -87,15 +86,15 @@ enum Source {
 }
 
 impl ChunkReader {
-    /// Reads the chunk that a Writer told of. Needs a tokio runtime.
+    /// Starts reading the chunk at a location received from a Writer. Requires a tokio runtime.
     #[must_use]
     pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: Start) -> Self {
         let object = object_of(&location.url).to_owned();
         Self::spawn(Source::Located { fetcher: fetcher.clone(), location }, object, start)
     }
 
-    /// Reads a chunk that State refers to: for a Writer that serves readers without access to the
-    /// object store. Needs a tokio runtime.
+    /// Starts reading a chunk directly from the store. The Writer uses this to serve readers that
+    /// cannot access the object store. Requires a tokio runtime.
     #[must_use]
     pub fn stored(
         store: Arc<dyn ObjectStore>,
@@ -113,25 +112,25 @@ impl ChunkReader {
     }
 
     fn spawn(source: Source, object: String, start: Start) -> Self {
-        // The task itself holds one more frame while the queue is full, and `current` another.
+        // Two frames are outside the queue: one in the blocked task and one in `current`.
         let (sender, frames) = mpsc::channel(FRAMES_AHEAD_MAX - 2);
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Err(error) = read(&source, start, &sender).await {
-                // Nobody waits for an error of a reader that was dropped.
+                // The send fails only if the reader was dropped.
                 let _gone = sender.send(Err(error)).await;
             }
         });
         Self { frames, current: None, start, object, _task: task }
     }
 
-    /// The batches of the next frame, or `None` behind the last one. After an error: `None`.
+    /// Returns the batches of the next frame, or `None` after the last frame or after an error.
     ///
-    /// May be dropped and called again; nothing is lost.
+    /// This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// The chunk is damaged, or the object store did not deliver it.
+    /// Fails if the chunk is damaged or the request to the object store fails.
     pub async fn next(&mut self) -> Result<Option<Vec<Batch>>, ReadError> {
         loop {
             let current = match &mut self.current {
@@ -141,7 +140,7 @@ impl ChunkReader {
                     None => return Ok(None),
                 },
             };
-            // A blocking task is lost only by a panic, and the decoder has none to offer.
+            // A join error means that the decoder panicked, which it never should.
             let opened = current.await.unwrap_or_else(|_| Err(Damaged::new(&self.object).into()));
             self.current = None;
             let mut batches = opened.inspect_err(|_| {
@@ -159,7 +158,7 @@ impl ChunkReader {
     }
 }
 
-/// Reads head and frames and queues the work of opening them.
+/// Downloads the head and the frames, and queues a decryption task for each frame.
 async fn read(
     source: &Source,
     start: Start,
@@ -189,7 +188,7 @@ async fn read(
         let Some(ciphertext) = body.take(range.end - range.start).await? else {
             return Err(source.damaged());
         };
-        // A slot first, then the work, so that the number of frames in memory has its bound.
+        // Reserve a slot before spawning the task, to bound the number of frames in memory.
         let Ok(slot) = frames.reserve().await else { return Ok(()) };
         let chunk = Arc::clone(&chunk);
         let open = move || Ok(chunk.open_frame(frame, &ciphertext)?);
@@ -199,7 +198,7 @@ async fn read(
 }
 
 impl Source {
-    /// Length of the head, if a chunk can have one of this length. Unit: bytes.
+    /// Returns the head length in bytes, or an error if no valid chunk has a head that long.
     fn head_len(&self) -> Result<u64, ReadError> {
         let head_len = match self {
             Self::Located { location, .. } => location.head_len,
@@ -254,7 +253,7 @@ impl Source {
     }
 }
 
-/// A body cut into the lengths that are asked for.
+/// Buffers a body so that it can be read in exact lengths.
 struct Buffered {
     body: Body,
     pieces: VecDeque<Bytes>,
@@ -266,7 +265,7 @@ impl Buffered {
         Self { body, pieces: VecDeque::new(), len: 0 }
     }
 
-    /// The next `len` bytes, or `None` if the body ends before.
+    /// Returns the next `len` bytes, or `None` if the body ends first.
     async fn take(&mut self, len: u64) -> Result<Option<Bytes>, ReadError> {
         while self.len < len {
             let Some(piece) = self.body.next().await.map_err(ReadError::Store)? else {
@@ -295,22 +294,23 @@ impl Buffered {
     }
 }
 
-/// Why there is no location.
+/// An error from [`location()`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocateError {
-    /// The object store gives no URL now.
+    /// The object store could not provide a URL.
     #[error("locate a chunk")]
     Store(#[source] object_store::Error),
-    /// The stream key did not wrap this chunk's key: State and key do not belong together.
+    /// The stream key cannot unwrap the chunk key, so the state and the key do not match.
     #[error("locate a chunk")]
     WrongStreamKey(#[source] Damaged),
 }
 
-/// Where a chunk lies, and the keys of this chunk alone. The chunk is not read.
+/// Returns the URL of a chunk and the keys that open only this chunk, so that a reader needs no
+/// long-lived key. The chunk itself is not read.
 ///
 /// # Errors
 ///
-/// The store gives no URL, or the keys do not belong together.
+/// Fails if the store cannot provide a URL, or if the stream key does not match the chunk.
 pub async fn location(
     store: &dyn ObjectStore,
     names: &ObjectNames,
@@ -353,7 +353,7 @@ mod tests {
 
     const LIFE: Duration = Duration::from_secs(60);
 
-    /// A chunk of about 3 MiB in a store.
+    /// A chunk of about 3 MiB that has been uploaded to a store.
     struct Stored<S> {
         stream: Stream,
         store: Arc<S>,
@@ -399,12 +399,12 @@ mod tests {
             assert!(!frame.is_empty());
             batches.extend(frame);
         }
-        assert_eq!(reader.next().await, Ok(None), "the end stays the end");
+        assert_eq!(reader.next().await, Ok(None), "the reader must remain at the end");
         Ok(batches)
     }
 
     #[tokio::test]
-    async fn a_chunk_is_read_from_memory_from_a_directory_and_by_the_writer() {
+    async fn chunk_is_read_by_url_and_from_the_store() {
         let memory = Stored::new(MemoryStore::new()).await;
         assert_eq!(all(memory.located(FRONT)).await.as_ref(), Ok(&memory.batches));
         assert_eq!(all(memory.stored(FRONT)).await.as_ref(), Ok(&memory.batches));
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reading_begins_with_the_batch_that_holds_the_offset() {
+    async fn read_starts_at_batch_containing_the_offset() {
         let stored = Stored::new(MemoryStore::new()).await;
         for offset in [0, 99, 100, 101, 102, 131, 180, 258, 259, 260, 1000] {
             let expected: Vec<_> = stored
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reading_begins_with_the_first_batch_of_the_time() {
+    async fn read_starts_at_first_batch_at_or_after_the_time() {
         let stored = Stored::new(MemoryStore::new()).await;
         for time_ms in [0, 1_000, 1_001, 1_010, 1_395, 1_400, 1_790, 1_791] {
             let expected: Vec<_> = stored
@@ -447,12 +447,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn next_may_be_dropped_without_loss() {
+    async fn next_is_cancel_safe() {
         let stored = Stored::new(MemoryStore::new()).await;
         let mut reader = stored.located(FRONT);
         let mut batches = Vec::new();
         loop {
-            // Polled once and dropped, again and again.
+            // Poll the future once and drop it.
             let polled = tokio::select! {
                 biased;
                 frame = reader.next() => Some(frame),
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_bit_anywhere_stops_the_reader_and_names_the_object() {
+    async fn flipped_bit_stops_reader_and_names_the_object() {
         let stored = Stored::new(MemoryStore::new()).await;
         let len = stored.sealed.bytes().len();
         for at in (0..len).step_by(len / 20) {
@@ -480,20 +480,20 @@ mod tests {
             let error = loop {
                 match reader.next().await {
                     Ok(Some(frame)) => good.extend(frame),
-                    Ok(None) => panic!("byte {at}: the end without an error"),
+                    Ok(None) => panic!("byte {at}: the reader finished without an error"),
                     Err(error) => break error,
                 }
             };
             let object = format!("mem:{}", stored.sealed.key());
             assert_eq!(error, ReadError::Damaged(Damaged { object }), "byte {at}");
-            assert_eq!(reader.next().await, Ok(None), "nothing behind the damage is returned");
-            assert_eq!(good, stored.batches[..good.len()], "what came before is right");
+            assert_eq!(reader.next().await, Ok(None), "no batches follow an error");
+            assert_eq!(good, stored.batches[..good.len()], "earlier batches must be intact");
         }
     }
 
-    /// I2, as a reader meets it.
+    /// Covers invariant I2 through the streaming reader.
     #[tokio::test]
-    async fn a_chunk_that_is_cut_in_the_store_is_damaged() {
+    async fn truncated_chunk_is_reported_as_damaged() {
         let stored = Stored::new(MemoryStore::new()).await;
         let bytes = stored.sealed.bytes();
         let head_len = usize::try_from(stored.sealed.head_len()).unwrap();
@@ -505,9 +505,9 @@ mod tests {
         }
     }
 
-    /// I2: an object that is not there is no damage; the reader is told.
+    /// Covers invariant I2. A missing object is reported as a store error, not as damage.
     #[tokio::test]
-    async fn what_the_store_says_reaches_the_reader() {
+    async fn store_errors_reach_the_reader() {
         let stored = Stored::new(MemoryStore::new()).await;
         stored.store.fail_next(Call::Get, Fault::NotFound);
         let key = stored.sealed.key().to_string();
@@ -523,9 +523,9 @@ mod tests {
         assert_eq!(stored.store.faults_met(), 2);
     }
 
-    /// I8.
+    /// Covers invariant I8.
     #[tokio::test]
-    async fn a_location_that_claims_a_huge_head_is_refused_before_anything_is_read() {
+    async fn oversized_head_is_rejected_before_any_request() {
         let stored = Stored::new(MemoryStore::new()).await;
         stored.store.fail_next(Call::Get, Fault::Hang);
         let location = pb::ChunkLocation { head_len: u32::MAX, ..stored.location.clone() };
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn under_random_faults_a_reader_returns_what_was_stored_or_an_error() {
+    async fn random_faults_never_yield_wrong_batches() {
         let stored = Stored::new(MemoryStore::new()).await;
         let rates = FaultRates {
             fail_before: 30,
@@ -557,8 +557,11 @@ mod tests {
                 Err(_) => failed += 1,
             }
         }
-        assert!(whole > 0 && failed > 0, "{whole} whole, {failed} failed: too quiet");
+        assert!(
+            whole > 0 && failed > 0,
+            "expected both outcomes: {whole} succeeded, {failed} failed"
+        );
         let met = stored.store.faults_met();
-        assert!(met > failed, "{met} faults for {failed} failures: delays were met too");
+        assert!(met > failed, "{met} faults for {failed} failures: delays must be injected too");
     }
 }

@@ -1,7 +1,4 @@
-//! Changed, cut, swapped and replayed chunks: nothing of them is returned.
-//!
-//! Chunks that were sealed under the right keys by somebody who means harm, or by a bug: refused
-//! too, and without allocating what they claim.
+//! Checks that damaged, substituted and forged chunks are rejected.
 
 use bytes::Bytes;
 use pyramid_protocol::{
@@ -27,7 +24,7 @@ use crate::{
 
 type Opened = Result<Vec<Batch>, Damaged>;
 
-/// All ways to open a chunk. Each must refuse what is damaged.
+/// Opens a chunk through all three entry points, each of which must reject damage.
 struct Readers {
     stream: Stream,
     chunk_ref: stored::ChunkRef,
@@ -63,7 +60,7 @@ impl Readers {
     #[track_caller]
     fn refuse(&self, bytes: &[u8], what: &str) {
         for opened in self.open(bytes) {
-            assert!(opened.is_err(), "{what} was taken for the chunk");
+            assert!(opened.is_err(), "the chunk was accepted despite: {what}");
         }
     }
 }
@@ -79,9 +76,9 @@ async fn small() -> (Readers, Bytes) {
     (readers, sealed.bytes().clone())
 }
 
-/// I1.
+/// Covers invariant I1.
 #[tokio::test]
-async fn each_flipped_bit_is_noticed() {
+async fn every_flipped_bit_is_detected() {
     let (readers, bytes) = small().await;
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();
@@ -90,23 +87,23 @@ async fn each_flipped_bit_is_noticed() {
     }
 }
 
-/// I2: also the empty object.
+/// Covers invariant I2, including the empty object.
 #[tokio::test]
-async fn each_cut_and_each_appendix_is_noticed() {
+async fn truncation_and_trailing_bytes_are_detected() {
     let (readers, bytes) = small().await;
     for len in 0..bytes.len() {
-        readers.refuse(&bytes[..len], &format!("a cut to {len} bytes"));
+        readers.refuse(&bytes[..len], &format!("truncation to {len} bytes"));
     }
     for appendix in [&[0][..], &[16; 16], &bytes] {
         let longer = [bytes.as_ref(), appendix].concat();
-        readers.refuse(&longer, &format!("an appendix of {} bytes", appendix.len()));
+        readers.refuse(&longer, &format!("{} trailing bytes", appendix.len()));
     }
 }
 
-/// A chunk of several frames whose ciphertexts have equal lengths, cut at its frames.
+/// Builds a chunk whose frames have equal ciphertext lengths, and splits it into head and frames.
 async fn of_equal_frames() -> (Readers, Vec<Bytes>) {
     let stream = Stream::new(1);
-    // Random bytes do not shrink, and the batch is above the target of a frame.
+    // Random bytes do not compress, and each batch is large enough to get its own frame.
     let batches: Vec<_> = (0..4)
         .map(|number| {
             let mut value = vec![0; 300_000];
@@ -125,9 +122,9 @@ async fn of_equal_frames() -> (Readers, Vec<Bytes>) {
     (Readers::new(stream, &sealed).await, parts)
 }
 
-/// I3. There is no bit for the last frame: the header counts the frames.
+/// Covers invariant I3. The header counts the frames, so no last-frame flag is needed.
 #[tokio::test]
-async fn frames_that_are_swapped_dropped_or_doubled_are_noticed() {
+async fn swapped_dropped_or_duplicated_frames_are_detected() {
     let (readers, parts) = of_equal_frames().await;
     for (what, order) in [
         ("swapped", &[0, 2, 1, 3, 4][..]),
@@ -140,17 +137,17 @@ async fn frames_that_are_swapped_dropped_or_doubled_are_noticed() {
         let changed: Vec<_> = order.iter().map(|&part| parts[part].clone()).collect();
         readers.refuse(&changed.concat(), what);
     }
-    // Rows swapped together with their frames: the MAC of the head covers their order.
+    // Swapping the rows too does not help, because the MAC of the head covers their order.
     let mut head = parts[0].to_vec();
     head[HEADER_LEN..HEADER_LEN + 160].rotate_left(80);
     let swapped = [&head[..], &parts[2], &parts[1], &parts[3], &parts[4]].concat();
     readers.refuse(&swapped, "swapped with their rows");
 }
 
-/// I3, with the table: a frame is moved, doubled or dropped together with its row, and the header
-/// tells the lengths and counts that fit. Without the key its MAC cannot be made.
+/// Covers invariant I3. Frames are moved, duplicated or dropped together with their rows, and the
+/// header is adjusted to match. The MAC cannot be recomputed without the key.
 #[tokio::test]
-async fn frames_that_are_moved_with_their_rows_are_noticed() {
+async fn frames_moved_with_their_rows_are_detected() {
     let (readers, parts) = of_equal_frames().await;
     let head = &parts[0];
     let rebuilt = |order: &[usize]| {
@@ -171,7 +168,7 @@ async fn frames_that_are_moved_with_their_rows_are_noticed() {
         order.iter().for_each(|&part| bytes.extend_from_slice(&parts[part]));
         bytes
     };
-    assert_eq!(rebuilt(&[1, 2, 3, 4]), parts.concat(), "the control");
+    assert_eq!(rebuilt(&[1, 2, 3, 4]), parts.concat(), "the unmodified input must be accepted");
     for (what, order) in [
         ("moved", &[1, 3, 2, 4][..]),
         ("moved to the end", &[1, 2, 4, 3]),
@@ -183,9 +180,9 @@ async fn frames_that_are_moved_with_their_rows_are_noticed() {
     }
 }
 
-/// I4: other offsets, streams, generations, clusters, epochs, intents and histories.
+/// Covers invariant I4 for offsets, streams, generations, clusters, epochs, intents and histories.
 #[tokio::test]
-async fn a_chunk_does_not_stand_for_another_one() {
+async fn chunk_cannot_be_substituted_for_another() {
     let (readers, own) = small().await;
     let Stream { names, key, entropy } = &readers.stream;
     let other_names = ObjectNames::new("test", ClusterId::new([0xc2; 16])).unwrap();
@@ -204,15 +201,15 @@ async fn a_chunk_does_not_stand_for_another_one() {
         ("another history", Identity { digest_before: [1; 32], ..identity }, &batches),
     ] {
         let other = seal(&identity, batches, identity.digest_after(batches), entropy).unwrap();
-        // The bucket answers with another object of the same stream key.
+        // The store returns a different chunk that was sealed under the same stream key.
         let [by_itself, by_ref, by_location] = readers.open(other.bytes());
-        assert!(by_itself.is_ok(), "{what}: it is a good chunk");
+        assert!(by_itself.is_ok(), "{what}: the chunk is valid on its own");
         assert!(by_ref.is_err(), "{what} by reference");
         assert!(by_location.is_err(), "{what} by location");
         if what == "another attempt" {
             continue;
         }
-        // Even if the reference held the other's hash, lengths and keys: names must agree.
+        // The identity must match even if the reference has the other chunk's hash, length and key.
         let forged = stored::ChunkRef {
             head_sha256: other.chunk_ref().head_sha256.clone(),
             wrapped_key: other.chunk_ref().wrapped_key.clone(),
@@ -229,16 +226,16 @@ async fn a_chunk_does_not_stand_for_another_one() {
         if what != "another history" {
             assert!(opened.is_err(), "{what} by a forged reference");
         }
-        // A head of one and frames of the other.
+        // Combine the head of one chunk with the frames of the other.
         let head_len = usize::try_from(other.head_len()).unwrap();
         let mixed = [&own[..head_len], &other.bytes()[head_len..]].concat();
         readers.refuse(&mixed, what);
     }
 }
 
-/// I4.
+/// Covers invariant I4.
 #[tokio::test]
-async fn an_old_generation_is_not_taken_for_the_new_one() {
+async fn old_generation_is_rejected() {
     let (readers, old) = small().await;
     let stream_id = readers.stream.identity().stream_id;
     let expected = stored::ChunkRef { generation: 1, ..readers.chunk_ref.clone() };
@@ -248,10 +245,10 @@ async fn an_old_generation_is_not_taken_for_the_new_one() {
     assert!(Chunk::open_location(&expected, &old).is_err());
 }
 
-/// I5: cold, with the keys unwrapped from the object or the reference, and cached, with the keys of a
-/// location that were unwrapped before the exchange.
+/// Covers invariant I5, both for keys that are unwrapped on open and for the keys in a location,
+/// which were unwrapped before the swap.
 #[tokio::test]
-async fn exchanged_and_foreign_keys_open_nothing() {
+async fn swapped_or_unrelated_keys_are_rejected() {
     let (readers, bytes) = small().await;
     let Stream { names, key, entropy } = &readers.stream;
     let stream_id = readers.stream.identity().stream_id;
@@ -291,10 +288,10 @@ async fn exchanged_and_foreign_keys_open_nothing() {
 }
 
 #[tokio::test]
-async fn whoever_holds_the_keys_of_one_chunk_cannot_forge_its_head() {
+async fn chunk_keys_cannot_forge_a_referenced_head() {
     let (readers, bytes) = small().await;
-    // With the keys of a location a new head with a valid MAC can be made, but not one with the
-    // hash that the log names.
+    // The keys in a location can produce a head with a valid MAC, but not one with the hash that
+    // the log records.
     let keys = &readers.location;
     let keys = crate::keys::FrameKeys::from_slices(&keys.encryption_key, &keys.mac_key).unwrap();
     let head_len = usize::try_from(readers.chunk_ref.head_len).unwrap();
@@ -309,7 +306,7 @@ async fn whoever_holds_the_keys_of_one_chunk_cannot_forge_its_head() {
 }
 
 #[test]
-fn damage_names_the_object_and_shows_no_signature() {
+fn damage_error_omits_url_signature() {
     let location = pb::ChunkLocation {
         url: "https://host/bucket/a.pyc?X-Amz-Signature=secret#range=0..1".to_owned(),
         ..pb::ChunkLocation::default()
@@ -318,11 +315,14 @@ fn damage_names_the_object_and_shows_no_signature() {
     assert_eq!(damaged, Damaged { object: "https://host/bucket/a.pyc".to_owned() });
     assert_eq!(
         damaged.to_string(),
-        "https://host/bucket/a.pyc is damaged: it is not what was stored, and nothing of it is used"
+        "https://host/bucket/a.pyc is damaged: it failed verification, so its content is not used"
     );
 }
 
-/// Two batches: offsets 7 to 10.
+// Forged chunks have valid MACs, as after a key theft or a bug. They must be rejected too, without
+// allocating the sizes that they claim.
+
+/// Returns two batches that cover offsets 7 to 10.
 fn batches() -> [Batch; 2] {
     [batch(7, 1_000, &[[b'a'; 200], [b'b'; 200]]), batch(9, 1_001, &[[b'c'; 200]])]
 }
@@ -341,7 +341,7 @@ fn len(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap()
 }
 
-/// The frame that an honest program would make.
+/// Returns a well-formed frame.
 fn honest() -> Forged {
     let plain = plain(&batches());
     Forged {
@@ -363,7 +363,7 @@ fn packed(packed: Vec<u8>, plain_len: u32) -> Forged {
     Forged { plain_len, packed, ..honest() }
 }
 
-/// A chunk of these frames, with a header that fits them except for `change`.
+/// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
 fn open(frames: &[Forged], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
     let stream = Stream::new(1);
     let header = Header {
@@ -393,16 +393,16 @@ fn open(frames: &[Forged], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch
 fn unchanged(_: &mut Header) {}
 
 #[test]
-fn the_honest_chunk_opens() {
+fn well_formed_forged_chunk_opens() {
     assert_eq!(open(&[honest()], unchanged), Ok(batches().to_vec()));
     assert_eq!(open(&[raw(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
 }
 
-/// I9: bombs, under a valid MAC.
+/// Covers invariant I9 for decompression bombs with a valid MAC.
 #[test]
-fn a_frame_that_unpacks_to_more_than_its_row_says_is_refused() {
+fn decompression_bomb_is_rejected() {
     let bomb = zstd(&vec![0; 64 << 20]);
-    assert!(bomb.len() < 100_000, "a bomb is short");
+    assert!(bomb.len() < 100_000, "the bomb must compress well");
     let frame_len_max = u32::try_from(FRAME_LEN_MAX).unwrap();
     for plain_len in [len(&bomb) + 1, frame_len_max, 64 << 20, u32::MAX] {
         let open = open(&[packed(bomb.clone(), plain_len)], unchanged);
@@ -410,14 +410,14 @@ fn a_frame_that_unpacks_to_more_than_its_row_says_is_refused() {
     }
 }
 
-/// I9: dictionaries, skippable frames and garbage, under a valid MAC.
+/// Covers invariant I9 for dictionaries, skippable frames and garbage with a valid MAC.
 #[test]
-fn only_one_plain_zstd_frame_is_unpacked() {
+fn only_a_single_plain_zstd_frame_is_accepted() {
     let plain = plain(&batches());
     let good = zstd(&plain);
     let skippable = [0x184D_2A50_u32.to_le_bytes(), 4_u32.to_le_bytes(), *b"skip"].concat();
 
-    // The frame header's descriptor names a dictionary of one byte, and the byte follows.
+    // Set the descriptor flag for a one-byte dictionary id, and insert that byte.
     let mut dictionary = good.clone();
     dictionary[4] |= 1;
     dictionary.insert(5, 7);
@@ -427,26 +427,26 @@ fn only_one_plain_zstd_frame_is_unpacked() {
     with_checksum_cut.truncate(good.len() - 1);
 
     for (what, bytes) in [
-        ("a skippable frame before", [&skippable[..], &good].concat()),
-        ("a skippable frame behind", [&good[..], &skippable].concat()),
+        ("a leading skippable frame", [&skippable[..], &good].concat()),
+        ("a trailing skippable frame", [&good[..], &skippable].concat()),
         ("only a skippable frame", skippable),
         ("a dictionary", dictionary),
-        ("garbage behind", [&good[..], b"x"].concat()),
-        ("an empty frame behind", [&good[..], &zstd(b"")].concat()),
+        ("trailing garbage", [&good[..], b"x"].concat()),
+        ("a trailing empty frame", [&good[..], &zstd(b"")].concat()),
         ("two frames", [zstd(&plain[..100]), zstd(&plain[100..])].concat()),
-        ("a cut", with_checksum_cut),
+        ("truncation", with_checksum_cut),
         ("no content size", without_size.compress(&plain).unwrap()),
-        ("less than its row says", zstd(&plain[1..])),
+        ("shorter than its row", zstd(&plain[1..])),
         ("no frame", vec![0; 100]),
     ] {
-        assert!(len(&bytes) < len(&plain), "{what}: the row must be possible");
+        assert!(len(&bytes) < len(&plain), "{what}: the row itself must be valid");
         assert_eq!(open(&[packed(bytes, len(&plain))], unchanged), Err(()), "{what}");
     }
 }
 
-/// I8.
+/// Covers invariant I8.
 #[test]
-fn rows_that_do_not_fit_their_frame_are_refused() {
+fn row_that_contradicts_its_frame_is_rejected() {
     let plain_len = honest().plain_len;
     for frame in [
         Forged { packed_len: Some(u32::MAX), ..honest() },
@@ -468,7 +468,7 @@ fn rows_that_do_not_fit_their_frame_are_refused() {
         Forged { first_time_ms: 999, ..honest() },
         Forged { first_time_ms: 1_001, ..honest() },
     ] {
-        // A header that agrees with the row, so that it is the frame which betrays it.
+        // Make the header match the row, so that only the frame content reveals the mismatch.
         let agree = |header: &mut Header| {
             header.batch_count = frame.batch_count;
             header.base_offset = Offset::new(frame.first_offset);
@@ -479,21 +479,21 @@ fn rows_that_do_not_fit_their_frame_are_refused() {
     }
 }
 
-/// I8, under a valid MAC.
+/// Covers invariant I8 for headers with a valid MAC.
 #[test]
-fn headers_that_do_not_fit_their_table_are_refused() {
+fn header_that_contradicts_its_table_is_rejected() {
     let frame_len_max = u64::try_from(FRAME_LEN_MAX).unwrap();
     type Change = fn(&mut Header);
     let changes: [(&str, Change); 13] = [
         ("batches", |header| header.batch_count += 1),
         ("no batches", |header| header.batch_count = 0),
-        ("all frames there can be", |header| header.frame_count = u32::MAX),
-        ("one frame more", |header| header.frame_count = 2),
+        ("u32::MAX frames", |header| header.frame_count = u32::MAX),
+        ("one extra frame", |header| header.frame_count = 2),
         ("no frame", |header| header.frame_count = 0),
         ("plain bytes", |header| header.plain_bytes += 1),
         ("too many plain bytes", |header| header.plain_bytes = PLAIN_BYTES_MAX + 1),
-        ("all bytes there can be", |header| header.total_len = u64::MAX),
-        ("a byte less", |header| header.total_len -= 1),
+        ("u64::MAX bytes", |header| header.total_len = u64::MAX),
+        ("one byte too short", |header| header.total_len -= 1),
         ("a later end", |header| header.next_offset = Offset::new(11)),
         ("an earlier end", |header| header.next_offset = Offset::new(9)),
         ("no records", |header| header.next_offset = header.base_offset),
@@ -505,14 +505,17 @@ fn headers_that_do_not_fit_their_table_are_refused() {
     assert!(frame_len_max < PLAIN_BYTES_MAX);
 }
 
-/// I8: counts, lengths and offsets at their largest, in objects that end behind the header. All are
-/// refused before a table of their size is read, by each way to open a chunk.
+/// Covers invariant I8. Huge counts, lengths and offsets are rejected before a table of that size
+/// is read, even if the object ends right after the header.
 #[test]
-fn a_header_that_claims_more_than_the_object_has_is_refused() {
+fn header_with_oversized_fields_is_rejected() {
     let stream = Stream::new(1);
     let sealed = stream.seal(&batches());
     let good = sealed.bytes();
-    assert!(Chunk::open("chunk", &stream.key, good).is_ok(), "the control");
+    assert!(
+        Chunk::open("chunk", &stream.key, good).is_ok(),
+        "the unmodified input must be accepted"
+    );
     let most_frames = crate::chunk::FRAMES_MAX.to_le_bytes();
     for (what, at, value) in [
         ("base offset", 48, &[0xff; 8][..]),
@@ -520,10 +523,10 @@ fn a_header_that_claims_more_than_the_object_has_is_refused() {
         ("batches", 64, &[0xff; 4]),
         ("frames", 68, &[0xff; 4]),
         ("batches and frames", 64, &[0xff; 8]),
-        ("as many frames as there may be", 68, &most_frames),
+        ("the maximum frame count", 68, &most_frames),
         ("plain bytes", 104, &[0xff; 8]),
         ("length", 112, &[0xff; 8]),
-        ("frames, lengths and all between", 64, &[0xff; 56]),
+        ("all counts and lengths", 64, &[0xff; 56]),
     ] {
         let mut changed = good.to_vec();
         changed[at..at + value.len()].copy_from_slice(value);
@@ -534,7 +537,7 @@ fn a_header_that_claims_more_than_the_object_has_is_refused() {
 }
 
 #[test]
-fn content_that_is_no_run_of_batches_is_refused() {
+fn malformed_frame_content_is_rejected() {
     let [first, second] = batches();
     let good = plain(&batches());
     let damaged = Batch { records_crc32c: second.records_crc32c ^ 1, ..second.clone() };
@@ -549,15 +552,15 @@ fn content_that_is_no_run_of_batches_is_refused() {
         ("a gap", plain(&[first.clone(), gap])),
         ("an overlap", plain(&[first.clone(), overlap])),
         ("the wrong order", plain(&[second.clone(), first.clone()])),
-        ("a time before", plain(&[first.clone(), older])),
-        ("a time behind", plain(&[first.clone(), younger])),
+        ("an earlier time", plain(&[first.clone(), older])),
+        ("a later time", plain(&[first.clone(), younger])),
         ("no records", plain(&[first.clone(), empty])),
-        ("a batch less", plain(std::slice::from_ref(&first))),
+        ("a missing batch", plain(std::slice::from_ref(&first))),
         ("another field", [&[0x12, 0x00][..], &good].concat()),
-        ("garbage behind", [&good[..], &[0x0a]].concat()),
-        ("a length behind the end", [&good[..], &[0x0a, 0x7f]].concat()),
+        ("trailing garbage", [&good[..], &[0x0a]].concat()),
+        ("a length past the end", [&good[..], &[0x0a, 0x7f]].concat()),
         ("the largest length", [&[0x0a; 1][..], &[0xff; 9], &[0x01], &good].concat()),
-        ("an endless length", [&[0x0a; 1][..], &[0xff; 20], &good].concat()),
+        ("an unterminated length", [&[0x0a; 1][..], &[0xff; 20], &good].concat()),
         ("an empty batch", [&[0x0a, 0x00][..], &good].concat()),
         ("no message", vec![0xff; 50]),
     ] {
@@ -566,7 +569,7 @@ fn content_that_is_no_run_of_batches_is_refused() {
 }
 
 #[test]
-fn times_that_go_back_within_a_frame_are_refused() {
+fn decreasing_times_within_a_frame_are_rejected() {
     let run = |middle| {
         let batches = [
             batch(7, 1_000, &["first"]),
@@ -580,9 +583,9 @@ fn times_that_go_back_within_a_frame_are_refused() {
     assert_eq!([run(999), run(1_002)], [Err(()), Err(())]);
 }
 
-/// I3, under a valid MAC: what order and places alone show.
+/// Covers invariant I3 for frames with valid MACs, where only offsets and times reveal the problem.
 #[test]
-fn two_frames_that_do_not_meet_are_refused() {
+fn non_contiguous_frames_are_rejected() {
     let [first, second] = batches();
     let frame = |batch: &Batch| {
         let plain = plain(std::slice::from_ref(batch));
@@ -601,15 +604,18 @@ fn two_frames_that_do_not_meet_are_refused() {
         ("an overlap", [frame(&first), frame(&moved(8))]),
         ("the same frame twice", [frame(&first), frame(&first)]),
         ("the wrong order", [frame(&second), frame(&first)]),
-        ("a row that lies", [frame(&first), Forged { first_offset: 8, ..frame(&second) }]),
-        ("times that go back", [Forged { first_time_ms: 1_000, ..frame(&late) }, frame(&second)]),
+        (
+            "a row with the wrong offset",
+            [frame(&first), Forged { first_offset: 8, ..frame(&second) }],
+        ),
+        ("decreasing times", [Forged { first_time_ms: 1_000, ..frame(&late) }, frame(&second)]),
     ] {
         assert_eq!(open(&frames, unchanged), Err(()), "{what}");
     }
 }
 
 #[test]
-fn the_longest_append_fits_one_frame() {
+fn largest_append_fits_in_one_frame() {
     let stream = Stream::new(1);
     let value = vec![b'x'; (1 << 20) - 8];
     let records = [&value, &value].map(|value| pyramid_protocol::pb::v1::Record {

@@ -1,9 +1,8 @@
-//! `https:` URLs, as a store signed them for anybody who holds them.
+//! Downloads presigned `https:` URLs over pooled connections.
 //!
-//! The request is the URL's own, with a range; nothing that the server says leads elsewhere:
-//! redirects are refused, and so is every address at which machines and clouds keep their own
-//! secrets (see `address`). The bytes come in pieces, as fast as they are taken, never more than were
-//! asked for. Whoever takes them verifies them.
+//! The server cannot send the client elsewhere: redirects are refused, and so are the addresses of
+//! cloud metadata services (see [`is_allowed_address`]). The body is streamed and never exceeds the
+//! requested range. The caller is responsible for verifying it.
 
 #[cfg(test)]
 mod tests;
@@ -48,35 +47,35 @@ use crate::{
     },
 };
 
-/// Longest piece of a body. Unit: bytes.
+/// The maximum size in bytes of one piece of a body.
 pub(super) const PIECE_LEN_MAX: u64 = 256 << 10;
 
 pub(super) const ACTION: &str = "fetch";
 
-/// How long a server may take to answer with its headers, connecting included.
+/// The timeout for connecting and receiving the response headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A body that stands still for so long is given up.
+/// A download fails if no data arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Most that is read of the text of a refusal. Unit: bytes.
+/// The maximum number of bytes to read from an error response.
 const REFUSAL_LEN_MAX: usize = 16 << 10;
 
-/// The setting that holds the authority of the object store.
+/// The flag that error messages suggest for the object store's CA.
 const CA_SETTING: &str = "--object-store-ca";
 
-/// What may be opened over the network.
+/// Settings for `http:` and `https:` URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpSettings {
-    /// A PEM file with the authority that signed the store's certificate, read again when it
-    /// changes. Absent: the authorities of this machine.
+    /// A PEM file with the CA that signed the store's certificate. It is reloaded when it changes.
+    /// If unset, the system's CAs are used.
     pub ca_file: Option<PathBuf>,
-    /// Whether `http:` URLs are opened too: everybody on the way then sees them, and may use them
-    /// while they live. What they give is encrypted and verified all the same.
+    /// Whether `http:` URLs are allowed. An eavesdropper can then reuse a URL until it expires, but
+    /// the chunk is still encrypted and authenticated.
     pub allows_plain_http: bool,
 }
 
-/// Asks servers. Keeps connections for the next request.
+/// An HTTP client with a connection pool.
 #[derive(Debug)]
 pub(super) struct Client {
     allows_plain_http: bool,
@@ -89,36 +88,36 @@ impl Client {
         Ok(Self { allows_plain_http, connections: Connections::new(ca_file)? })
     }
 
-    /// One that believes the authorities of a PEM text.
+    /// Trusts only the CAs in `ca_pem`, which are never reloaded.
     pub(super) fn believing(ca_pem: &str, allows_plain_http: bool) -> Result<Self, TrustError> {
         Ok(Self { allows_plain_http, connections: Connections::believing(ca_pem)? })
     }
 
-    /// Opens `range` of what `url` names; `name` is `url` without its query and fragment.
+    /// Requests `range` of `url`. `name` is `url` without its query and fragment.
     pub(super) async fn open(
         &self,
         url: &str,
         name: &str,
         range: Range<u64>,
     ) -> Result<HttpBody, Error> {
-        // It could be a password, and errors show the name.
+        // User info may contain a password, and `name` appears in errors.
         let authority = name.split('/').nth(2).unwrap_or_default();
         if authority.contains('@') {
-            return Err(refused("a URL with a user", "a location never has one"));
+            return Err(refused("a URL with user info", "chunk URLs must not contain user info"));
         }
         if name.starts_with("http:") && !self.allows_plain_http {
-            return Err(refused(name, "it has no TLS, which this reader's settings do not allow"));
+            return Err(refused(name, "this reader's settings do not allow plain HTTP"));
         }
         let uri: Uri = url
             .split('#')
             .next()
             .and_then(|url| url.parse().ok())
-            .ok_or_else(|| refused(name, "it is no URL"))?;
-        let server = server(&uri).ok_or_else(|| refused(name, "it names no server"))?;
+            .ok_or_else(|| refused(name, "invalid URL"))?;
+        let server = server(&uri).ok_or_else(|| refused(name, "the URL has no valid host"))?;
         if range.start >= range.end {
             return Ok(HttpBody::empty(name, &server));
         }
-        let request = request(uri, &range).ok_or_else(|| refused(name, "it is no URL"))?;
+        let request = request(uri, &range).ok_or_else(|| refused(name, "invalid URL"))?;
 
         let client = self.connections.client();
         let response = match timeout(HEADER_TIMEOUT, client.request(request)).await {
@@ -145,7 +144,7 @@ impl Client {
                 let text = timeout(STALL_TIMEOUT, Limited::new(body, REFUSAL_LEN_MAX).collect());
                 let text = match text.await {
                     Ok(Ok(text)) => text.to_bytes(),
-                    // The status alone has to do.
+                    // Fall back to reporting only the status.
                     Ok(Err(_)) | Err(_) => Bytes::new(),
                 };
                 Err(of_refusal(&head, &text, name, &server))
@@ -154,8 +153,8 @@ impl Client {
     }
 }
 
-/// `scheme://host:port`, for people. `None` for a URL with a user, and for a host whose name could
-/// never stand in a certificate.
+/// Returns `scheme://host:port` for error messages, or `None` if the URL has user info or a host
+/// name that is invalid for TLS.
 fn server(uri: &Uri) -> Option<String> {
     let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
     let host = authority.host().trim_start_matches('[').trim_end_matches(']');
@@ -186,11 +185,11 @@ fn failed(name: &str, server: &str, cause: &Cause) -> Error {
     }
 }
 
-/// The bytes of an answer as they come.
+/// The streaming body of an HTTP response.
 pub(super) struct HttpBody {
-    /// `None` once nothing comes any more.
+    /// `None` if the body is empty or has failed.
     body: Option<Incoming>,
-    /// Of a piece that was longer than callers take.
+    /// The remainder of a frame that was longer than [`PIECE_LEN_MAX`].
     rest: Bytes,
     left: u64,
     name: String,
@@ -234,14 +233,14 @@ impl HttpBody {
                         self.rest = data;
                         continue;
                     }
-                    Cause::Other("it sent more bytes than it announced".to_owned())
+                    Cause::Other("the body is longer than announced".to_owned())
                 }
                 Ok(None) => Cause::Closed,
                 Ok(Some(Err(error))) => cause(&error),
                 Err(_elapsed) => Cause::Timeout,
             };
             self.body = None;
-            // It worked so far, so whatever broke it may pass.
+            // The connection worked until now, so the failure is treated as transient.
             return Err(Error::Unavailable {
                 action: ACTION,
                 key: self.name.clone(),
@@ -260,24 +259,24 @@ pub(super) fn length(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-/// Longest wait that a server may ask for.
+/// The longest `Retry-After` delay that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
-/// What the head of an answer says of its body.
+/// The kind of body that follows the headers of a range response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answered {
-    /// It is what was asked for, `len` bytes long.
+    /// The body is the requested range.
     Body {
-        /// Not 0.
+        /// The body length, which is never 0.
         len: u64,
     },
-    /// The object ends before the range begins.
+    /// The range starts after the end of the object.
     Nothing,
-    /// It is a text that says why not.
+    /// The response is an error or contains the wrong range.
     Refusal,
 }
 
-/// Reads the head of an answer to a request for `asked`, which is not empty.
+/// Classifies the response to a request for the non-empty range `requested`.
 fn of_head(head: &Parts, asked: &Range<u64>) -> Answered {
     let body_len =
         header_text(head, &header::CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
@@ -296,7 +295,7 @@ fn of_head(head: &Parts, asked: &Range<u64>) -> Answered {
                 Answered::Refusal
             }
         }
-        // The whole object: right if it is not longer than what was asked for.
+        // A whole object is acceptable if it fits in the requested range.
         StatusCode::OK => match body_len {
             Some(0) => Answered::Nothing,
             Some(len) if asked.start == 0 && len <= asked.end => Answered::Body { len },
@@ -307,7 +306,7 @@ fn of_head(head: &Parts, asked: &Range<u64>) -> Answered {
     }
 }
 
-/// The error for an answer that is none. `body` is the front of its text.
+/// Converts an unusable response into an error. `body` is the start of the response body.
 fn of_refusal(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
     let status = head.status;
     let code = code(body);
@@ -321,31 +320,28 @@ fn of_refusal(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
         let wait = wait.map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));
         Error::Unavailable { action: ACTION, key: name.to_owned(), reason, wait }
     };
-    // The URL was signed with a token or key that the store does not take any more.
+    // The store no longer accepts the token or key that signed the URL.
     let has_expired =
         matches!(code, Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired"));
     match status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            Error::Expired { key: name.to_owned(), reason: format!("{server} answered {said}") }
+            Error::Expired { key: name.to_owned(), reason: format!("{server} returned {said}") }
         }
         StatusCode::BAD_REQUEST if has_expired => {
-            Error::Expired { key: name.to_owned(), reason: format!("{server} answered {said}") }
+            Error::Expired { key: name.to_owned(), reason: format!("{server} returned {said}") }
         }
         StatusCode::NOT_FOUND => Error::NotFound { key: name.to_owned() },
         StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS | StatusCode::TOO_EARLY => {
-            unavailable(format!("{server} answered {said}"))
+            unavailable(format!("{server} returned {said}"))
         }
-        _ if status.is_server_error() => unavailable(format!("{server} answered {said}")),
-        _ if status.is_redirection() => refused(
-            name,
-            &format!(
-                "{server} answered {said}, and a reader goes where it was told and not further"
-            ),
-        ),
+        _ if status.is_server_error() => unavailable(format!("{server} returned {said}")),
+        _ if status.is_redirection() => {
+            refused(name, &format!("{server} returned {said}, but readers do not follow redirects"))
+        }
         StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
-            unavailable(format!("{server} answered with another range than was asked for"))
+            unavailable(format!("{server} returned a different range than requested"))
         }
-        _ => refused(name, &format!("{server} answered {said}")),
+        _ => refused(name, &format!("{server} returned {said}")),
     }
 }
 
@@ -353,8 +349,8 @@ fn header_text<'a>(head: &'a Parts, name: &HeaderName) -> Option<&'a str> {
     head.headers.get(name)?.to_str().ok()
 }
 
-/// The code of an S3 error, such as `AccessDenied`. Nothing else of the text is ever shown: stores
-/// quote signatures in it.
+/// Extracts the S3 error code, such as `AccessDenied`. The rest of the body is never reported,
+/// because stores echo signatures in it.
 fn code(body: &[u8]) -> Option<&str> {
     let body = std::str::from_utf8(body).ok()?;
     let (_, rest) = body.split_once("<Code>")?;
@@ -364,7 +360,7 @@ fn code(body: &[u8]) -> Option<&str> {
     is_word.then_some(code)
 }
 
-/// Any answer of a server, written as `status`, lines of the head, an empty line, and the body.
+/// Fuzzes response handling. The input is a status line, header lines, an empty line and the body.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz_response(bytes: &[u8]) {
     const ASKED: Range<u64> = 3..9;
@@ -382,28 +378,28 @@ pub(crate) fn fuzz_response(bytes: &[u8]) {
     }
     let (head, ()) = response.into_parts();
     if let Answered::Body { len } = of_head(&head, &ASKED) {
-        assert!((1..=ASKED.end).contains(&len), "{len} bytes are more than were asked for");
+        assert!((1..=ASKED.end).contains(&len), "{len} bytes exceed the requested range");
     }
     let body = lines.next().unwrap_or_default();
     let said = of_refusal(&head, body, "name", "server").to_string();
-    assert!(said.len() < 400, "a server's text is repeated: {said}");
+    assert!(said.len() < 400, "the error quotes the response body: {said}");
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connections that wait for the next request, for each server.
+/// The maximum number of idle connections per server.
 const IDLE_MAX: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How much is read from a connection at once. Unit: bytes.
+/// The size of a connection's read buffer in bytes.
 const READ_LEN_MAX: usize = 256 << 10;
 
-/// How often the file with authorities is looked at.
+/// How often the CA file is checked for changes.
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type HttpClient = LegacyClient<Guard, Empty<Bytes>>;
 
-/// The pool, made anew when the file with certificate authorities changes.
+/// The connection pool. It is rebuilt when the CA file changes.
 struct Connections {
     ca_file: Option<PathBuf>,
     state: Mutex<State>,
@@ -415,7 +411,7 @@ struct State {
     looked_at: Instant,
 }
 
-/// Changes when a file is replaced or written.
+/// The modification time and length of a file, used to detect changes.
 type Stamp = (SystemTime, u64);
 
 impl fmt::Debug for Connections {
@@ -431,15 +427,16 @@ impl Connections {
         Ok(Self { ca_file, state: Mutex::new(State { client, seen, looked_at: Instant::now() }) })
     }
 
-    /// Those that believe the authorities of a PEM text, for ever.
+    /// Trusts only the CAs in `ca_pem`, which are never reloaded.
     fn believing(ca_pem: &str) -> Result<Self, TrustError> {
         let client = client(Some(ca_pem.as_bytes()))?;
         let state = State { client, seen: None, looked_at: Instant::now() };
         Ok(Self { ca_file: None, state: Mutex::new(state) })
     }
 
-    /// The client for the next request. A changed file counts for requests from now on; one that
-    /// cannot be read leaves things as they are. It is a short local file, so it is read at once.
+    /// Returns the client for the next request, reloading the CA file if it has changed. An invalid
+    /// file leaves the previous client in place. The file is small and local, so it is read
+    /// synchronously.
     fn client(&self) -> HttpClient {
         let mut state = self.state.lock().expect("no code panics while it holds this lock");
         let Some(file) = &self.ca_file else { return state.client.clone() };
@@ -451,15 +448,15 @@ impl Connections {
         if now.is_some() && now != state.seen {
             match client_of(Some(file)) {
                 Ok(client) => {
-                    tracing::info!(file = %file.display(), "read the authorities of the object store again");
+                    tracing::info!(file = %file.display(), "reloaded the object store CA file");
                     state.client = client;
                     state.seen = now;
                 }
                 Err(error) => {
                     tracing::warn!(
                         error = &error as &dyn StdError,
-                        "the authorities of the object store changed and cannot be used; those \
-                         before stay in use"
+                        "failed to reload the object store CA file; keeping the previous \
+                         certificates"
                     );
                 }
             }
@@ -481,7 +478,7 @@ fn client_of(ca_file: Option<&PathBuf>) -> Result<HttpClient, TrustError> {
 fn client(ca_pem: Option<&[u8]>) -> Result<HttpClient, TrustError> {
     let tls = match client_config(ca_pem) {
         Ok(tls) => tls,
-        // A reader of plain http: needs none; anybody else is told at the handshake.
+        // Plain HTTP needs no CAs. HTTPS requests will fail at the handshake.
         Err(TrustError::NoNativeRoots) => trusting_nobody(),
         Err(error @ TrustError::File { .. }) => return Err(error),
     };
@@ -502,13 +499,13 @@ fn client(ca_pem: Option<&[u8]>) -> Result<HttpClient, TrustError> {
         .build(Guard(inner)))
 }
 
-/// An address is not allowed.
+/// A URL resolves to a blocked address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("it leads to {0}, where machines keep secrets of their own and no object store can be")]
+#[error("the address {0} is blocked because it is reserved or may be a cloud metadata service")]
 struct Refusing(IpAddr);
 
 impl Refusing {
-    /// Finds it among what an error was made from.
+    /// Searches the source chain of `error` for this error.
     fn of(error: &(dyn StdError + 'static)) -> Option<Self> {
         let mut current = Some(error);
         while let Some(error) = current {
@@ -527,7 +524,7 @@ impl Refusing {
 
 type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
-/// Looks at addresses that stand in a URL: no resolver is asked for them.
+/// Checks literal IP addresses in URLs, which bypass the resolver.
 #[derive(Clone)]
 struct Guard(HttpsConnector<HttpConnector<GuardedResolver>>);
 
@@ -552,7 +549,7 @@ impl Service<Uri> for Guard {
     }
 }
 
-/// Resolves names to addresses that are all allowed.
+/// A DNS resolver that fails if any resolved address is blocked.
 #[derive(Clone)]
 struct GuardedResolver(GaiResolver);
 
@@ -570,7 +567,7 @@ impl Service<Name> for GuardedResolver {
         Box::pin(async move {
             let addresses: Vec<_> = resolving.await?.collect();
             match addresses.iter().find(|address| !is_allowed_address(address.ip())) {
-                // One bad address spoils the name: whoever set it up wanted it to be met.
+                // A single blocked address suggests an attack, so the whole name is refused.
                 Some(address) => Err(io::Error::other(Refusing(address.ip()))),
                 None => Ok(addresses.into_iter()),
             }

@@ -5,34 +5,32 @@ use std::{fmt, ops::Range, str::FromStr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// Most keys in one answer of [`ObjectStore::list`].
+/// The maximum number of keys that [`ObjectStore::list`] returns per page.
 pub const LISTING_LEN_MAX: usize = 1000;
 
-/// What must hold for a [`ObjectStore::put`] to be done.
+/// The precondition of an [`ObjectStore::put`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing: an object under this key is replaced.
+    /// The put is unconditional and replaces any existing object.
     None,
-    /// No object has this key. Of several such puts at once exactly one is done.
+    /// The object must not exist. Exactly one of several concurrent puts succeeds.
     Absent,
-    /// The object has this version. Of several such puts at once exactly one is done, provided that
-    /// their contents differ from each other and from the old one: many stores derive the version
-    /// from the content, so putting the same bytes again does not change it.
+    /// The object must have this version. Exactly one of several concurrent puts succeeds, provided
+    /// that all contents differ from each other and from the old content. Many stores derive the
+    /// version from the content, so writing the same bytes does not change it.
     Unchanged(Version),
 }
 
-/// Which content an object has: an opaque token (S3: the `ETag`).
+/// An opaque token that identifies the content of an object. For S3 it is the `ETag`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Version(Arc<str>);
 
 impl Version {
-    /// The version that a store knows by this token.
     #[must_use]
     pub fn new(token: &str) -> Self {
         Self(token.into())
     }
 
-    /// The store's token.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -45,94 +43,72 @@ impl fmt::Debug for Version {
     }
 }
 
-/// What [`ObjectStore::get`] found.
+/// The result of [`ObjectStore::get`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// The part of the object within the range that was asked for.
+    /// The part of the object that is within the requested range.
     pub bytes: Bytes,
-    /// Length of the whole object. Unit: bytes.
+    /// The length of the whole object in bytes.
     pub total_len: u64,
-    /// For a later [`Condition::Unchanged`]. Always set when the whole object was read; a directory
-    /// cannot tell the version of a part.
+    /// The version for a later [`Condition::Unchanged`]. It is always set if the whole object was
+    /// read. The directory store omits it for partial reads.
     pub version: Option<Version>,
 }
 
 /// One object in a [`Listing`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Its key.
     pub key: ObjectKey,
-    /// Length of the object. Unit: bytes.
+    /// The length of the object in bytes.
     pub len: u64,
 }
 
 /// One page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// In the order of the keys' bytes; at most [`LISTING_LEN_MAX`].
+    /// At most [`LISTING_LEN_MAX`] objects, sorted bytewise by key.
     pub objects: Vec<Listed>,
-    /// Whether there are more: ask again after the last key.
+    /// Whether more objects follow. To fetch them, list again after the last key.
     pub more: bool,
 }
 
-/// Why the object store did not do what was asked. Each variant is another thing to do.
+/// An object store error. Each variant calls for a different reaction from the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The store answered, with certainty: no object has this key.
-    #[error("no object has the key {key}")]
-    NotFound {
-        /// The key, or the URL.
-        key: String,
-    },
-    /// Nothing was written, because the condition does not hold. After an own put whose answer was
-    /// lost, it may be the own object that is there: read it.
-    #[error("{key} was not written, another object is there")]
-    ConditionFailed {
-        /// The key.
-        key: String,
-    },
-    /// Try again, with backoff. A put or delete may have been done, or may still be.
-    #[error("{action} {key}: {reason}; this is retried")]
+    /// The store confirmed that the object does not exist.
+    #[error("object {key} not found")]
+    NotFound { key: String },
+    /// The precondition failed, and nothing was written. If the response to an earlier put was
+    /// lost, the existing object may be the caller's own, so the caller should read it.
+    #[error("conditional write of {key} failed: another version of the object exists")]
+    ConditionFailed { key: String },
+    /// The failure is transient, so retry with backoff. A put or delete may have taken effect, or
+    /// may still do so.
+    #[error("{action} {key}: {reason}; will retry")]
     Unavailable {
-        /// What was tried, as a verb.
         action: &'static str,
-        /// The key, prefix or URL.
         key: String,
-        /// What the store or the network said.
         reason: String,
-        /// How long the store asks to be left alone; trying earlier makes its trouble worse.
+        /// The delay that the store requested. Retrying earlier adds to its overload.
         wait: Option<Duration>,
     },
-    /// The volume of the store is full. Try again once there is room.
-    #[error("{action} {key}: no room is left on the volume of the object store; this is retried")]
-    NoRoom {
-        /// What was tried, as a verb.
-        action: &'static str,
-        /// The key, or the directory.
-        key: String,
-    },
-    /// The URL was good once and is not any more. Ask the Writer for a new one.
-    #[error("the location of {key} is not good any more ({reason}); ask the Writer for a new one")]
+    /// The store's volume is full. Retry after space has been freed.
+    #[error("{action} {key}: no space left on the object store's volume; will retry")]
+    NoRoom { action: &'static str, key: String },
+    /// The URL has expired. Request a new one from the Writer.
+    #[error("the URL for {key} is no longer valid ({reason}); request a new one from the Writer")]
     Expired {
         /// The URL without its query.
         key: String,
-        /// What the store said.
         reason: String,
     },
-    /// Trying again fails again until somebody changes credentials, rights or settings.
-    #[error("{action} {key} is refused: {reason}")]
-    Refused {
-        /// What was tried, as a verb.
-        action: &'static str,
-        /// The key, prefix or URL.
-        key: String,
-        /// What must be changed.
-        reason: String,
-    },
+    /// Retries will keep failing until credentials, permissions or settings are changed.
+    #[error("{action} {key} was refused: {reason}")]
+    Refused { action: &'static str, key: String, reason: String },
 }
 
 impl Error {
-    /// How long the store asks to be left alone.
+    /// Returns the retry delay that the store requested, if any.
     #[must_use]
     pub fn wait(&self) -> Option<Duration> {
         match self {
@@ -146,18 +122,18 @@ impl Error {
     }
 }
 
-/// Where sealed chunks, key objects and snapshots are kept.
+/// Durable storage for chunks, key objects and snapshots.
 ///
-/// All calls may be dropped at any time; a put or delete that was dropped may have been done, or
-/// may still be.
+/// Every call may be cancelled at any time. A cancelled put or delete may have taken effect, or may
+/// still do so.
 #[async_trait]
 pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
-    /// Writes a whole object. When it returns, the object outlives a power cut, and every later
-    /// `get` and `list` sees it. No reader ever sees a part of it.
+    /// Writes a whole object atomically. On success the object survives a power failure and is
+    /// visible to every later `get` and `list`.
     ///
     /// # Errors
     ///
-    /// All but [`Error::NotFound`] and [`Error::Expired`].
+    /// Returns any error except [`Error::NotFound`] and [`Error::Expired`].
     async fn put(
         &self,
         key: &ObjectKey,
@@ -165,38 +141,39 @@ pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
         condition: Condition,
     ) -> Result<Version, Error>;
 
-    /// Reads the part of an object that lies in `range` (unit: bytes from its front). The part is
-    /// shorter, or empty, where the object ends before the range does. The range is also the bound
-    /// on memory, so there is no way to ask for "all".
+    /// Reads a byte range of an object. The result is shorter, or empty, if the object ends first.
+    /// The range also bounds memory use, so there is deliberately no call that reads a whole
+    /// object.
     ///
     /// # Errors
     ///
-    /// All but [`Error::ConditionFailed`] and [`Error::Expired`].
+    /// Returns any error except [`Error::ConditionFailed`] and [`Error::Expired`].
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error>;
 
-    /// One page of the objects whose keys begin with `prefix` and come after `after`, in the order
-    /// of the keys' bytes.
+    /// Lists one page of the objects whose keys start with `prefix` and sort after `after`, in
+    /// bytewise order.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] and [`Error::Refused`].
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`].
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error>;
 
-    /// Removes an object. An object that is not there is removed already.
+    /// Deletes an object. Deleting a missing object succeeds.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] and [`Error::Refused`].
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`].
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error>;
 
-    /// A URL under which [`crate::Fetcher`] reads `range` of the object for at least `life`
-    /// (a directory and memory keep it for ever). Whether the object is there is not checked.
+    /// Returns a URL from which a [`crate::Fetcher`] can read `range` of the object for at least
+    /// `life`. Directory and memory URLs never expire. The call does not check that the object
+    /// exists.
     ///
-    /// The URL may hold a signature, so it is not for logs. Its fragment names the range.
+    /// The URL may contain a signature, so it must not be logged. Its fragment encodes the range.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] and [`Error::Refused`].
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`].
     async fn locate(
         &self,
         key: &ObjectKey,
@@ -205,40 +182,39 @@ pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
     ) -> Result<String, Error>;
 }
 
-/// The part of `bytes` within `range`, as [`ObjectStore::get`] answers it.
+/// Returns the part of `bytes` within `range`, with the semantics of [`ObjectStore::get`].
 pub(super) fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
     let at = |position: u64| usize::try_from(position).unwrap_or(usize::MAX).min(bytes.len());
     let (start, end) = (at(range.start), at(range.end));
     bytes.slice(start..end.max(start))
 }
 
-/// Longest key. Unit: bytes. S3 takes 1,024.
+/// The maximum length of a key in bytes, which is the S3 limit.
 pub const KEY_BYTES_MAX: usize = 1024;
 
-/// Longest part of a key between slashes. Unit: bytes. File systems take 255.
+/// The maximum length of a key segment in bytes. File systems allow 255.
 const SEGMENT_BYTES_MAX: usize = 200;
 
-/// The name of one object, such as `dev/8f…/cluster.json`.
+/// The name of an object, such as `dev/8f…/cluster.json`.
 ///
-/// Parts between slashes are not empty, do not begin with a dot and are of letters, digits and
-/// `.`, `_`, `-`, so that a key is the same as a path below a directory, as an S3 key and in a URL,
-/// and never leads out of the directory.
+/// Segments are separated by slashes, are not empty, do not start with a dot, and contain only
+/// letters, digits, `.`, `_` and `-`. A key is therefore valid without escaping as a relative path,
+/// as an S3 key and in a URL, and it cannot escape its directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey(Arc<str>);
 
-/// Why a text is no key.
+/// The text is not a valid object key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{text:?} is no object key: parts between slashes are letters, digits, '.', '_' and '-' and do \
-     not begin with a dot"
+    "invalid object key {text:?}: each segment must consist of letters, digits, '.', '_' or '-' \
+     and must not start with a dot"
 )]
 pub struct InvalidKey {
-    /// What was given, cut at the longest key.
+    /// The rejected text, truncated to the maximum key length.
     pub text: String,
 }
 
 impl ObjectKey {
-    /// The text of the key.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -280,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_paths_that_stay_below_their_directory() {
+    fn keys_cannot_escape_their_directory() {
         let long = "a".repeat(SEGMENT_BYTES_MAX);
         for text in ["a", "dev/0a/cluster.json", "A_b-c.d/e", &long] {
             assert_eq!(text.parse::<ObjectKey>().map(|key| key.to_string()), Ok(text.to_owned()));

@@ -1,4 +1,4 @@
-//! A local directory as object store: for `pyramid dev`, tests, and whoever mounts one.
+//! An object store in a local directory, for `pyramid dev`, tests and mounted volumes.
 //!
 //! ```text
 //! <root>/<key>                    one file for each object; slashes of the key are directories
@@ -7,12 +7,12 @@
 //! <root>/.pyramid-store/compare   locked while a put compares versions
 //! ```
 //!
-//! A put writes a new file in `.pyramid-store/new`, syncs it, moves it to its name (a hard link where the
-//! object must be absent: the file system then picks the one winner) and syncs the directories.
-//! So a crash at any point leaves the object whole or absent, and at most a file in `new`, which
-//! the next `open` removes if nobody else uses the directory.
+//! A put writes a temporary file in `.pyramid-store/new`, syncs it, moves it into place and syncs
+//! the directories. If the object must not exist, the move is a hard link, so the file system picks
+//! a single winner. After a crash the object is either complete or absent. The next `open` removes
+//! leftover temporary files, unless another store is using the directory.
 //!
-//! A store that is opened for reading writes nothing, so it may lie on a read-only volume.
+//! A store that is opened for reading writes nothing, so it works on a read-only volume.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -37,11 +37,12 @@ use super::api::{
 };
 use crate::file_url;
 
-/// File calls that run at once. A call that never returns, as on a mount whose server is away, keeps
-/// its thread. With this limit, such calls leave most of the runtime's 512 threads to others.
+/// The maximum number of concurrent file system calls. A call that hangs, for example on an
+/// unreachable network mount, occupies its thread. The limit keeps most of the runtime's 512
+/// blocking threads available.
 const CALLS_AT_ONCE: usize = 64;
 
-/// Objects as files below one directory.
+/// An object store that keeps each object in a file under one directory.
 #[derive(Clone, Debug)]
 pub struct DirectoryStore {
     root: Arc<Root>,
@@ -49,11 +50,11 @@ pub struct DirectoryStore {
 }
 
 impl DirectoryStore {
-    /// Opens the store below `root`, which is made if it is not there.
+    /// Opens the store at `root`, creating the directory if needed.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if the directory cannot be made or used.
+    /// Returns [`Error::Refused`] if the directory cannot be created or used.
     pub async fn open(root: impl Into<PathBuf>) -> Result<Self, Error> {
         let root = root.into();
         let key = root.display().to_string();
@@ -61,12 +62,12 @@ impl DirectoryStore {
         Ok(Self::new(root))
     }
 
-    /// Opens the store below `root`, which must be there, and leaves the directory as it is. For
-    /// callers that neither put nor delete.
+    /// Opens an existing store at `root` without modifying the directory. The caller must not put
+    /// or delete.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if there is no such directory, or it cannot be read.
+    /// Returns [`Error::Refused`] if the directory is missing or unreadable.
     pub async fn open_to_read(root: impl Into<PathBuf>) -> Result<Self, Error> {
         let root = root.into();
         let key = root.display().to_string();
@@ -78,8 +79,8 @@ impl DirectoryStore {
         Self { root: Arc::new(root), calls: Arc::new(Semaphore::new(CALLS_AT_ONCE)) }
     }
 
-    /// The directory, absolute and without symbolic links: what a [`crate::Fetcher`] of this
-    /// store's URLs is given.
+    /// Returns the canonical path of the directory. A [`crate::Fetcher`] needs it to read this
+    /// store's URLs.
     #[must_use]
     pub fn root(&self) -> &Path {
         self.root.path()
@@ -95,7 +96,7 @@ impl DirectoryStore {
         let permit = Arc::clone(&self.calls).acquire_owned().await;
         let root = Arc::clone(&self.root);
         blocking(action, key, move || {
-            // Until the thread is free, also if the caller does not wait any more.
+            // Hold the permit until the thread finishes, even if the caller is cancelled.
             let _permit = permit;
             work(&root)
         })
@@ -103,13 +104,13 @@ impl DirectoryStore {
     }
 }
 
-/// Runs file calls where they hold up no other task.
+/// Runs file system calls on a blocking thread.
 async fn blocking<T: Send + 'static>(
     action: &'static str,
     key: &str,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    // A task is lost only when the runtime ends, and then nobody waits for the answer.
+    // The task is cancelled only when the runtime shuts down.
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|lost| {
         Err(Error::Unavailable {
             action,
@@ -157,20 +158,21 @@ impl ObjectStore for DirectoryStore {
     }
 }
 
-/// Keys never begin a part with a dot, so nothing here can be taken for an object. `pyramid dev` has
-/// another name for its data, which may lie beside.
+/// The store's metadata directory. Key segments never start with a dot, so it cannot collide with
+/// an object. `pyramid dev` may keep its data next to it under a different name.
 const OWN_FOLDER: &str = ".pyramid-store";
 
-/// The directory of a store.
+/// The root directory of a store. All methods block.
 #[derive(Debug)]
 struct Root {
     path: PathBuf,
-    /// Numbers the files that this process writes.
+    /// A counter for the names of temporary files.
     next_file: AtomicU64,
-    /// Held, shared, while the store is open: no other process removes what is being written. `None`: this
-    /// store writes nothing.
+    /// A shared lock that keeps other processes from removing this store's temporary files. It is
+    /// `None` for a read-only store.
     _users: Option<File>,
-    /// Whether the directory had [`OWN_FOLDER`] when it was opened. A copy of a bucket has none.
+    /// Whether [`METADATA_DIR`] existed when the store was opened. A copy of a bucket does not have
+    /// it.
     has_own_folder: bool,
 }
 
@@ -219,7 +221,7 @@ impl Root {
         &self.path
     }
 
-    /// Where an object lies.
+    /// Returns the path of an object's file.
     fn file(&self, key: &ObjectKey) -> PathBuf {
         self.path.join(key.as_str())
     }
@@ -234,7 +236,7 @@ impl Root {
             .map_err(failed)
             .and_then(|()| self.move_to_its_name(&written, key, condition));
         if moved.is_err() {
-            // The next open removes what stays here.
+            // If this fails, the next `open` removes the file.
             let _stays = fs::remove_file(&written);
         }
         moved.map(|()| version(bytes))
@@ -253,7 +255,7 @@ impl Root {
         match condition {
             Condition::None => fs::rename(written, &path).map_err(failed)?,
             Condition::Absent => {
-                // Unlike a rename, a link never replaces.
+                // Unlike a rename, a hard link fails if the target exists.
                 fs::hard_link(written, &path).map_err(|source| {
                     if source.kind() == ErrorKind::AlreadyExists {
                         Error::ConditionFailed { key: key.to_string() }
@@ -278,7 +280,8 @@ impl Root {
                 fs::rename(written, &path).map_err(failed)?;
             }
         }
-        // All the way up, for another put may have made a folder and not have synced it yet.
+        // Sync up to the root, because a concurrent put may have created a directory without
+        // syncing it yet.
         for folder in folder.ancestors().take_while(|folder| folder.starts_with(&self.path)) {
             sync_directory(folder).map_err(failed)?;
         }
@@ -326,7 +329,8 @@ impl Root {
         }
     }
 
-    /// A directory that is not mounted looks empty: its objects are not gone, they are not here.
+    /// Fails if the volume has been unmounted. An empty mount point must not be mistaken for an
+    /// empty store.
     fn check_mounted(&self, action: &'static str, key: &str) -> Result<(), Error> {
         if !self.has_own_folder || self.path.join(OWN_FOLDER).is_dir() {
             return Ok(());
@@ -335,8 +339,8 @@ impl Root {
             action,
             key: key.to_owned(),
             reason: format!(
-                "the directory {} is no object store any more; mount it, or start again to make \
-                 a new one",
+                "the directory {} no longer contains the object store; mount its volume, or \
+                 restart to create a new store",
                 self.path.display()
             ),
         })
@@ -346,7 +350,7 @@ impl Root {
         failed(action, key.as_str(), source)
     }
 
-    /// A new file in the folder of files that are being written.
+    /// Creates a temporary file with a unique name.
     fn new_file(&self) -> io::Result<(PathBuf, File)> {
         loop {
             let number = self.next_file.fetch_add(1, Ordering::Relaxed);
@@ -354,7 +358,8 @@ impl Root {
             let path = self.path.join(OWN_FOLDER).join("new").join(name);
             match OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(file) => return Ok((path, file)),
-                // Another store of this process, or of one with this number before.
+                // The name belongs to another store in this process, or to an earlier process with
+                // the same id.
                 Err(source) if source.kind() == ErrorKind::AlreadyExists => {}
                 Err(source) => return Err(source),
             }
@@ -362,7 +367,7 @@ impl Root {
     }
 }
 
-/// What to do about an error of the operating system.
+/// Classifies an I/O error as an object store error.
 fn failed(action: &'static str, key: &str, source: &io::Error) -> Error {
     let (key, reason) = (key.to_owned(), source.to_string());
     if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
@@ -383,18 +388,18 @@ fn failed(action: &'static str, key: &str, source: &io::Error) -> Error {
     }
 }
 
-/// No file has this name, or a part of its path is a file.
+/// Returns whether the file does not exist, including when one of its parents is a regular file.
 fn is_absent(source: &io::Error) -> bool {
     matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
-/// The content's hash: times and inodes repeat when a file is replaced twice within a moment. It is
-/// told, and stored nowhere.
+/// Computes an object's version from its content, because timestamps and inodes can repeat when a
+/// file is replaced twice in quick succession. The hash is never stored.
 fn version(bytes: &[u8]) -> Version {
     Version::new(&hex::encode(blake3::hash(bytes).as_bytes()))
 }
 
-/// Keys that are wanted.
+/// Selects the keys of a listing.
 struct Wanted<'a> {
     prefix: &'a str,
     after: Option<&'a str>,
@@ -405,7 +410,7 @@ impl Wanted<'_> {
         key.starts_with(self.prefix) && self.after.is_none_or(|after| key > after)
     }
 
-    /// Whether a key that begins with `folder` (which ends with a slash) can be wanted.
+    /// Returns whether any key under `dir`, which ends with a slash, can match.
     fn may_hold(&self, folder: &str) -> bool {
         let by_prefix = folder.starts_with(self.prefix) || self.prefix.starts_with(folder);
         by_prefix && self.after.is_none_or(|after| folder > after || after.starts_with(folder))
@@ -423,7 +428,8 @@ impl Root {
     }
 }
 
-/// Adds the wanted keys below one folder, whose own key is empty or ends with a slash.
+/// Recursively adds the matching keys under `dir` in key order. `dir` is empty or ends with a
+/// slash.
 fn collect(
     path: &Path,
     folder: &str,
@@ -433,16 +439,16 @@ fn collect(
     let mut entries = Vec::new();
     let found = match fs::read_dir(path) {
         Ok(found) => found,
-        // Removed since its parent was read.
+        // The directory was removed after its parent was read.
         Err(source) if source.kind() == ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(source),
     };
     for entry in found {
         let entry = entry?;
-        // What has no key is not ours.
+        // A name that is not UTF-8 cannot be an object key.
         let Ok(name) = entry.file_name().into_string() else { continue };
         let is_folder = entry.file_type()?.is_dir();
-        // With its slash, a folder stands where its keys do: "a-b" comes before "a/b".
+        // The trailing slash makes a directory sort like its keys: "a-b" comes before "a/b".
         entries.push(if is_folder { name + "/" } else { name });
     }
     entries.sort_unstable();
@@ -468,7 +474,7 @@ fn collect(
     Ok(())
 }
 
-/// Length of a file, or `None` if it was removed since its folder was read.
+/// Returns the length of a file, or `None` if it was removed after its directory was read.
 fn file_len(path: &Path) -> io::Result<Option<u64>> {
     match fs::metadata(path) {
         Ok(metadata) => Ok(metadata.is_file().then_some(metadata.len())),
@@ -492,14 +498,14 @@ mod tests {
 
     const CONTENT: Bytes = Bytes::from_static(b"content");
 
-    /// What lies in the folder of files that are being written.
+    /// Lists the store's temporary files.
     fn unfinished(root: &Path) -> Vec<PathBuf> {
         let new = fs::read_dir(root.join(".pyramid-store/new")).unwrap();
         new.map(|entry| entry.unwrap().path()).collect()
     }
 
     #[test]
-    fn a_full_volume_is_reported_as_such() {
+    fn full_volume_is_reported_as_storage_full() {
         for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
             let error = failed("put", "a", &kind.into());
             assert_eq!(error, Error::NoRoom { action: "put", key: "a".to_owned() });
@@ -507,7 +513,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_put_leaves_nothing_but_the_object() {
+    async fn put_leaves_no_temporary_file() {
         let root = tempfile::tempdir().unwrap();
         let store = DirectoryStore::open(root.path().join("new/store")).await.unwrap();
         store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap();
@@ -518,15 +524,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_crash_left_is_no_object_and_goes_at_the_next_open() {
+    async fn open_removes_temporary_files_left_by_a_crash() {
         let root = tempfile::tempdir().unwrap();
         let store = DirectoryStore::open(root.path()).await.unwrap();
-        // A put that ended before its rename.
+        // Simulate a put that crashed before its rename.
         let torn = root.path().join(".pyramid-store/new/99-0");
         fs::write(&torn, b"cont").unwrap();
         assert_eq!(store.list("", None).await.unwrap().objects, []);
 
-        // Somebody else still uses the directory: it may be theirs.
+        // The file may belong to the store that is still open, so it is kept.
         let second = DirectoryStore::open(root.path()).await.unwrap();
         assert_eq!(unfinished(root.path()), std::slice::from_ref(&torn));
         drop((store, second));
@@ -535,7 +541,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_stores_of_one_directory_do_not_write_the_same_file() {
+    async fn two_stores_can_share_a_directory() {
         let root = tempfile::tempdir().unwrap();
         let stores = [
             DirectoryStore::open(root.path()).await.unwrap(),
@@ -548,7 +554,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_that_is_opened_to_read_leaves_the_directory_as_it_is() {
+    async fn read_only_store_does_not_modify_the_directory() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("a")).unwrap();
         fs::write(root.path().join("a/b"), CONTENT).unwrap();
@@ -562,7 +568,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_that_is_gone_is_refused_and_not_taken_for_empty() {
+    async fn unmounted_directory_is_not_treated_as_empty() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("store");
         let store = DirectoryStore::open(&path).await.unwrap();
@@ -575,11 +581,15 @@ mod tests {
         assert!(refused(store.list("", None).await.unwrap_err()));
         assert!(refused(store.delete(&key("a")).await.unwrap_err()));
         assert!(refused(store.put(&key("a"), CONTENT, Condition::None).await.unwrap_err()));
-        assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "nothing was written there");
+        assert_eq!(
+            fs::read_dir(&path).unwrap().count(),
+            0,
+            "the empty mount point must not be written to"
+        );
     }
 
     #[tokio::test]
-    async fn a_file_in_the_place_of_the_directory_is_refused() {
+    async fn open_fails_if_root_is_a_file() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("file");
         fs::write(&path, b"").unwrap();
@@ -587,7 +597,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_key_whose_folder_is_an_object_is_refused() {
+    async fn put_fails_if_parent_is_an_object() {
         let root = tempfile::tempdir().unwrap();
         let store = DirectoryStore::open(root.path()).await.unwrap();
         store.put(&key("a"), CONTENT, Condition::None).await.unwrap();
@@ -599,13 +609,13 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_never_return_leave_a_thread_to_others() {
+    fn hung_calls_do_not_exhaust_blocking_threads() {
         let root = tempfile::tempdir().unwrap();
         let threads = CALLS_AT_ONCE + 1;
         let runtime =
             Builder::new_current_thread().enable_time().max_blocking_threads(threads).build();
         let runtime = runtime.unwrap();
-        // A read of a pipe without a writer hangs, as that of a file on a mount whose server is away.
+        // Opening a FIFO that has no writer hangs like a read from an unreachable mount.
         let pipe = root.path().join("pipe");
         assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
         let is_thread_left = runtime.block_on(async {
@@ -615,7 +625,7 @@ mod tests {
             }
             timeout(Duration::from_secs(60), spawn_blocking(|| ())).await.is_ok()
         });
-        // The runtime ends with its threads.
+        // Unblock the threads, because dropping the runtime waits for them.
         let _writer = OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
         drop(runtime);
         assert!(is_thread_left);

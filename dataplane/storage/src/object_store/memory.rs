@@ -1,4 +1,4 @@
-//! Objects in memory, with the semantics of a real store and faults on demand.
+//! An in-memory object store with real store semantics and fault injection.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -18,7 +18,8 @@ use super::api::{
 };
 use crate::file_url::range_fragment;
 
-/// For unit tests and simulations. Its URLs are `mem:<key>#range=<start>..<end>`.
+/// An object store for unit tests and simulations. Its URLs have the form
+/// `mem:<key>#range=<start>..<end>`.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
     content: Mutex<Content>,
@@ -28,89 +29,87 @@ pub struct MemoryStore {
 #[derive(Debug, Default)]
 struct Content {
     objects: BTreeMap<ObjectKey, (Bytes, Version)>,
-    /// Puts that were done. Numbers versions.
+    /// The number of successful puts. It also serves as the version counter.
     puts: u64,
-    /// Deletions that were done.
     deletions: u64,
 }
 
 impl MemoryStore {
-    /// An empty store that does as it is told.
+    /// Creates an empty store without faults.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The next call of this kind meets this fault; several are met in the order they were added.
+    /// Injects `fault` into the next call of this kind. Faults are queued in order.
     pub fn fail_next(&self, call: Call, fault: Fault) {
         self.faults().add(call, fault);
     }
 
-    /// From now on calls meet faults at random, at these rates. The same seed and calls give the
-    /// same faults.
+    /// Injects random faults at the given rates. The same seed and call sequence produce the same
+    /// faults.
     pub fn fail_at_random(&self, rates: FaultRates, seed: u64) {
         self.faults().set_rates(rates, seed);
     }
 
-    /// From now on objects whose keys end like this are gone as soon as their PUT was answered.
+    /// Silently loses every object with this key suffix after acknowledging its put.
     pub fn lose_puts(&self, ending: &'static str) {
         self.faults().set_lost_ending(ending);
     }
 
-    /// From now on each DELETE of this object is refused, as by a lock of the bucket.
+    /// Refuses every delete of this object, as an S3 object lock would.
     pub fn lock(&self, key: &ObjectKey) {
         self.faults().set_locked(key);
     }
 
-    /// From now on each PUT of an object whose key ends like this takes `time`, as over a slow line.
-    /// PUTs that overlap time out.
+    /// Simulates a slow link: each put with this key suffix takes `time`, and overlapping puts time
+    /// out.
     pub fn slow_down_puts(&self, ending: &'static str, time: Duration) {
         self.faults().set_slow_puts(ending, time);
     }
 
-    /// Loses an object that was stored.
+    /// Removes a stored object to simulate data loss.
     pub fn lose(&self, key: &ObjectKey) {
         self.content().objects.remove(key);
     }
 
-    /// From now on all is well: no call meets a fault that was planned for it.
+    /// Cancels all pending and random faults.
     pub fn mend(&self) {
         self.faults().end();
     }
 
-    /// How many faults were met so far: a test confirms that its faults did happen.
+    /// Returns the number of injected faults, so that a test can confirm that its faults occurred.
     #[must_use]
     pub fn faults_met(&self) -> u64 {
         self.faults().met()
     }
 
-    /// How many calls there were so far, of all kinds.
+    /// Returns the total number of calls.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.faults().calls()
     }
 
-    /// How many calls have changed something so far, or deleted what was not there.
+    /// Returns the number of successful puts and deletes, including deletes of missing objects.
     #[must_use]
     pub fn changes(&self) -> u64 {
         let content = self.content();
         content.puts + content.deletions
     }
 
-    /// All objects: for assertions, without faults.
+    /// Returns all objects, bypassing fault injection.
     #[must_use]
     pub fn objects(&self) -> Vec<(ObjectKey, Bytes)> {
         let content = self.content();
         content.objects.iter().map(|(key, (bytes, _))| (key.clone(), bytes.clone())).collect()
     }
 
-    /// Puts bytes where an object is or is not, as somebody with access to the bucket would.
+    /// Creates or overwrites an object directly, as an attacker with bucket access could.
     pub fn tamper(&self, key: &ObjectKey, bytes: Bytes) {
         self.content().put(key, bytes);
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
-        // A test that panicked has failed already; what it left is still consistent.
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -118,20 +117,21 @@ impl MemoryStore {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Meets a fault before the call is done. `Ok` holds one that changes the answer.
+    /// Injects the next fault before a call executes. `Ok` carries a fault that applies to the
+    /// response.
     async fn before(&self, call: Call, key: &str) -> Result<Option<Fault>, Error> {
         let fault = self.faults().take(call);
         match fault {
-            Some(Fault::FailBefore) => Err(unavailable(call, key, "refused by a fault")),
-            Some(Fault::Refuse) => Err(refused(call, key, "refused by a fault")),
+            Some(Fault::FailBefore) => Err(unavailable(call, key, "injected failure")),
+            Some(Fault::Refuse) => Err(refused(call, key, "injected failure")),
             Some(Fault::Busy(wait)) => Err(Error::Unavailable {
                 action: call.action(),
                 key: key.to_owned(),
-                reason: "asked by a fault to wait".to_owned(),
+                reason: "injected throttling".to_owned(),
                 wait: Some(wait),
             }),
             Some(Fault::Expire) => {
-                Err(Error::Expired { key: key.to_owned(), reason: "expired by a fault".to_owned() })
+                Err(Error::Expired { key: key.to_owned(), reason: "injected expiry".to_owned() })
             }
             Some(Fault::NotFound) => Err(Error::NotFound { key: key.to_owned() }),
             Some(Fault::Hang) => std::future::pending().await,
@@ -145,13 +145,13 @@ impl MemoryStore {
         }
     }
 
-    /// Takes as long as the slow line does, if this object goes over it.
+    /// Waits for the simulated slow link, if the object uses it.
     async fn transfer(&self, key: &ObjectKey) -> Result<(), Error> {
         let began = Instant::now();
         let Some(time) = self.faults().begin_slow_put(key, began) else { return Ok(()) };
         tokio::time::sleep(time).await;
         if self.faults().was_shared(began, time) {
-            return Err(unavailable(Call::Put, key.as_str(), "timed out on a slow line"));
+            return Err(unavailable(Call::Put, key.as_str(), "timed out on a slow link"));
         }
         Ok(())
     }
@@ -179,10 +179,10 @@ fn unavailable(call: Call, key: &str, reason: &str) -> Error {
     }
 }
 
-/// What is answered after the call was done.
+/// Replaces the response with a timeout if that fault was injected.
 fn after<T>(fault: Option<&Fault>, call: Call, key: &str, answer: T) -> Result<T, Error> {
     if matches!(fault, Some(Fault::TimeoutAfter)) {
-        return Err(unavailable(call, key, "timed out by a fault"));
+        return Err(unavailable(call, key, "injected timeout"));
     }
     Ok(answer)
 }
@@ -273,18 +273,13 @@ impl ObjectStore for MemoryStore {
     }
 }
 
-/// The calls of an object store.
+/// An [`ObjectStore`] method that a fault can be injected into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Call {
-    /// [`super::ObjectStore::put`].
     Put,
-    /// [`super::ObjectStore::get`].
     Get,
-    /// [`super::ObjectStore::list`].
     List,
-    /// [`super::ObjectStore::delete`].
     Delete,
-    /// [`super::ObjectStore::locate`].
     Locate,
 }
 
@@ -300,39 +295,36 @@ impl Call {
     }
 }
 
-/// One thing that goes wrong.
+/// A failure of a real store or network that [`MemoryStore`] can simulate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// `Unavailable`, and nothing was done.
+    /// The call returns `Unavailable` and has no effect.
     FailBefore,
-    /// `Unavailable`, but it was done: the answer was lost.
+    /// The call takes effect but returns `Unavailable`, as if the response was lost.
     TimeoutAfter,
-    /// `Unavailable` with the wish to be left alone for a time, and nothing was done.
+    /// The call returns `Unavailable` with this retry delay and has no effect.
     Busy(Duration),
-    /// `Refused`, and nothing was done.
+    /// The call returns `Refused` and has no effect.
     Refuse,
-    /// `Expired`, as the reader of a URL sees it. For `get`.
+    /// A `get` returns `Expired`, as it would for an expired URL.
     Expire,
-    /// `NotFound`, whatever is there.
+    /// The call returns `NotFound` even if the object exists.
     NotFound,
-    /// The object seems to end at this many bytes from its front. For `get`.
-    CutBody {
-        /// Unit: bytes of the object.
-        len: u64,
-    },
-    /// One bit of the answer is wrong. For `get`.
+    /// A `get` sees the object truncated to `len` bytes.
+    CutBody { len: u64 },
+    /// A `get` returns one flipped bit.
     WrongBit {
-        /// Which bit, modulo the bits of the answer.
+        /// The index of the bit, modulo the size of the response.
         bit: u64,
     },
-    /// It is done this much later, on tokio's clock.
+    /// The call is delayed by this long on tokio's clock.
     Delay(Duration),
-    /// It never ends, and nothing was done.
+    /// The call never completes and has no effect.
     Hang,
 }
 
 impl Fault {
-    /// Changes an answer whose first byte is at `start` of the object.
+    /// Corrupts a `get` response that starts at byte `start` of the object.
     pub(super) fn change(&self, object: &mut Object, start: u64) {
         match self {
             Self::CutBody { len } => {
@@ -364,38 +356,35 @@ fn flipped(bytes: &Bytes, bit: u64) -> Bytes {
     changed.into()
 }
 
-/// How often calls meet faults. Unit: of 1,000 calls.
+/// The rates of random faults, per 1,000 calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FaultRates {
-    /// [`Fault::FailBefore`].
     pub fail_before: u16,
-    /// [`Fault::TimeoutAfter`].
     pub timeout_after: u16,
-    /// [`Fault::NotFound`] of a `get`.
+    /// The rate of [`Fault::NotFound`] for `get`.
     pub not_found: u16,
-    /// [`Fault::CutBody`] of a `get`, anywhere in the first MiB.
+    /// The rate of [`Fault::CutBody`] for `get`. The cut is within the first MiB.
     pub cut_body: u16,
-    /// [`Fault::WrongBit`] of a `get`.
+    /// The rate of [`Fault::WrongBit`] for `get`.
     pub wrong_bit: u16,
-    /// [`Fault::Delay`] of up to 10 s.
+    /// The rate of [`Fault::Delay`]. The delay is at most 10 s.
     pub delay: u16,
 }
 
-/// What will go wrong.
+/// The configured faults and their counters.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     next: HashMap<Call, VecDeque<Fault>>,
     random: Option<(FaultRates, SeededEntropy)>,
-    /// What the keys of objects end with that are lost after their PUT.
+    /// Objects with this key suffix are lost after their put.
     lost_ending: Option<&'static str>,
-    /// What the keys of objects end with whose PUTs share a slow line, and how long each takes.
+    /// The key suffix of the puts that share the slow link, and the duration of each.
     slow_puts: Option<(&'static str, Duration)>,
-    /// When each PUT over the slow line began.
+    /// The start time of each put on the slow link.
     slow_puts_began: Vec<Instant>,
-    /// An object that is never deleted.
+    /// The object that cannot be deleted.
     locked: Option<ObjectKey>,
     met: u64,
-    /// Calls that could have met one.
     calls: u64,
 }
 
@@ -416,7 +405,6 @@ impl Faults {
         self.locked = Some(key.clone());
     }
 
-    /// Whether a lock refuses the DELETE of an object.
     pub(super) fn locks(&mut self, key: &ObjectKey) -> bool {
         let is_locked = self.locked.as_ref() == Some(key);
         self.met += u64::from(is_locked);
@@ -427,14 +415,14 @@ impl Faults {
         self.slow_puts = Some((ending, time));
     }
 
-    /// How long a PUT takes that begins now, if it goes over the slow line.
+    /// Registers a put and returns its duration, if it uses the slow link.
     pub(super) fn begin_slow_put(&mut self, key: &ObjectKey, now: Instant) -> Option<Duration> {
         let (_, time) = self.slow_puts.filter(|(ending, _)| key.as_str().ends_with(*ending))?;
         self.slow_puts_began.push(now);
         Some(time)
     }
 
-    /// Whether other PUTs were on the slow line during the one that began then.
+    /// Returns whether another slow put overlapped with the one that started at `started`.
     pub(super) fn was_shared(&mut self, began: Instant, time: Duration) -> bool {
         let puts = self.slow_puts_began.iter();
         let overlapping = puts.filter(|other| began.max(**other) - began.min(**other) < time);
@@ -443,7 +431,6 @@ impl Faults {
         is_shared
     }
 
-    /// Whether an object that was just stored is lost.
     pub(super) fn loses(&mut self, key: &ObjectKey) -> bool {
         let is_lost = self.lost_ending.is_some_and(|ending| key.as_str().ends_with(ending));
         self.met += u64::from(is_lost);
@@ -474,7 +461,8 @@ impl Faults {
     }
 }
 
-/// Draws twice for every call, so that what one call meets does not depend on the rates of others.
+/// Picks a random fault. It always draws two numbers, so that changing one rate does not shift the
+/// sequence for later calls.
 fn draw(rates: FaultRates, call: Call, entropy: &SeededEntropy) -> Option<Fault> {
     let FaultRates { fail_before, timeout_after, not_found, cut_body, wrong_bit, delay } = rates;
     let of_get = |rate| if call == Call::Get { rate } else { 0 };
@@ -514,21 +502,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn faults_happen_once_in_their_order_and_to_their_call() {
+    async fn queued_faults_fire_once_in_order() {
         let store = MemoryStore::new();
         store.fail_next(Call::Put, Fault::FailBefore);
         store.fail_next(Call::Put, Fault::TimeoutAfter);
         assert_eq!(store.list("", None).await.unwrap().objects, []);
         assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
-        assert_eq!(store.objects(), [], "failed before");
+        assert_eq!(store.objects(), [], "the failed put must have no effect");
         assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
-        assert_eq!(store.objects(), [(key(), CONTENT)], "the answer was lost");
+        assert_eq!(store.objects(), [(key(), CONTENT)], "the timed-out put must take effect");
         assert!(matches!(put(&store).await, Err(Error::ConditionFailed { .. })));
         assert_eq!(store.faults_met(), 2);
     }
 
     #[tokio::test]
-    async fn a_lost_object_is_gone_although_its_put_was_answered() {
+    async fn lost_put_is_acknowledged_but_not_stored() {
         let store = MemoryStore::new();
         store.lose_puts("a");
         put(&store).await.unwrap();
@@ -542,7 +530,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_are_counted_and_those_that_change_something() {
+    async fn calls_and_changes_are_counted() {
         let store = MemoryStore::new();
         put(&store).await.unwrap();
         put(&store).await.unwrap_err();
@@ -554,7 +542,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bodies_are_cut_and_changed_for_one_answer_only() {
+    async fn body_faults_affect_only_one_response() {
         let store = MemoryStore::new();
         put(&store).await.unwrap();
         store.fail_next(Call::Get, Fault::CutBody { len: 4 });
@@ -572,7 +560,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn calls_are_late_or_never_end() {
+    async fn calls_can_be_delayed_or_hang() {
         let store = MemoryStore::new();
         store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(5)));
         let start = Instant::now();
@@ -586,7 +574,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn random_faults_depend_on_the_seed_only() {
+    async fn random_faults_are_deterministic() {
         let rates = FaultRates { fail_before: 100, timeout_after: 100, ..FaultRates::default() };
         let mut traces = Vec::new();
         for seed in [1, 1, 2] {
@@ -607,7 +595,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn puts_over_a_slow_line_time_out_together() {
+    async fn overlapping_slow_puts_time_out() {
         let store = MemoryStore::new();
         store.slow_down_puts("a", Duration::from_secs(5));
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! [`PatientStore`]: a store that is asked again while it is not available.
+//! An object store wrapper that retries transient failures.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -11,42 +11,44 @@ use tokio::{
 
 use super::api::{Condition, Error, Listing, Object, ObjectKey, ObjectStore, Version};
 
-/// Wait after the first try; twice as long after each other one.
+/// The first retry delay. It doubles after each attempt.
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 
-/// Longest wait, also if a store asks for a longer one.
+/// The longest retry delay, even if the store requests more.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// One try of a call that carries no object. A store ends calls that stall; this is for one that hangs, such
-/// as a directory on a volume that does not answer.
+/// The timeout for an attempt that transfers no object. Stores time out stalled transfers
+/// themselves; this covers a store that hangs, such as a directory on an unresponsive volume.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A try may take longer by the time that the slowest line needs for the object. Unit: bytes a second.
+/// The slowest supported transfer rate in bytes per second. The timeout is extended by the transfer
+/// time at this rate.
 const RATE_MIN: u64 = 16 << 10;
 
-/// An object store that is asked again while it is not available: for work on a whole bucket that can do
-/// nothing else at the same time.
+/// An object store that retries [`Error::Unavailable`]. It is meant for jobs that scan a whole
+/// bucket and have nothing else to do while they wait.
 ///
-/// A conditional put whose answer was lost is repeated, and may then fail because of itself. So callers read
-/// what is there after [`Error::ConditionFailed`].
+/// A conditional put whose response was lost is retried and may then conflict with its own first
+/// attempt. Callers should therefore read the object after [`Error::ConditionFailed`].
 #[derive(Clone, Debug)]
 pub struct PatientStore {
     store: Arc<dyn ObjectStore>,
     tries_max: u32,
-    /// Several calls share the line, and each call that is repeated has it alone. On a slow line all that
-    /// run at once may take too long.
+    /// First attempts share this lock, and retries hold it exclusively. On a slow link, concurrent
+    /// calls could otherwise all keep timing out.
     line: Arc<RwLock<()>>,
 }
 
 impl PatientStore {
-    /// Tries each call up to `tries_max` times. Six tries wait for 3 seconds in all, twelve for a minute.
+    /// Attempts each call up to `tries_max` times. The total backoff is 3 seconds for six attempts
+    /// and about a minute for twelve.
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, tries_max: u32) -> Self {
         Self { store, tries_max, line: Arc::default() }
     }
 
-    /// Calls until there is an answer that would not change by asking again, or no try left. The call
-    /// carries at most `len` bytes of an object.
+    /// Repeats `call` until it succeeds, fails permanently or runs out of attempts. `len` is the
+    /// maximum number of bytes that it transfers.
     async fn again<T, F, Fut>(
         &self,
         action: &'static str,
@@ -63,7 +65,7 @@ impl PatientStore {
             let late = |_elapsed| Error::Unavailable {
                 action,
                 key: key.to_owned(),
-                reason: format!("no answer within {} s", limit.as_secs()),
+                reason: format!("no response within {} s", limit.as_secs()),
                 wait: None,
             };
             timeout(limit, call()).await.unwrap_or_else(|elapsed| Err(late(elapsed)))
@@ -75,7 +77,7 @@ impl PatientStore {
         let mut wait = FIRST_WAIT;
         for _ in 1..self.tries_max {
             let Err(Error::Unavailable { wait: advised, .. }) = &answer else { return answer };
-            // As long as the store asks for, within limits.
+            // Honour the delay that the store requested, within limits.
             let pause = advised.unwrap_or_default().clamp(wait, WAIT_MAX);
             sleep(pause).await;
             wait = (wait * 2).min(WAIT_MAX);
@@ -128,7 +130,7 @@ mod tests {
     use crate::object_store::{Call, Fault, MemoryStore};
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_fails_again_and_again_is_asked_until_no_try_is_left() {
+    async fn transient_errors_are_retried_up_to_the_limit() {
         let memory = Arc::new(MemoryStore::new());
         let (store, key) = (PatientStore::new(memory.clone(), 12), "a".parse().unwrap());
         (0..11).for_each(|_| memory.fail_next(Call::Put, Fault::FailBefore));
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_would_be_the_same_again_is_given_at_once() {
+    async fn permanent_errors_are_not_retried() {
         let memory = Arc::new(MemoryStore::new());
         let (store, key) = (PatientStore::new(memory.clone(), 12), "a".parse().unwrap());
         let missing = store.get(&key, 0..1).await;

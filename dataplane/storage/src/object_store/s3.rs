@@ -1,18 +1,18 @@
-//! Objects in an S3 bucket.
+//! An object store backed by an S3 bucket.
 //!
-//! This file and those below it are the only ones that name the AWS SDK. One client lives as long
-//! as the store, because it holds the pool of connections.
+//! Only this module and its children use the AWS SDK. The store keeps one client for its lifetime,
+//! because the client owns the connection pool.
 //!
-//! - **The SDK tries nothing twice.** Whoever calls has the one layer that retries, with backoff and
-//!   with a look at what was reached meanwhile; two layers would multiply their attempts. So every
-//!   failure comes out as an [`Error`] that says which kind it is (see `failure`).
-//! - **Checksums.** A put sends the CRC-32C of its body in a signed header, so a server that looks
-//!   notices a changed body. Without TLS, the signature also covers the SHA-256 of the body, against
-//!   changes that are made on purpose. The trailing checksums that the SDK would add by itself are
-//!   refused by several servers and are off; what is read is authenticated by the reader of the chunk.
-//! - **No transfer is too slow.** One is given up when it stalls (see `transfer`).
-//! - **The clock of this machine counts.** The SDK would silently sign with the server's clock; but
-//!   URLs are signed with ours, so a wrong clock is told instead.
+//! - **SDK retries are disabled.** The caller retries with backoff and checks what has already
+//!   taken effect; a second retry layer would multiply the attempts. Every failure is returned as a
+//!   classified [`Error`] (see `failure`).
+//! - **Uploads are checksummed.** A put sends the CRC-32C of its body in a signed header, so the
+//!   server can detect corruption. Without TLS, the signature also covers the SHA-256 of the body
+//!   to prevent tampering. The SDK's trailing checksums are disabled because several servers reject
+//!   them. Downloads are authenticated by the chunk reader.
+//! - **There is no minimum transfer speed.** A transfer fails only if it stalls (see `transfer`).
+//! - **Clock skew is reported, not corrected.** The SDK would silently sign requests with the
+//!   server's time, but presigned URLs always use the local clock.
 
 mod client;
 mod credentials;
@@ -60,21 +60,21 @@ use crate::{
     transport::{Cause, ContentRange},
 };
 
-/// Positions behind it are taken for this one: no store has longer objects, and several fail on
-/// numbers that fill 64 bits. Unit: bytes.
+/// Byte positions are clamped to this value. No store has larger objects, and several fail on
+/// values that use all 64 bits.
 const POSITION_MAX: u64 = 1 << 50;
 
 /// An object store in an S3 bucket.
 pub struct S3Store {
     client: Client,
     bucket: String,
-    /// Where the bucket is, for people.
+    /// The endpoint or AWS region, for error messages.
     place: String,
     has_endpoint: bool,
     has_tls: bool,
     credentials: credentials::Source,
     clock: Arc<dyn Clock>,
-    /// Whether the log has a warning about the bucket's versioning.
+    /// Whether the versioning warning has been logged.
     has_warned_of_versions: AtomicBool,
 }
 
@@ -85,11 +85,11 @@ impl fmt::Debug for S3Store {
 }
 
 impl S3Store {
-    /// A store in the bucket of `settings`, which is not asked yet.
+    /// Creates a store for the bucket in `settings` without contacting it.
     ///
     /// # Errors
     ///
-    /// A file of the settings cannot be used, or no region is known.
+    /// Fails if the CA file is invalid or no region can be determined.
     pub async fn open(settings: &S3Settings) -> Result<Self, OpenError> {
         let client::Opened { client, place, credentials } = client::open(settings).await?;
         Ok(Self {
@@ -104,13 +104,14 @@ impl S3Store {
         })
     }
 
-    /// Lets a test tell the time that errors about clocks speak of.
+    /// Overrides the clock that clock skew errors are computed from.
     #[cfg(test)]
     fn with_clock(self, clock: Arc<dyn Clock>) -> Self {
         Self { clock, ..self }
     }
 
-    /// One call of the SDK that carries no object, bounded, with its failure in our words.
+    /// Runs an SDK call that transfers no object, applies [`CALL_TIMEOUT`] and classifies any
+    /// failure.
     async fn call<T, E>(
         &self,
         action: &'static str,
@@ -120,12 +121,12 @@ impl S3Store {
     where
         E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
     {
-        // On the heap: the SDK's futures are large.
+        // The SDK's futures are large, so box them.
         let answer = timeout(CALL_TIMEOUT, Box::pin(call)).await;
         self.result(action, key, answer.ok())
     }
 
-    /// What the SDK answered, in our words. `None`: nothing in time.
+    /// Classifies the result of an SDK call. `None` means that the call timed out.
     fn result<T, E>(
         &self,
         action: &'static str,
@@ -158,15 +159,14 @@ impl S3Store {
         )
     }
 
-    /// Length and version of an object behind whose end a range began: the server's refusal of such
-    /// a range does not tell them.
+    /// Fetches an object's length and version with HEAD, because a 416 response includes neither.
     async fn end_of(&self, key: &ObjectKey) -> Result<Object, Error> {
         let call = self.client.head_object().bucket(&self.bucket).key(key.as_str()).send();
         let head = match timeout(CALL_TIMEOUT, Box::pin(call)).await {
             Ok(Ok(head)) => head,
             Ok(Err(error)) => {
-                // The bucket has just answered, so it is the object that is not there any more. An
-                // answer to HEAD has no body that could say so.
+                // A HEAD response has no body with an error code. The bucket existed a moment ago,
+                // so a 404 means that the object was deleted.
                 if error.raw_response().is_some_and(|raw| raw.status().as_u16() == 404) {
                     return Err(Error::NotFound { key: key.to_string() });
                 }
@@ -178,12 +178,12 @@ impl S3Store {
             }
         };
         let Some(total_len) = head.content_length().and_then(|len| u64::try_from(len).ok()) else {
-            return Err(self.unusable("get", key, "an answer without the object's length"));
+            return Err(self.unusable("get", key, "a response without the object's length"));
         };
         Ok(Object { bytes: Bytes::new(), total_len, version: head.e_tag().map(Version::new) })
     }
 
-    /// Reads the body of an answer that must not be longer than `wanted`.
+    /// Checks that a GET response matches the range `wanted`, and downloads its body.
     async fn part(
         &self,
         key: &ObjectKey,
@@ -198,19 +198,19 @@ impl S3Store {
                 .ok()
                 .filter(|found| found.range == (wanted.start..wanted.end.min(found.total_len)))
                 .map(|found| found.total_len),
-            // The whole object, because all of it was asked for, or because the server knows no
-            // ranges.
+            // The server sent the whole object, either because the range covers it or because the
+            // server ignores ranges.
             None => body_len.filter(|len| wanted.start == 0 && *len <= wanted.end),
         };
         let (Some(total_len), Some(body_len)) = (total_len, body_len) else {
-            return Err(self.unusable("get", key, "another range than was asked for"));
+            return Err(self.unusable("get", key, "a different range than requested"));
         };
         if body_len > wanted.end - wanted.start {
-            return Err(self.unusable("get", key, "more bytes than were asked for"));
+            return Err(self.unusable("get", key, "more bytes than requested"));
         }
         match transfer::download(got.body, body_len).await {
             Ok(bytes) => Ok(Object { bytes, total_len, version }),
-            // A connection that worked so far: whatever broke it may pass.
+            // The connection worked until now, so the failure is treated as transient.
             Err(cause) => Err(Error::Unavailable {
                 action: "get",
                 key: key.to_string(),
@@ -220,16 +220,16 @@ impl S3Store {
         }
     }
 
-    /// Warns once that the bucket gives each object a version, so a delete frees no space and erases
-    /// nothing. Every answer to a put shows it, so no further right is needed to find out.
+    /// Logs one warning if the bucket is versioned, because deletes then neither free space nor
+    /// erase data. The put response reveals this, so no extra permission is needed.
     fn warn_of_versions(&self, version_id: Option<&str>) {
-        // Objects of a bucket whose versioning was suspended have the version "null".
+        // Objects have the version "null" if versioning is suspended.
         let is_versioned = version_id.is_some_and(|id| id != "null");
         if is_versioned && !self.has_warned_of_versions.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 bucket = %self.bucket,
-                "the bucket has versioning: deleted objects stay in it as old versions until a \
-                 lifecycle rule of the bucket deletes them"
+                "bucket versioning is enabled: deleted objects remain as old versions until a \
+                 lifecycle rule removes them"
             );
         }
     }
@@ -264,24 +264,24 @@ impl ObjectStore for S3Store {
         };
         let upload = Upload::new(bytes);
         let put = put.customize().interceptor(signature).interceptor(upload.clone());
-        // On the heap: the SDK's futures are large.
+        // The SDK's futures are large, so box them.
         let sent = Box::pin(put.send());
         let answer = upload.unless_stalled(sent).await;
         let done = match self.result("put", key.as_str(), answer) {
-            // Told of an object that must be there and is not.
+            // S3 returns `NoSuchKey` for `If-Match` on a missing object.
             Err(Error::NotFound { key }) => Err(Error::ConditionFailed { key }),
             other => other,
         }?;
         self.warn_of_versions(done.version_id());
         done.e_tag()
             .map(Version::new)
-            .ok_or_else(|| self.unusable("put", key, "an answer without the object's ETag"))
+            .ok_or_else(|| self.unusable("put", key, "a response without the object's ETag"))
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
         let start = range.start.min(POSITION_MAX);
         let end = range.end.min(POSITION_MAX + 1);
-        // S3 has no empty ranges; one byte shows whether the object is there.
+        // S3 does not support empty ranges, so request one byte to learn whether the object exists.
         let asked = start..end.max(start + 1);
         let len = end.saturating_sub(start);
         let header = format!("bytes={}-{}", asked.start, asked.end - 1);
@@ -293,7 +293,11 @@ impl ObjectStore for S3Store {
                 if error.raw_response().is_some_and(|raw| raw.status().as_u16() == 416) {
                     let end = self.end_of(key).await?;
                     if end.total_len > start {
-                        return Err(self.unusable("get", key, "an object that just changed"));
+                        return Err(self.unusable(
+                            "get",
+                            key,
+                            "inconsistent lengths for the object",
+                        ));
                     }
                     return Ok(end);
                 }
@@ -310,7 +314,7 @@ impl ObjectStore for S3Store {
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        // Servers disagree about a start outside of the prefix.
+        // Servers differ in how they treat a start key outside the prefix.
         let after = match after {
             Some(after) if after.as_str() < prefix => None,
             Some(after) if !after.as_str().starts_with(prefix) => return Ok(Listing::default()),
@@ -331,7 +335,7 @@ impl ObjectStore for S3Store {
             let named = if prefix.is_empty() { "all keys" } else { prefix };
             let page = self.call("list", named, list.send()).await?;
             for found in page.contents() {
-                // Keys that are not ours, for instance of a bucket that others use as well.
+                // Skip keys that Pyramid cannot have written, for example in a shared bucket.
                 let Some(key) = found.key().and_then(|key| key.parse::<ObjectKey>().ok()) else {
                     continue;
                 };
@@ -341,7 +345,7 @@ impl ObjectStore for S3Store {
                 }
                 let len = found.size().and_then(|len| u64::try_from(len).ok());
                 let Some(len) = len else {
-                    return Err(self.unusable("list", &key, "a key without its object's length"));
+                    return Err(self.unusable("list", &key, "a listing entry without a size"));
                 };
                 objects.push(Listed { key, len });
             }
@@ -353,7 +357,11 @@ impl ObjectStore for S3Store {
             }
             token = page.next_continuation_token().map(str::to_owned);
             if token.is_none() {
-                return Err(self.error("list", prefix, &Failure::Unusable("half of a list")));
+                return Err(self.error(
+                    "list",
+                    prefix,
+                    &Failure::Unusable("a truncated listing without a continuation token"),
+                ));
             }
         }
     }
@@ -374,11 +382,11 @@ impl ObjectStore for S3Store {
     ) -> Result<String, Error> {
         let presigning = PresigningConfig::expires_in(life)
             .map_err(|_| self.error("locate", key.as_str(), &Failure::LifeTooLong))?;
-        // The reader sends a range of its own choice, so the signature covers none.
+        // The reader chooses its own range, so the signature must not cover the `Range` header.
         let get = self.client.get_object().bucket(&self.bucket).key(key.as_str());
         let signed = self.call("locate", key.as_str(), get.presigned(presigning)).await?;
         if signed.headers().next().is_some() {
-            return Err(self.unusable("locate", key, "a URL that needs headers"));
+            return Err(self.unusable("locate", key, "a presigned URL that requires headers"));
         }
         Ok(format!("{}{}", signed.uri(), range_fragment(&range)))
     }

@@ -1,7 +1,6 @@
-//! Where a Writer keeps its objects: what the settings say, checked once, and the store that they
-//! open.
+//! Validates the object store settings and probes the configured store.
 //!
-//! The texts name the flags of the Writer, because whoever reads them has to change one.
+//! Error messages name the Writer's flags, so that the user knows what to change.
 
 use std::{fmt, net::IpAddr, path::PathBuf};
 
@@ -11,42 +10,42 @@ use pyramid_protocol::net;
 use super::api::{Error, ObjectKey, ObjectStore};
 use crate::transport::{TrustError, is_allowed_address};
 
-/// Lengths of a bucket's name. Unit: bytes.
+/// The length limits of a bucket name in bytes.
 const BUCKET_LEN_MIN: usize = 3;
 const BUCKET_LEN_MAX: usize = 63;
 
-/// Longest name of a region. Unit: bytes.
+/// The maximum length of a region name in bytes.
 const REGION_LEN_MAX: usize = 64;
 
-/// Stands for a port where only the host matters.
+/// A placeholder port for checks that only depend on the host.
 const PORT_OF_ANY: u16 = 0;
 
-/// The settings of S3 as they were given.
+/// The unvalidated S3 flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct S3Options {
-    /// `--s3-endpoint`: the server, if it is not AWS.
+    /// `--s3-endpoint`: the server's URL. Leave it unset for AWS.
     pub endpoint: Option<String>,
-    /// `--s3-region`.
+    /// `--s3-region`: the bucket's region.
     pub region: Option<String>,
-    /// `--s3-ca`: a PEM file with the authority that signed the endpoint's certificate. Absent: the
-    /// authorities of this machine. Read when the store is opened.
+    /// `--s3-ca`: a PEM file with the CA that signed the endpoint's certificate. It is read when
+    /// the store is opened. If unset, the system's CAs are used.
     pub ca_file: Option<PathBuf>,
-    /// `--s3-credentials`: a directory with the files `accessKeyId`, `secretAccessKey` and, if
-    /// there is one, `sessionToken`, which are read again when they change. Absent: what the
-    /// environment, a profile, a web identity or the machine's own metadata service gives.
+    /// `--s3-credentials`: a directory with the files `accessKeyId`, `secretAccessKey` and
+    /// optionally `sessionToken`, which are reloaded when they change. If unset, credentials come
+    /// from the environment, a profile, a web identity or the instance metadata service.
     pub credentials_dir: Option<PathBuf>,
 }
 
-/// Where objects are kept.
+/// The validated location of the object store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreSettings {
-    /// In a directory of this machine.
+    /// Objects are stored in a local directory.
     Directory(PathBuf),
-    /// In a bucket.
+    /// Objects are stored in an S3 bucket.
     S3(S3Settings),
 }
 
-/// A bucket and the way to it.
+/// A bucket and its connection settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct S3Settings {
     pub(super) bucket: String,
@@ -56,101 +55,75 @@ pub struct S3Settings {
     pub(super) credentials_dir: Option<PathBuf>,
 }
 
-/// An S3 server: scheme, host and port, nothing else.
+/// The scheme, host and port of an S3 server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     url: String,
     is_https: bool,
-    /// Whether it is surely on this machine.
+    /// Whether the host is known to be the local machine.
     is_loopback: bool,
 }
 
-/// A setting of the object store that must be changed.
+/// An invalid object store setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// Neither a directory nor a bucket.
-    #[error(
-        "--object-store {given}: give file:DIR with a directory for the objects, or s3://BUCKET"
-    )]
-    Url {
-        /// What was given.
-        given: String,
-    },
-    /// S3 does not take this name, so such a bucket cannot exist.
+    /// The URL is neither a directory nor a bucket.
+    #[error("--object-store {given}: expected file:DIR or s3://BUCKET")]
+    Url { given: String },
+    /// The bucket name violates the S3 naming rules.
     #[error("--object-store s3://{bucket}: {reason}")]
-    Bucket {
-        /// What was given.
-        bucket: String,
-        /// The rule that it breaks.
-        reason: &'static str,
-    },
-    /// Not the address of a server.
+    Bucket { bucket: String, reason: &'static str },
+    /// The endpoint is not a bare `http` or `https` URL.
     #[error(
-        "--s3-endpoint {given}: give https://HOST:PORT or http://HOST:PORT, without user, path or \
-         query"
+        "--s3-endpoint {given}: expected https://HOST:PORT or http://HOST:PORT, without user \
+         info, path or query"
     )]
-    Endpoint {
-        /// What was given.
-        given: String,
-    },
-    /// It would be asked for chunks with the right to a bucket, and it is no store.
+    Endpoint { given: String },
+    /// The endpoint may be a metadata service, which must never receive signed requests.
     #[error(
-        "--s3-endpoint {given}: a machine gets its own credentials from there; give the address of \
+        "--s3-endpoint {given}: this address may be a cloud metadata service; use the address of \
          an object store"
     )]
-    Metadata {
-        /// What was given.
-        given: String,
-    },
-    /// No region has such a name.
-    #[error("--s3-region {given}: a region is of lower case letters, digits and '-', as us-east-1")]
-    Region {
-        /// What was given.
-        given: String,
-    },
-    /// The authority would never be used, and whoever gave it believes that there is TLS.
+    Metadata { given: String },
+    /// The region name is malformed.
+    #[error("--s3-region {given}: expected lowercase letters, digits and '-', as in us-east-1")]
+    Region { given: String },
+    /// The CA would be ignored, although the user evidently expects TLS.
     #[error(
-        "--s3-ca is given, but --s3-endpoint {endpoint} has no TLS: give an https:// endpoint, or \
-         leave --s3-ca out"
+        "--s3-ca is set, but --s3-endpoint {endpoint} has no TLS; use an https:// endpoint or \
+         remove --s3-ca"
     )]
-    CaWithoutTls {
-        /// The endpoint.
-        endpoint: String,
-    },
-    /// A directory has no use for it.
-    #[error("{flag} is for s3://BUCKET only, and --object-store is a directory: leave it out")]
-    OnlyForS3 {
-        /// Which one.
-        flag: &'static str,
-    },
+    CaWithoutTls { endpoint: String },
+    /// An S3 flag was set for a directory store.
+    #[error(
+        "{flag} applies only to s3://BUCKET, but --object-store is a directory; remove the flag"
+    )]
+    OnlyForS3 { flag: &'static str },
 }
 
-/// Why a store cannot be opened.
+/// An error from opening an object store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The directory cannot be made or used.
+    /// The directory cannot be created or used.
     #[error("open the object store's directory")]
     Directory(#[source] Error),
-    /// `--s3-ca`, or the authorities of this machine.
+    /// The `--s3-ca` file or the system's CA bundle is unusable.
     #[error("--s3-ca: {0}")]
     Trust(#[source] TrustError),
-    /// AWS is asked, and nothing says where.
-    #[error("no region is known for {bucket}: give --s3-region, or set AWS_REGION")]
-    NoRegion {
-        /// The bucket.
-        bucket: String,
-    },
-    /// Only another build of the program can open a bucket.
+    /// The bucket is on AWS, but no region is configured.
+    #[error("cannot determine the region of bucket {bucket}; set --s3-region or AWS_REGION")]
+    NoRegion { bucket: String },
+    /// The `s3` feature is disabled in this build.
     #[error("this program was built without S3 support: build it with the cargo feature `s3`")]
     NoS3Support,
 }
 
 impl StoreSettings {
-    /// Checks what `--object-store` and the flags of S3 say together.
+    /// Validates `--object-store` together with the S3 flags.
     ///
     /// # Errors
     ///
-    /// The flag that must be changed.
+    /// The error names the flag to change.
     pub fn parse(url: &str, options: S3Options) -> Result<Self, SettingsError> {
         if let Some(directory) = url.strip_prefix("file:")
             && !directory.is_empty()
@@ -173,21 +146,20 @@ impl StoreSettings {
         }
     }
 
-    /// What to tell whoever starts a program on a store that is reached in clear through a network.
+    /// Returns a warning to show at startup if the store is reached over a network without TLS.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let Self::S3(S3Settings { endpoint: Some(endpoint), .. }) = self else { return None };
         let is_clear = !endpoint.is_https && !endpoint.is_loopback;
         is_clear.then(|| {
             format!(
-                "--s3-endpoint {endpoint} has no TLS: the URLs of chunks, which open them, and the \
-                 signatures of credentials go through the network in clear; use https://"
+                "--s3-endpoint {endpoint} has no TLS: presigned chunk URLs and request \
+                 signatures are sent unencrypted; use https://"
             )
         })
     }
 }
 
-/// As it was given, with what it was given with.
 impl fmt::Display for StoreSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -201,11 +173,11 @@ impl fmt::Display for StoreSettings {
 }
 
 impl S3Settings {
-    /// A bucket.
+    /// Validates a bucket name and the S3 flags.
     ///
     /// # Errors
     ///
-    /// The flag that must be changed.
+    /// The error names the flag to change.
     pub fn new(bucket: &str, options: S3Options) -> Result<Self, SettingsError> {
         let S3Options { endpoint, region, ca_file, credentials_dir } = options;
         if let Some(reason) = bucket_fault(bucket) {
@@ -228,11 +200,11 @@ impl S3Settings {
 }
 
 impl Endpoint {
-    /// Reads `http://HOST[:PORT]` or `https://HOST[:PORT]`.
+    /// Parses `http://HOST[:PORT]` or `https://HOST[:PORT]`.
     ///
     /// # Errors
     ///
-    /// It is something else.
+    /// Fails for any other form, and for the address of a metadata service.
     pub fn parse(text: &str) -> Result<Self, SettingsError> {
         let bad = || SettingsError::Endpoint { given: without_secrets(text) };
         let uri: Uri = text.parse().map_err(|_| bad())?;
@@ -260,13 +232,11 @@ impl Endpoint {
         Ok(Self { url: format!("{scheme}://{authority}"), is_https, is_loopback })
     }
 
-    /// Scheme, host and port.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.url
     }
 
-    /// Whether it is reached through TLS.
     #[must_use]
     pub fn is_https(&self) -> bool {
         self.is_https
@@ -279,38 +249,38 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Whether a host is not surely something else. Where a name leads to, only a connection shows.
+/// Rejects blocked IP addresses and non-standard numeric hosts. DNS names are not resolved here.
 fn may_be_a_store(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse::<IpAddr>() {
         return is_allowed_address(address);
     }
-    // Resolvers take numbers of other forms for addresses, too: 2852039166, 0xa9.254.169.254.
+    // Resolvers also accept forms such as 2852039166 and 0xa9.254.169.254.
     let name = bare.trim_end_matches('.');
     let last = name.rsplit('.').next().unwrap_or(name);
     let begins_as_number = last.starts_with("0x") || last.starts_with("0X");
     !begins_as_number && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The rule of S3 that a bucket's name breaks.
+/// Returns the S3 naming rule that a bucket name violates, if any.
 fn bucket_fault(bucket: &str) -> Option<&'static str> {
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = bucket.as_bytes();
     if bucket.contains('/') {
-        Some("give the bucket's name alone; a place inside of it goes to --object-prefix")
+        Some("specify only the bucket name, and put the path in --object-prefix")
     } else if !(BUCKET_LEN_MIN..=BUCKET_LEN_MAX).contains(&bytes.len()) {
-        Some("a bucket's name has 3 to 63 characters")
+        Some("a bucket name must have 3 to 63 characters")
     } else if !bytes
         .iter()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-".contains(byte))
     {
-        Some("a bucket's name is of lower case letters, digits, '.' and '-'")
+        Some("a bucket name may contain only lowercase letters, digits, '.' and '-'")
     } else if !is_end(bytes.first()) || !is_end(bytes.last()) || bucket.contains("..") {
-        Some("a bucket's name begins and ends with a letter or digit and has no two dots together")
+        Some("a bucket name must start and end with a letter or digit and must not contain '..'")
     } else if bucket.parse::<IpAddr>().is_ok() {
-        Some("a bucket's name is no address")
+        Some("a bucket name must not be an IP address")
     } else if bucket.ends_with("--x-s3") {
-        Some("directory buckets keep no order of keys; take a general purpose bucket")
+        Some("directory buckets do not list keys in order; use a general purpose bucket")
     } else {
         None
     }
@@ -323,36 +293,33 @@ fn is_region(text: &str) -> bool {
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
 }
 
-/// What was given, unless it looks as if it holds a password.
+/// Redacts text that may contain a password.
 fn without_secrets(text: &str) -> String {
     if text.contains(['@', '?', '=']) { "(not shown)".to_owned() } else { text.to_owned() }
 }
 
-/// What a probe asks for; nothing ever has this name.
+/// The key that a probe requests. It is never written.
 const ABSENT: &str = "probe-of-a-key-that-is-never-written";
 
-/// Why a store is not ready for use.
+/// An error from [`probe()`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProbeError {
-    /// The store did not do it. [`Error::Unavailable`] may pass by itself; anything else needs
-    /// somebody.
+    /// A request failed. Only [`Error::Unavailable`] can resolve without intervention.
     #[error("the object store cannot be used")]
     Store(#[source] Error),
-    /// The prefix and a name together are no key.
-    #[error("no object key can start with --object-prefix {prefix}")]
-    Prefix {
-        /// What was given.
-        prefix: String,
-    },
+    /// The prefix does not form a valid object key.
+    #[error("--object-prefix {prefix} is not a valid prefix for object keys")]
+    Prefix { prefix: String },
 }
 
-/// Asks the store what it can answer without having anything: a list below `prefix` and an object
-/// that is not there. Bucket, endpoint, credentials, clock and the rights to list and to read are
-/// then known to be good; the right to write shows at the first put.
+/// Checks the store at startup, so that a misconfiguration is reported before the first upload.
+///
+/// The probe lists `prefix` and reads a missing object. This validates the bucket, endpoint,
+/// credentials, clock, and the list and read permissions. Write permission is not checked.
 ///
 /// # Errors
 ///
-/// What is wrong, in words for whoever can change it.
+/// Fails if the prefix is invalid or a request fails.
 pub async fn probe(store: &dyn ObjectStore, prefix: &str) -> Result<(), ProbeError> {
     let below = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
     let key: ObjectKey = format!("{below}{ABSENT}")
@@ -383,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_or_a_bucket_is_given() {
+    fn url_selects_directory_or_bucket() {
         for (url, options, expected) in [
             ("file:/var/chunks", options(), "file:/var/chunks"),
             ("file:chunks", options(), "file:chunks"),
@@ -401,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_in_clear_beyond_this_machine_is_warned_of() {
+    fn remote_endpoint_without_tls_produces_a_warning() {
         let warning =
             |endpoint: &str| StoreSettings::parse("s3://chunks", at(endpoint)).unwrap().warning();
         for endpoint in ["http://s3.example", "http://10.0.0.1:9000", "http://localhost.example:1"]
@@ -428,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_has_a_name_that_s3_takes() {
+    fn bucket_name_must_follow_s3_rules() {
         let longest = "a".repeat(BUCKET_LEN_MAX);
         for bucket in ["abc", "a-b.c", "0a1", "chunks-2026", &longest] {
             assert!(parsed(&format!("s3://{bucket}"), options()).is_ok(), "{bucket}");
@@ -458,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_a_server_and_nothing_more() {
+    fn endpoint_must_be_scheme_host_and_port() {
         for (given, expected) in [
             ("https://s3.example", "https://s3.example"),
             ("http://localhost:8333", "http://localhost:8333"),
@@ -499,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_no_metadata_service_however_it_is_spelt() {
+    fn metadata_endpoint_is_rejected_in_any_notation() {
         for given in [
             "http://169.254.169.254",
             "https://169.254.170.2:443",
@@ -524,9 +491,12 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_contradict_each_other_are_refused() {
+    fn conflicting_flags_are_rejected() {
         let ca = || S3Options { ca_file: Some("/ca.crt".into()), ..options() };
-        assert!(parsed("s3://chunks", ca()).is_ok(), "AWS through a proxy of one's own");
+        assert!(
+            parsed("s3://chunks", ca()).is_ok(),
+            "a custom CA is allowed for AWS, to support proxies"
+        );
         let with = |endpoint: &str| S3Options { ca_file: Some("/ca.crt".into()), ..at(endpoint) };
         assert!(parsed("s3://chunks", with("https://a")).is_ok());
         assert_eq!(
@@ -550,7 +520,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_is_opened_and_a_file_in_its_place_is_not() {
+    async fn open_creates_directory_and_rejects_a_file() {
         let folder = tempfile::tempdir().unwrap();
         let open = |name: &str| {
             let url = format!("file:{}", folder.path().join(name).display());
@@ -564,7 +534,7 @@ mod tests {
 
     #[cfg(not(feature = "s3"))]
     #[tokio::test]
-    async fn a_bucket_needs_a_build_with_s3_support() {
+    async fn bucket_requires_the_s3_feature() {
         let settings = StoreSettings::parse("s3://chunks", options()).unwrap();
         let error = settings.open().await.unwrap_err();
         assert_eq!(error, OpenError::NoS3Support);
@@ -572,7 +542,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_probe_tells_what_the_store_says() {
+    async fn probe_returns_store_errors() {
         let store = MemoryStore::new();
         assert_eq!(probe(&store, "dev/a").await, Ok(()));
         assert_eq!(probe(&store, "").await, Ok(()));

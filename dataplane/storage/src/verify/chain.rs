@@ -1,9 +1,9 @@
-//! One stream: do its chunks follow one another? Pure: candidates in, findings out.
+//! Checks that the chunks of one stream form a chain. This module does no I/O.
 //!
-//! Several objects may claim one range: attempts of one upload, and left-overs of an older history.
-//! Of all ways through the stream, the one is taken that ends in the newest history, reaches
-//! farthest and holds the fewest damaged chunks; what lies beside it is extra. Where no chunk
-//! follows, the walk goes on behind the hole, so one lost chunk is one finding.
+//! Several objects may cover the same range, because of repeated uploads or leftovers from an older
+//! epoch. The best path through the stream is the one that ends in the newest epoch, then reaches
+//! the highest offset, then has the fewest damaged chunks. All other chunks are extra. The walk
+//! resumes after a gap, so one lost chunk produces one finding.
 
 use std::{
     cmp::Reverse,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::chunk::{DIGEST_LEN, DIGEST_START};
 
-/// What was found of one stream.
+/// The result of checking one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Outcome {
     pub(super) total: StreamTotal,
@@ -26,7 +26,7 @@ pub(super) struct Outcome {
     pub(super) notes: Vec<Note>,
 }
 
-/// Judges the objects of one stream.
+/// Checks the chunk chain of one stream.
 pub(super) fn chain(
     stream: &StreamLabel,
     mut candidates: Vec<Candidate>,
@@ -50,10 +50,10 @@ pub(super) fn chain(
     walk.finish(begin, expected)
 }
 
-/// How good the way from a chunk to its end is. The greatest is taken.
+/// Ranks the path from a chunk to its end. The path with the greatest score is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
-    /// Of the last chunk.
+    /// The epoch of the last chunk on the path.
     epoch: u32,
     reach: Offset,
     damaged: Reverse<u32>,
@@ -61,24 +61,25 @@ struct Score {
     intent: u64,
 }
 
-/// The chunks with an authentic head that may be a part of the stream, and the ways behind them.
+/// The chunks that have an authentic head and may belong to the stream, each with the score of its
+/// best path.
 struct Ways<'a> {
     usable: BTreeMap<Offset, Vec<Usable<'a>>>,
 }
 
 #[derive(Clone, Copy)]
 struct Usable<'a> {
-    /// Its place among the candidates.
+    /// The index into the candidates.
     place: usize,
     base_offset: Offset,
     facts: &'a Facts,
     score: Score,
 }
 
-/// What the next chunk must follow.
+/// The values that the next chunk must continue from.
 #[derive(Clone, Copy)]
 struct End {
-    /// `None` behind a hole: what was there is not known.
+    /// `None` after a gap, where the digest is unknown.
     digest: Option<[u8; DIGEST_LEN]>,
     time_ms: u64,
     epoch: u32,
@@ -103,7 +104,7 @@ impl End {
 impl<'a> Ways<'a> {
     fn new(candidates: &'a [Candidate], expected: Option<&Expected>) -> Self {
         let mut ways = Self { usable: BTreeMap::new() };
-        // From the back: a way is known when all behind it are.
+        // Iterate backwards, because a chunk's score depends on its successors.
         for (place, candidate) in candidates.iter().enumerate().rev() {
             let Some(facts) = &candidate.facts else { continue };
             let base_offset = candidate.name.base_offset;
@@ -131,27 +132,27 @@ impl<'a> Ways<'a> {
         ways
     }
 
-    /// The chunk at this offset from which the best way leads on.
+    /// Returns the chunk at this offset that starts the best path.
     fn best(&self, at: Offset, may: impl Fn(&Facts) -> bool) -> Option<Usable<'a>> {
         let here = self.usable.get(&at)?;
         here.iter().filter(|usable| may(usable.facts)).max_by_key(|usable| usable.score).copied()
     }
 
-    /// Where the next chunk behind this offset begins.
+    /// Returns the first chunk base offset that is greater than `after`.
     fn next_base(&self, behind: Offset) -> Option<Offset> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.usable.range((Excluded(behind), Unbounded)).next().map(|(base, _)| *base)
     }
 }
 
-/// The way through the stream as far as it is walked.
+/// The state of the walk along a stream's best path.
 struct Walk<'a> {
     stream: &'a StreamLabel,
     candidates: &'a [Candidate],
     ways: &'a Ways<'a>,
-    /// In the order of offsets.
+    /// The chunks on the path so far, in offset order.
     chosen: Vec<Usable<'a>>,
-    /// Places of candidates that a finding names already.
+    /// The indexes of the candidates that already have a finding.
     blamed: BTreeSet<usize>,
     findings: Vec<Finding>,
 }
@@ -185,10 +186,11 @@ impl<'a> Walk<'a> {
         self.chosen.push(usable);
     }
 
-    /// No authentic chunk holds the offsets from `from` on, below `until` or to the end. What lies
-    /// there damaged is blamed for what it may have held, the rest is missing.
+    /// Reports a range from `from` to `until`, or to the end of the stream, that no authentic chunk
+    /// covers. Damaged objects are blamed for the offsets that they probably held, and the rest is
+    /// reported as missing.
     fn hole(&mut self, from: Offset, until: Option<Offset>) {
-        // Candidates are in the order of their names, and so of their offsets.
+        // Candidates are sorted by key, and therefore by offset.
         let first = self.candidates.partition_point(|found| found.name.base_offset < from);
         let bad: Vec<(usize, &Candidate)> = self
             .candidates
@@ -242,7 +244,7 @@ impl<'a> Walk<'a> {
         });
     }
 
-    /// Whether the chosen chunks hold this range, or are of a newer history there.
+    /// Returns whether the chosen chunks cover this range or supersede it with a newer epoch.
     fn is_covered(&self, base: Offset, facts: &Facts) -> bool {
         let behind = self.chosen.partition_point(|chosen| chosen.base_offset <= base);
         let holder = behind.checked_sub(1).and_then(|place| self.chosen.get(place));
@@ -327,39 +329,38 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// What a Writer says of its streams.
+/// A Writer's record of its streams and their chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriterView {
-    /// By id. Streams that are not here are checked by themselves.
+    /// Streams that are missing from this map are verified against the bucket alone.
     pub streams: BTreeMap<StreamId, Expected>,
 }
 
-/// What a Writer says of one stream.
+/// A Writer's record of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expected {
-    /// Its name.
     pub name: String,
-    /// Oldest kept record.
+    /// The offset of the oldest retained record.
     pub first_offset: Offset,
-    /// All below is in the object store.
+    /// All records before this offset are in the object store.
     pub shipped_offset: Offset,
-    /// The chunks that hold the offsets between, in order.
+    /// The chunks that cover `first_offset..shipped_offset`, in order.
     pub heads: Vec<Head>,
 }
 
-/// A chunk that a Writer refers to.
+/// A chunk that a Writer references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// First offset.
+    /// The offset of the first record.
     pub base_offset: Offset,
-    /// Offset after the last record.
+    /// The offset after the last record.
     pub next_offset: Offset,
-    /// SHA-256 of header, table and MAC.
+    /// The SHA-256 of the header, table and MAC.
     pub head_sha256: [u8; 32],
 }
 
 impl Expected {
-    /// Where the first chunk begins, which may be below the first offset.
+    /// Returns the base offset of the first chunk, which may be before `first_offset`.
     pub(super) fn begin(&self) -> Offset {
         self.heads.first().map_or(self.first_offset, |head| head.base_offset.min(self.first_offset))
     }

@@ -1,4 +1,4 @@
-//! Reading with patience, and in pieces.
+//! Verifies individual key objects, chunks and snapshots with bounded memory.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -17,15 +17,14 @@ use crate::{
     sealed_object::{self, Kind as SealedKind, Name, Sealed},
 };
 
-/// Bytes of one object that are in memory at once. The longest head and the longest frame are
-/// shorter. Unit: bytes.
+/// The maximum number of bytes per read. It exceeds the largest chunk head and the largest frame.
 pub(super) const PIECE_LEN: u64 = 4 << 20;
 
-/// Tries of one call, so that a store that is restarted or sheds load for some seconds is waited
-/// for.
+/// The number of attempts per call. It is enough to ride out a few seconds of downtime or
+/// throttling.
 pub(super) const TRIES_MAX: u32 = 6;
 
-/// An object store that is asked again when it is not available.
+/// Read-only access to an object store, with retries.
 #[derive(Clone, Debug)]
 pub(super) struct Patient(PatientStore);
 
@@ -34,8 +33,8 @@ impl Patient {
         Self(PatientStore::new(store, TRIES_MAX))
     }
 
-    /// The part of an object in `range`, and the length of the whole. `None`: there is no such
-    /// object.
+    /// Returns the bytes in `range` and the object's total length, or `None` if the object does not
+    /// exist.
     pub(super) async fn get(
         &self,
         key: &ObjectKey,
@@ -57,28 +56,29 @@ impl Patient {
     }
 }
 
-/// What is made of a table of frames, and is opened one frame after the other.
+/// An object whose frames can be verified one at a time.
 pub(super) trait Framed: Send + Sync + 'static {
-    /// What is known of the frames so far.
+    /// The state that is carried from one frame to the next.
     type State: Send + 'static;
 
     /// Opens the next frame.
     fn open(&self, frame: usize, ciphertext: &[u8], state: &mut Self::State) -> Result<(), Bad>;
 
-    /// Length of the object. Unit: bytes.
+    /// Returns the length of the object in bytes.
     fn total_len(&self) -> u64;
     fn frame_count(&self) -> usize;
     fn frame_range(&self, frame: usize) -> Option<Range<u64>>;
 }
 
-/// Some neighbouring frames that are read at once.
+/// Adjacent frames that are fetched with one request.
 struct Group {
     frames: Range<usize>,
-    /// Of the object. Unit: bytes.
+    /// The byte range of the frames within the object.
     range: Range<u64>,
 }
 
-/// The frames from `first` on that fit into one piece; at least one. `None` behind the last one.
+/// Groups as many frames from `first` as fit in one piece, but at least one. Returns `None` after
+/// the last frame.
 fn group<O: Framed>(object: &O, first: usize) -> Option<Group> {
     let mut range = object.frame_range(first)?;
     let mut end = first.checked_add(1)?;
@@ -92,26 +92,26 @@ fn group<O: Framed>(object: &O, first: usize) -> Option<Group> {
     Some(Group { frames: first..end, range })
 }
 
-/// The part of `bytes`, which begin at `start` of the object, that lies in `range` of the object.
+/// Slices the object range `range` out of `bytes`, which start at position `start` of the object.
 fn part(bytes: &Bytes, start: u64, range: &Range<u64>) -> Option<Bytes> {
     let from = usize::try_from(range.start.checked_sub(start)?).ok()?;
     let to = usize::try_from(range.end.checked_sub(start)?).ok()?;
     (from <= to && to <= bytes.len()).then(|| bytes.slice(from..to))
 }
 
-/// Why an object was not opened to its end.
+/// The reason why verification of an object's frames stopped early.
 #[derive(Debug)]
 pub(super) enum Stopped {
-    /// It is not what was stored.
+    /// A frame failed verification.
     Bad,
-    /// It is not there any more.
+    /// The object was deleted.
     Gone,
-    /// The store did not deliver it.
+    /// A request to the store failed.
     Store(Error),
 }
 
-/// Opens all frames, in order, on threads that may block. `front` are the first bytes of the
-/// object, which are not read again. Holds one piece and one frame of the object in memory.
+/// Verifies all frames in order on blocking threads. `front` holds the first bytes of the object,
+/// which are not fetched again. At most one piece and one frame are in memory.
 pub(super) async fn open_frames<O: Framed>(
     store: &Patient,
     key: &ObjectKey,
@@ -135,7 +135,7 @@ pub(super) async fn open_frames<O: Framed>(
             }
             Ok(state)
         });
-        // A blocking task is lost only by a panic, and the decoder has none to offer.
+        // A join error means that the decoder panicked, which it never should.
         state = opened.await.unwrap_or(Err(Bad)).map_err(|Bad| Stopped::Bad)?;
     }
     if next == object.frame_count() { Ok(state) } else { Err(Stopped::Bad) }
@@ -152,7 +152,7 @@ async fn read_piece(
     if found_len == total_len { Ok(bytes) } else { Err(Stopped::Bad) }
 }
 
-/// What is known of the keys of all streams.
+/// The keys and names of all streams, from their key objects.
 #[derive(Debug, Default)]
 pub(super) struct KeyTable {
     streams: BTreeMap<StreamId, StreamKeys>,
@@ -162,15 +162,15 @@ pub(super) struct KeyTable {
 #[derive(Debug, Default)]
 pub(super) struct StreamKeys {
     pub(super) name: Option<String>,
-    /// Different ones that were opened: one, unless somebody has put a wrong one there.
+    /// The distinct stream keys. There is more than one only if a wrong key object was added.
     keys: Vec<StreamKey>,
-    /// Objects that open, and are not the first one with their key.
+    /// Valid key objects that duplicate an earlier key.
     pub(super) extra: Vec<ObjectKey>,
-    /// Objects that do not open.
+    /// Key objects that failed to open.
     pub(super) bad: Vec<(ObjectKey, Kind)>,
 }
 
-/// A key object as it was read.
+/// A downloaded key object that has not been opened yet.
 pub(super) struct ReadKeyObject {
     pub(super) key: ObjectKey,
     pub(super) stream_id: StreamId,
@@ -194,7 +194,7 @@ impl KeyTable {
                 Err(problem) => stream.bad.push((key, problem)),
             }
         }
-        // A KEK that opens other objects is the right one: then this object is damaged.
+        // If the same KEK opens other objects, it is correct and this object is damaged.
         for (_, problem) in table.streams.values_mut().flat_map(|stream| &mut stream.bad) {
             if let Kind::WrongKek { kek_id, is_known: true } = problem
                 && good_keks.contains(kek_id)
@@ -205,7 +205,7 @@ impl KeyTable {
         table
     }
 
-    /// What opens the stream; empty if nothing does.
+    /// Returns the keys of a stream. The slice is empty if no key object could be opened.
     pub(super) fn of(&self, stream_id: StreamId) -> &[StreamKey] {
         self.streams.get(&stream_id).map_or(&[], |stream| &stream.keys)
     }
@@ -215,7 +215,7 @@ impl KeyTable {
         StreamLabel { id: stream_id, name }
     }
 
-    /// Whether the stream has a key object, even one that does not open.
+    /// Returns whether the stream has any key object, even an unreadable one.
     pub(super) fn holds(&self, stream_id: StreamId) -> bool {
         self.streams.contains_key(&stream_id)
     }
@@ -271,10 +271,11 @@ fn open_key_object(
     })
 }
 
-/// Reads of an object before it is called damaged: bytes may be changed on the way, too.
+/// The number of reads before an object is reported as damaged. The corruption could also have
+/// happened in transit.
 const READS_MAX: u32 = 2;
 
-/// What is authentic of a chunk.
+/// The authenticated metadata of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Facts {
     pub(super) next_offset: Offset,
@@ -289,20 +290,19 @@ pub(super) struct Facts {
     pub(super) head_sha256: [u8; 32],
 }
 
-/// An object that claims to hold a range of a stream.
+/// An object whose key claims a range of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) key: ObjectKey,
     pub(super) name: ChunkName,
-    /// Set if the head is authentic and is that of this name; frames may still be damaged.
+    /// Set if the head is authentic and matches the object key. Frames may still be damaged.
     pub(super) facts: Option<Facts>,
-    /// What is wrong with it.
     pub(super) problem: Option<Kind>,
-    /// Where a head that is not authentic says that it ends: better than nothing, for people.
+    /// The end offset from an unauthenticated head. It is used only to make reports more precise.
     pub(super) claimed_next: Option<Offset>,
 }
 
-/// What all checks of one run share.
+/// The state that all checks of one verification share.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) store: Patient,
@@ -310,7 +310,7 @@ pub(super) struct Context {
     pub(super) keys: KeyTable,
 }
 
-/// One attempt.
+/// The result of reading a chunk once.
 struct Attempt {
     facts: Option<Facts>,
     problem: Option<Kind>,
@@ -323,7 +323,7 @@ impl Attempt {
     }
 }
 
-/// Checks the chunk `name`, which lies under `key`. `None`: it was removed meanwhile.
+/// Verifies every byte of the chunk at `key`. Returns `None` if it was deleted after the listing.
 pub(super) async fn check_chunk(
     context: &Context,
     key: ObjectKey,
@@ -371,7 +371,7 @@ async fn attempt(context: &Context, key: &ObjectKey, name: &ChunkName) -> Option
 impl Framed for Chunk {
     type State = DigestChain;
 
-    /// Tag, cipher, compression, checksums, places and times are [`Chunk::open_frame`]'s.
+    /// Updates the digest. [`Chunk::open_frame`] does all other checks.
     fn open(&self, frame: usize, ciphertext: &[u8], digest: &mut DigestChain) -> Result<(), Bad> {
         let batches = self.open_frame(frame, ciphertext).map_err(|_damaged| Bad)?;
         batches.iter().for_each(|batch| digest.push(batch));
@@ -391,12 +391,12 @@ impl Framed for Chunk {
     }
 }
 
-/// The store's error as a finding.
+/// Converts a store error into a finding.
 pub(super) fn unreadable(error: &Error) -> Kind {
     Kind::Unreadable { reason: error.to_string() }
 }
 
-/// Opens the head with a key of the stream that the name names, or tells what else it is.
+/// Opens the head with a key of the stream in the object's name, or diagnoses why that fails.
 fn open_head(
     context: &Context,
     name: &ChunkName,
@@ -419,8 +419,8 @@ fn open_head(
             && header.intent == name.intent;
         return if is_named { Ok(opened) } else { Err(Kind::Misplaced) };
     }
-    // The wrap of the chunk key tells for whom it was made; what else the header says is not
-    // authentic.
+    // A successful unwrap proves which stream the chunk was sealed for. The rest of the header is
+    // unauthenticated.
     let own = keys.of(name.stream_id).iter().any(|key| key.unwrap(&header.wrapped_key).is_some());
     if own {
         Err(Kind::Damaged)
@@ -455,8 +455,8 @@ fn claimed_next(name: &ChunkName, front: &[u8]) -> Option<Offset> {
     (header.base_offset == name.base_offset).then_some(header.next_offset)
 }
 
-/// What is wrong with the snapshot of this place of the log. `None`: nothing, or it was removed
-/// meanwhile.
+/// Authenticates every byte of a snapshot without interpreting the image. Returns `None` if it is
+/// intact or was deleted after the listing.
 pub(super) async fn check_snapshot(
     store: &Patient,
     names: &ObjectNames,
@@ -496,7 +496,7 @@ struct Front {
     total_len: u64,
 }
 
-/// One piece, or the whole head if that is longer: the table of a large snapshot is.
+/// Reads the first piece, or the whole head if it is longer, as it can be for a large snapshot.
 async fn read_front(store: &Patient, key: &ObjectKey) -> Result<Option<Front>, Kind> {
     let get = async |len| store.get(key, 0..len).await.map_err(|error| unreadable(&error));
     let Some((bytes, total_len)) = get(PIECE_LEN).await? else { return Ok(None) };

@@ -1,131 +1,124 @@
-//! What a verification found, for people and for programs.
+//! The result of a verification.
 
 use pyramid_protocol::{Offset, StreamId};
 
 use crate::cluster_id::ClusterId;
 
-/// Findings and notes that are kept, of each; all are counted. More than anybody reads.
+/// The maximum number of findings, and of notes, that a report lists. All of them are counted.
 pub const LISTED_MAX: usize = 10_000;
 
-/// What was found in the objects of one cluster.
+/// The verification result for one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Which cluster.
     pub cluster_id: ClusterId,
-    /// Of `cluster.json`; `None` if that is one of the findings.
+    /// The epoch from `cluster.json`, or `None` if that file has a finding.
     pub epoch: Option<u32>,
-    /// The streams that have a key object or a chunk, by id.
+    /// The streams that have a key object or a chunk, sorted by id.
     pub streams: Vec<StreamTotal>,
-    /// Objects that were looked at.
+    /// The number of objects checked.
     pub objects: u64,
-    /// Their length. Unit: bytes.
+    /// The total size of the checked objects in bytes.
     pub bytes: u64,
-    /// What is damaged, missing or not known, in the order of streams and offsets. At most
-    /// [`LISTED_MAX`].
+    /// Up to [`LISTED_MAX`] problems, sorted by stream and offset.
     pub findings: Vec<Finding>,
-    /// All findings, also those that are not in the list.
+    /// The total number of findings, including unlisted ones.
     pub finding_count: u64,
-    /// What somebody should know and nothing is lost by. At most [`LISTED_MAX`].
+    /// Up to [`LISTED_MAX`] observations that do not indicate data loss.
     pub notes: Vec<Note>,
-    /// All notes.
+    /// The total number of notes, including unlisted ones.
     pub note_count: u64,
 }
 
 impl Report {
-    /// Whether everything was read and is as it was stored.
+    /// Returns whether every object was readable and intact.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.finding_count == 0
     }
 }
 
-/// What is good of one stream.
+/// The totals for the verified chunks of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamTotal {
-    /// Which stream.
     pub stream_id: StreamId,
-    /// Its name; `None` if no key object opens.
+    /// The stream name, or `None` if no key object could be opened.
     pub name: Option<String>,
-    /// First offset that is there.
+    /// The offset of the first verified record.
     pub first_offset: Offset,
-    /// Offset after the last record that is there.
+    /// The offset after the last verified record.
     pub next_offset: Offset,
-    /// Verified chunks that make up the stream.
+    /// The number of verified chunks in the stream.
     pub chunks: u64,
-    /// Records in them.
     pub records: u64,
-    /// Length of them. Unit: bytes.
+    /// The stored size of these chunks in bytes.
     pub stored_bytes: u64,
-    /// Their content, decrypted and unpacked. Unit: bytes.
+    /// The decrypted and decompressed size of these chunks in bytes.
     pub plain_bytes: u64,
 }
 
-/// One thing that is wrong.
+/// A problem that verification found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What is wrong.
     pub kind: Kind,
-    /// The object's key, if there is an object.
+    /// The key of the affected object, if it exists.
     pub object: Option<String>,
-    /// The stream that it concerns.
+    /// The affected stream.
     pub stream: Option<StreamLabel>,
-    /// The offsets that it concerns, as far as they are known.
+    /// The affected offsets, if they are known.
     pub offsets: Option<Span>,
 }
 
-/// A stream in a finding.
+/// Identifies a stream in a finding or note.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamLabel {
-    /// Its id.
     pub id: StreamId,
-    /// Its name; `None` if no key object opens.
+    /// The stream name, or `None` if no key object could be opened.
     pub name: Option<String>,
 }
 
-/// A run of offsets.
+/// A range of offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The first one.
+    /// The inclusive start.
     pub from: Offset,
-    /// The one after the last; `None` if nothing authentic tells where it ends.
+    /// The exclusive end, or `None` if it cannot be determined from authenticated data.
     pub to: Option<Offset>,
 }
 
-/// What can be wrong. Each is another thing to do.
+/// The type of a finding. Each type has a different remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The object is not what was stored: changed, cut, or sealed under other keys.
+    /// The object was modified, truncated or sealed under other keys.
     Damaged,
-    /// The object is authentic, but lies under the name of another one.
+    /// The object is authentic, but is stored under another object's key.
     Misplaced,
-    /// No object holds these offsets. With a Writer's view: not the one that the Writer refers to.
+    /// No object covers these offsets. With a [`super::WriterView`], the referenced chunk is
+    /// missing.
     Missing,
-    /// Chunks verify, but do not follow the chunk before them: another history.
+    /// The chunk is authentic but does not continue the previous chunk, so it belongs to another
+    /// history.
     BrokenChain,
-    /// There is no key object for a stream that has chunks, so they cannot be opened.
+    /// The stream has chunks but no key object, so the chunks cannot be opened.
     MissingKey,
-    /// The key file lacks the key that sealed the object, or has another one under its id.
+    /// The KEK that sealed the object is missing from the key file, or a different key has its id.
     WrongKek {
-        /// What the object's header names.
+        /// The KEK id in the object's header.
         kek_id: String,
-        /// Whether the key file has a key of this id.
+        /// Whether the key file has a key with this id.
         is_known: bool,
     },
-    /// There is no `cluster.json`.
+    /// `cluster.json` does not exist.
     MissingClusterFile,
-    /// A name that is not one of ours, or an object of another cluster.
+    /// The object has an unrecognised name or belongs to another cluster.
     Foreign,
-    /// A version or kind that this build does not know.
+    /// This build does not support the object's version or kind.
     UnknownVersion,
-    /// The object store did not deliver it: nothing is known about it.
-    Unreadable {
-        /// What the store said.
-        reason: String,
-    },
+    /// The object could not be read, so its state is unknown.
+    Unreadable { reason: String },
 }
 
 impl Kind {
-    /// One word for programs.
+    /// Returns the stable name that is used in JSON output.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -143,38 +136,34 @@ impl Kind {
     }
 }
 
-/// Something that is worth knowing and no loss.
+/// An observation that does not indicate data loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// What it is.
     pub kind: NoteKind,
-    /// The object's key, if there is an object.
+    /// The key of the affected object, if it exists.
     pub object: Option<String>,
-    /// The stream that it concerns.
+    /// The affected stream.
     pub stream: Option<StreamLabel>,
-    /// The offsets that it concerns.
+    /// The affected offsets, if they are known.
     pub offsets: Option<Span>,
 }
 
-/// Kinds of notes.
+/// The type of a note.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoteKind {
-    /// An object that verifies and is not needed: another attempt of the same upload, one that is
-    /// not committed yet, or a left-over of a trimmed range.
+    /// The object is valid but unneeded: a duplicate upload, an uncommitted upload or a leftover
+    /// from a trimmed range.
     Extra,
-    /// An object that does not verify and is not needed, since another one holds its offsets.
-    BadExtra {
-        /// What is wrong with it.
-        problem: Kind,
-    },
-    /// The stream begins behind offset 0. Trimming does that; only the Writer knows whether it was.
+    /// The object is invalid, but another object covers its offsets.
+    BadExtra { problem: Kind },
+    /// The stream starts after offset 0. Only the Writer knows whether it was trimmed.
     BeginsLater,
-    /// Chunks of a stream that the Writer does not show and no key object opens: deleted.
+    /// The chunks belong to a deleted stream, which has no key object and is unknown to the Writer.
     DeletedStream,
 }
 
 impl NoteKind {
-    /// One word for programs.
+    /// Returns the stable name that is used in JSON output.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! A bucket as a Writer leaves it, and one thing in it changed.
+//! A test bucket with the objects that a Writer would have stored.
 
 mod chain;
 mod findings;
@@ -27,7 +27,7 @@ use crate::{
 const CLUSTER: ClusterId = ClusterId::new([0xc1; 16]);
 const EPOCH: u32 = 3;
 
-/// Records in each chunk of [`Bucket::full`].
+/// The number of records in each chunk of [`Bucket::full`].
 const CHUNK_RECORDS: u64 = 10;
 
 struct Bucket {
@@ -43,7 +43,7 @@ struct Stream {
     name: &'static str,
     key: StreamKey,
     key_object: ObjectKey,
-    /// As they were shipped.
+    /// The shipped chunks, in order.
     chunks: Vec<SealedChunk>,
 }
 
@@ -80,7 +80,7 @@ fn keks(id: &str, seed: u64) -> Keks {
     Keks::parse(&Keks::generate(id, &SeededEntropy::new(seed))).unwrap()
 }
 
-/// Batches of two records from `base` on, at times that rise with the offsets.
+/// Builds two-record batches from offset `base`, with increasing times.
 fn batches(base: u64, records: u64) -> Vec<Batch> {
     let value = |offset: u64| format!("record {offset} of a stream ").repeat(3);
     let batch = |base| batch(base, 1_000 + base, &[value(base), value(base + 1)]);
@@ -103,7 +103,7 @@ impl Bucket {
         Self { store, names, keks, entropy, streams: BTreeMap::new() }
     }
 
-    /// Two streams: `orders` of four chunks and `clicks` of two.
+    /// Creates a bucket with four chunks of `orders` and two of `clicks`.
     async fn full() -> Self {
         let mut bucket = Self::new().await;
         bucket.add_stream("orders", 77);
@@ -141,7 +141,7 @@ impl Bucket {
         self.streams.get_mut(name).unwrap().chunks.push(sealed);
     }
 
-    /// Seals batches behind what was shipped, with an identity that is changed.
+    /// Seals batches as the stream's next chunk, after applying `change` to its identity.
     fn seal<'a>(
         &'a self,
         name: &str,
@@ -197,7 +197,7 @@ impl Bucket {
         verify(store, &self.names, &self.keks, options, &mut ignore).await
     }
 
-    /// What is found of a stream's object.
+    /// Builds the expected finding for an object of a stream.
     fn finding(
         &self,
         kind: Kind,
@@ -237,7 +237,7 @@ fn span_from(from: u64) -> Option<Span> {
     Some(Span { from: Offset::new(from), to: None })
 }
 
-/// Chunks, records, first and next offset of the streams, by name.
+/// Maps each stream name to its chunk count, record count, first offset and next offset.
 fn counts(report: &Report) -> BTreeMap<String, (u64, u64, u64, u64)> {
     let count = |stream: &crate::verify::StreamTotal| {
         let (first, next) = (stream.first_offset.get(), stream.next_offset.get());

@@ -1,8 +1,9 @@
-//! Golden files: the bytes of version 1. Each is decoded, and written again byte for byte.
+//! Golden files for format version 1. Each file is decoded and reproduced byte for byte.
 //!
-//! A difference means that stored bytes have changed: that is a new version with a new file, and
-//! the old file stays. Only another release of zstd may pack otherwise; then
-//! `UPDATE_GENERATED=1 cargo test -p pyramid-storage` rewrites them.
+//! A mismatch means that the stored format has changed. That requires a new version with a new
+//! file, and the old file must stay. The only exception is a zstd release that compresses
+//! differently; in that case, regenerate the files with `UPDATE_GENERATED=1 cargo test -p
+//! pyramid-storage`.
 
 use std::{fs, path::Path};
 
@@ -24,7 +25,7 @@ fn names() -> ObjectNames {
     ObjectNames::new("golden", ClusterId::new(*b"\x00\x11golden cluster")).unwrap()
 }
 
-/// Fixed, so that the files can be opened by anybody.
+/// Returns fixed KEKs, so that external tools can open the golden files.
 fn keks() -> Keks {
     let line = |id: &str, byte: &str| format!("{id} = {}\n", byte.repeat(32));
     Keks::parse(&(line("old", "a5") + &line("golden-1", "5a"))).unwrap()
@@ -43,7 +44,8 @@ fn record(value: Vec<u8>, header: &str) -> pb::Record {
     pb::Record { value: value.into(), headers: vec![header] }
 }
 
-/// Three frames: many small batches, one batch above the target of a frame, bytes that do not shrink.
+/// Returns batches for three frames: many small batches, one oversized batch and one incompressible
+/// batch.
 fn batches() -> Vec<Batch> {
     let text = |number: u64| {
         let value = format!("{{\"order\":{number},\"sku\":\"pyramid\",\"count\":{}}}", number % 7);
@@ -65,18 +67,18 @@ fn batches() -> Vec<Batch> {
     batches
 }
 
-/// Compares with the file, or writes it.
+/// Compares `bytes` with a golden file, or regenerates the file if `UPDATE_GENERATED` is set.
 fn compare(file: &str, bytes: &[u8]) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
     if std::env::var_os("UPDATE_GENERATED").is_some() {
         fs::write(&path, bytes).unwrap();
     }
     let golden = fs::read(&path).unwrap();
-    assert!(golden == bytes, "{file} is not what this build writes");
+    assert!(golden == bytes, "{file} differs from the output of this build");
     golden
 }
 
-/// The chunk as this build seals it.
+/// Seals the golden chunk with this build.
 fn chunk() -> Bytes {
     let (names, stream_key) = (names(), stream_key());
     let identity = Identity {
@@ -94,7 +96,7 @@ fn chunk() -> Bytes {
 }
 
 #[test]
-fn the_golden_chunk_is_written_and_read() {
+fn golden_chunk_round_trips() {
     let (stream_key, golden) = (stream_key(), compare("chunk_v1.pyc", &chunk()));
     let chunk = Chunk::open("golden", &stream_key, &golden).unwrap();
     let batch_counts: Vec<_> = chunk.frames().map(|frame| frame.batch_count).collect();
@@ -106,7 +108,7 @@ fn the_golden_chunk_is_written_and_read() {
 }
 
 #[test]
-fn the_golden_key_object_is_written_and_read() {
+fn golden_key_object_round_trips() {
     let key_object = KeyObject {
         stream_id: stream_id(),
         name: "golden/ä".to_owned(),
@@ -123,14 +125,14 @@ fn the_golden_key_object_is_written_and_read() {
 
     let opened = KeyObject::open("golden", &golden, cluster_id, stream_id(), &keks()).unwrap();
     assert_eq!((&opened.name, opened.settings), (&key_object.name, key_object.settings));
-    // The key is the one: it opens the chunk that was sealed under it.
+    // The recovered key opens the chunk that was sealed under the original.
     let chunk = chunk();
     let opened = Chunk::open("golden", &opened.key, &chunk).unwrap().open_all(&chunk).unwrap();
     assert_eq!(opened, batches());
 }
 
 #[test]
-fn the_golden_snapshot_is_written_and_read() {
+fn golden_snapshot_round_trips() {
     let (cluster_id, place) = (names().cluster_id(), SnapshotPlace { index: 0x0102_0304, term: 7 });
     let image = "what the Writer's state is; ".repeat(20_000).into_bytes();
     let sealed = snapshot_object::seal(cluster_id, place, &image, &keks(), &SeededEntropy::new(5));

@@ -1,4 +1,4 @@
-//! The crate as its users see it: stored bytes are these, and hold nothing in clear.
+//! Tests through the public API that the stored format is stable and leaks no plaintext.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 

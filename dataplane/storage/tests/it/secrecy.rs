@@ -1,5 +1,5 @@
-//! What lies in the object store shows nothing: no record, no name, no key, and no digest by which
-//! a guess could be confirmed.
+//! Checks that stored objects reveal no record, stream name or key, and no digest that could
+//! confirm a guess.
 
 use bytes::Bytes;
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, pb::v1 as pb};
@@ -11,14 +11,14 @@ use pyramid_storage::{
 };
 use sha2::{Digest, Sha256};
 
-const MARKER: &[u8] = b"the plaintext that nobody may find";
+const MARKER: &[u8] = b"this plaintext must remain secret!";
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
 #[tokio::test]
-async fn stored_objects_show_no_plaintext_no_key_and_no_unkeyed_digest() {
+async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let names = ObjectNames::new("", ClusterId::new([0xc1; 16])).unwrap();
     let entropy = SeededEntropy::new(1);
     let kek_file = Keks::generate("k1", &entropy);
@@ -53,12 +53,12 @@ async fn stored_objects_show_no_plaintext_no_key_and_no_unkeyed_digest() {
     let encoded = batch.encode();
     let mut content = vec![0x0a, u8::try_from(encoded.len()).unwrap()];
     content.extend_from_slice(&encoded);
-    // The seed gives the KEK first, then the stream key.
+    // The seeded generator produces the KEK first and the stream key second.
     let mut keys = [[0; 32]; 2];
     let again = SeededEntropy::new(1);
     keys.iter_mut().for_each(|key| pyramid_protocol::Entropy::fill(&again, key));
     let kek_digits: String = keys[0].iter().map(|byte| format!("{byte:02x}")).collect();
-    assert!(kek_file.contains(&kek_digits), "the keys searched for are those that were used");
+    assert!(kek_file.contains(&kek_digits), "the test must search for the keys that were used");
 
     let crc = |bytes: &[u8]| batch_crc(bytes).to_le_bytes();
     let mut secrets: Vec<(String, Vec<u8>)> = vec![
@@ -85,14 +85,18 @@ async fn stored_objects_show_no_plaintext_no_key_and_no_unkeyed_digest() {
     assert_eq!(objects.len(), 2);
     for (key, bytes) in &objects {
         for (what, secret) in &secrets {
-            assert!(!contains(bytes, secret), "{key} shows {what}");
-            assert!(!contains(key.as_str().as_bytes(), secret), "the name {key} shows {what}");
+            assert!(!contains(bytes, secret), "{key} leaks {what}");
+            assert!(!contains(key.as_str().as_bytes(), secret), "the name {key} leaks {what}");
         }
     }
-    assert_eq!(batch_crc(&batch.records), batch.records_crc32c, "the scan looks for the right sum");
+    assert_eq!(
+        batch_crc(&batch.records),
+        batch.records_crc32c,
+        "the test must search for the correct checksum"
+    );
 }
 
-/// CRC-32C, bit by bit: a second opinion on what to look for.
+/// An independent bitwise implementation of CRC-32C.
 fn batch_crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc, &byte| {
         (0..8).fold(crc ^ u32::from(byte), |crc: u32, _| (crc >> 1) ^ (0x82F6_3B78 * (crc & 1)))

@@ -1,4 +1,5 @@
-//! Labels with a fixed set of values, so that a metric has a fixed number of series.
+//! Lock-free metric families. Each label has a fixed set of values, so the number of series is
+//! bounded.
 
 use std::{
     fmt,
@@ -16,26 +17,26 @@ use prometheus_client::{
 };
 use pyramid_protocol::pb::v1::{PushState, Reason};
 
-/// A label and all of its values.
+/// A metric label with a fixed set of values.
 pub trait Label: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
     /// The label's name.
     const NAME: &'static str;
-    /// Each value once.
+    /// Every value, exactly once.
     const ALL: &'static [Self];
 
-    /// As it is shown.
+    /// Returns the label value as it is exported.
     fn text(self) -> &'static str;
 }
 
-/// What tells the series of one metric apart: a [`Label`], or two of them.
+/// Identifies a series within a family. It is a [`Label`] or a pair of labels.
 pub trait Key: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
-    /// Each once, in the order of [`Key::index`].
+    /// Returns every key, in the order of [`Key::index`].
     fn all() -> Vec<Self>;
 
-    /// Its place among all; a value that is missing there has none.
+    /// Returns the key's position in [`Key::all`], or `None` if it is not listed there.
     fn index(self) -> Option<usize>;
 
-    /// Names and values.
+    /// Returns the label names and values.
     fn labels(self) -> Vec<(&'static str, &'static str)>;
 }
 
@@ -67,7 +68,7 @@ impl<A: Label, B: Label> Key for (A, B) {
     }
 }
 
-/// Why a request was refused, as the wire and error messages name it.
+/// Labels refusals with the reason names from the protocol.
 impl Label for Reason {
     const NAME: &'static str = "reason";
     const ALL: &'static [Self] = &[
@@ -104,7 +105,7 @@ impl Label for Reason {
     }
 }
 
-/// What a stream of a pusher is doing, as reports name it.
+/// Labels a pusher's streams with the state names from the protocol.
 impl Label for PushState {
     const NAME: &'static str = "state";
     const ALL: &'static [Self] = &[
@@ -127,26 +128,26 @@ impl Label for PushState {
     }
 }
 
-/// Counters, one for each key. Clones are the same counters.
+/// A family of counters with one series per key. Clones share the counters.
 pub struct Counters<K> {
     counts: Arc<[AtomicU64]>,
     keys: PhantomData<fn(K)>,
 }
 
 impl<K: Key> Counters<K> {
-    /// Counts one more.
+    /// Increments the counter for `key`.
     pub fn inc(&self, key: K) {
         self.inc_by(key, 1);
     }
 
-    /// Counts `by` more.
+    /// Adds `by` to the counter for `key`.
     pub fn inc_by(&self, key: K, by: u64) {
         if let Some(count) = key.index().and_then(|index| self.counts.get(index)) {
             count.fetch_add(by, Ordering::Relaxed);
         }
     }
 
-    /// How many there were.
+    /// Returns the value of the counter for `key`.
     #[must_use]
     pub fn get(&self, key: K) -> u64 {
         let count = key.index().and_then(|index| self.counts.get(index));
@@ -189,14 +190,14 @@ impl<K: Key> EncodeMetric for Counters<K> {
     }
 }
 
-/// How many there are now, for each key. Clones are the same.
+/// A family of gauges with one series per key. Clones share the gauges.
 pub struct Gauges<K> {
     each: Arc<[Gauge]>,
     keys: PhantomData<fn(K)>,
 }
 
 impl<K: Key> Gauges<K> {
-    /// One more, until the returned value is dropped.
+    /// Increments the gauge for `key` until the returned guard is dropped.
     #[must_use]
     pub fn hold(&self, key: K) -> Held {
         let gauge = key.index().and_then(|index| self.each.get(index)).cloned();
@@ -239,7 +240,7 @@ impl<K: Key> EncodeMetric for Gauges<K> {
     }
 }
 
-/// Counts as one until it is dropped.
+/// Decrements a gauge when it is dropped.
 #[derive(Debug)]
 pub struct Held(Option<Gauge>);
 
@@ -251,8 +252,8 @@ impl Drop for Held {
     }
 }
 
-/// Upper bounds of the buckets of every latency, so that they can be compared; one more bucket holds
-/// what took longer. Unit: microseconds.
+/// The upper bucket bounds in microseconds. All latency histograms use them, so they are
+/// comparable. An additional bucket counts longer durations.
 pub const LATENCY_BOUNDS_US: [u64; BOUNDS] = [
     100,
     250,
@@ -276,7 +277,7 @@ pub const LATENCY_BOUNDS_US: [u64; BOUNDS] = [
 ];
 const BOUNDS: usize = 19;
 
-/// Latencies. Clones are the same histogram.
+/// A latency histogram with fixed buckets. Clones share the buckets.
 #[derive(Clone, Default)]
 pub struct Histogram(Arc<Inner>);
 
@@ -287,10 +288,10 @@ struct Inner {
 }
 
 impl Histogram {
-    /// Records one.
+    /// Records a duration.
     pub fn observe(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        // The first bound that is not below it: exact to the microsecond, which is rounded down.
+        // Bounds are inclusive. The duration was rounded down to whole microseconds.
         let bucket = LATENCY_BOUNDS_US.partition_point(|bound| *bound < us);
         if let Some(count) = self.0.counts.get(bucket) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -298,7 +299,7 @@ impl Histogram {
         }
     }
 
-    /// How many were recorded.
+    /// Returns the number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
@@ -308,7 +309,7 @@ impl Histogram {
         let bounds = LATENCY_BOUNDS_US.iter().map(|bound| seconds(*bound)).chain([f64::INFINITY]);
         let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
         let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
-        // From the same look, so that the last bucket and the count agree.
+        // Sum the same snapshot, so that the count matches the `+Inf` bucket.
         let count = buckets.iter().map(|(_, count)| count).sum();
         let sum = seconds(self.0.sum_us.load(Ordering::Relaxed));
         encoder.encode_histogram::<[(&str, &str); 0]>(sum, count, &buckets, None)
@@ -335,7 +336,7 @@ impl EncodeMetric for Histogram {
     }
 }
 
-/// Latencies, one [`Histogram`] for each key.
+/// A family of latency histograms with one [`Histogram`] per key.
 #[derive(Clone)]
 pub struct Histograms<K> {
     each: Arc<[Histogram]>,
@@ -343,7 +344,7 @@ pub struct Histograms<K> {
 }
 
 impl<K: Key> Histograms<K> {
-    /// Records one.
+    /// Records a duration for `key`.
     pub fn observe(&self, key: K, took: Duration) {
         if let Some(histogram) = key.index().and_then(|index| self.each.get(index)) {
             histogram.observe(took);
@@ -383,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_value_of_the_wire_is_missing() {
+    fn labels_cover_every_protocol_value() {
         for number in 0..1_000 {
             if let Ok(reason) = Reason::try_from(number) {
                 assert!(reason.index().is_some(), "{reason:?}");
@@ -395,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn two_labels_have_each_pair_once() {
+    fn label_pairs_have_unique_indexes() {
         let all = <(Reason, PushState)>::all();
         assert_eq!(all.len(), Reason::ALL.len() * PushState::ALL.len());
         for (place, pair) in all.into_iter().enumerate() {

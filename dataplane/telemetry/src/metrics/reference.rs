@@ -1,10 +1,11 @@
-//! `docs/metrics.md`: which metrics there are is written by programs, what to do by people.
+//! Generates the metric tables in `docs/metrics.md`.
 
 use std::collections::BTreeMap;
 
-/// The document with the table of one program made anew from its [`text`](super::text()).
+/// Returns `document` with the table for `program` regenerated from its metrics
+/// [`text`](super::text()).
 ///
-/// What to do, the last column, stays as it was written, as long as the metric is there.
+/// The last column is written by hand and is preserved for as long as the metric exists.
 #[must_use]
 pub fn reference(document: &str, program: &str, text: &str) -> String {
     let heading = format!("\n## {program}\n");
@@ -25,16 +26,16 @@ pub fn reference(document: &str, program: &str, text: &str) -> String {
     [before, introduction, header, &rows.concat(), after].concat()
 }
 
-/// Name and last cell of a row, the cell with the space behind it.
+/// Returns the metric name and the last cell of a row, including the cell's trailing space.
 fn what_to_do(row: &str) -> Option<(&str, &str)> {
     let (name, cells) = row.strip_prefix("| `")?.split_once('`')?;
     let (_, last) = cells.strip_suffix('|')?.rsplit_once("| ")?;
     Some((name, last))
 }
 
-/// Name, as it is asked for, kind and help of each metric.
+/// Returns the queryable name, the type and the help text of each metric.
 fn described(text: &str) -> impl Iterator<Item = (String, &str, &str)> {
-    // Each metric has both, in the same order.
+    // Every metric has one HELP line and one TYPE line, in the same order.
     let of = |word| text.lines().filter_map(move |line| line.strip_prefix(word)?.split_once(' '));
     of("# HELP ").zip(of("# TYPE ")).map(|((name, help), (_, kind))| {
         let suffix = match kind {
@@ -55,7 +56,7 @@ mod tests {
                         # HELP p_age_seconds Age of the oldest.\n# TYPE p_age_seconds gauge\n# EOF\n";
 
     #[test]
-    fn tables_are_made_anew_and_what_to_do_stays() {
+    fn regeneration_preserves_the_advice_column() {
         let document = "# Metrics\n\n## Other\n\n| `p_age_seconds` | no |\n\n## P\n\nWords.\n\n\
                         | metric | kind | what it is | what to do |\n| --- | --- | --- | --- |\n\
                         | `p_gone` | gauge | Gone | weep |\n\

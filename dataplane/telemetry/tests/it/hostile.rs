@@ -1,4 +1,4 @@
-//! Clients that mean harm: others are still answered, and nothing is held.
+//! Checks that malicious clients can neither block other clients nor hold resources.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use tokio_util::sync::CancellationToken;
 use crate::server::{Server, read};
 
 #[tokio::test]
-async fn random_bytes_end_their_connection_and_no_other() {
+async fn random_bytes_close_only_their_own_connection() {
     let server = Server::start().await;
     let mut random = StdRng::seed_from_u64(7);
     for round in 0..200 {
         let mut bytes = vec![0; 1 + round * 7];
         random.fill_bytes(&mut bytes);
-        // Half of them begin well.
+        // Half of the inputs start like a valid request.
         let request = b"GET /healthz HTTP/1.1\r\nx: ";
         let bytes = if round % 2 == 0 { bytes } else { [&request[..], &bytes].concat() };
         let mut connection = server.connect().await;
-        // The server may have ended the connection in the middle of it.
+        // The server may close the connection before the write completes.
         connection.write_all(&bytes).await.ok();
         connection.shutdown().await.ok();
         let answer = read(&mut connection).await;
@@ -39,7 +39,7 @@ async fn random_bytes_end_their_connection_and_no_other() {
 }
 
 #[tokio::test]
-async fn a_head_is_read_up_to_its_limit() {
+async fn oversized_request_head_is_rejected() {
     let server = Server::start().await;
     let request = |filler: usize| {
         format!("GET /healthz HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "y".repeat(filler))
@@ -47,7 +47,7 @@ async fn a_head_is_read_up_to_its_limit() {
     let answer = server.send(request(ops::HEAD_BYTES_MAX / 2).as_bytes()).await;
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     let mut connection = server.connect().await;
-    // Cut while it is sent.
+    // The server closes the connection during the write.
     connection.write_all(request(4 * ops::HEAD_BYTES_MAX).as_bytes()).await.ok();
     let answer = read(&mut connection).await;
     assert!(!answer.starts_with("HTTP/1.1 200 "), "{answer}");
@@ -55,14 +55,14 @@ async fn a_head_is_read_up_to_its_limit() {
 }
 
 #[tokio::test]
-async fn a_body_is_not_waited_for() {
+async fn request_body_is_not_awaited() {
     let server = Server::start().await;
     let endless = b"GET /healthz HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000000\r\n\r\nxyz";
     assert!(server.send(endless).await.starts_with("HTTP/1.1 200 "));
     server.stop().await;
 }
 
-/// Connections in memory, on a clock that a test stops.
+/// Accepts in-memory connections, so that tests can pause the clock.
 struct Pipes(Mutex<mpsc::Receiver<DuplexStream>>);
 
 #[tonic::async_trait]
@@ -92,7 +92,8 @@ impl Health for Well {
     }
 }
 
-/// A server that takes its connections from a channel. It ends when the task is dropped.
+/// Starts a server that takes its connections from a channel. It stops when the task set is
+/// dropped.
 fn serve(registry: Registry) -> (mpsc::Sender<DuplexStream>, JoinSet<()>) {
     let (connections, pipes) = mpsc::channel(1);
     let pipes = Pipes(Mutex::new(pipes));
@@ -101,7 +102,7 @@ fn serve(registry: Registry) -> (mpsc::Sender<DuplexStream>, JoinSet<()>) {
     (connections, server)
 }
 
-/// Connects a client that sends these bytes.
+/// Connects a client and sends `sent`.
 async fn connect(connections: &mpsc::Sender<DuplexStream>, sent: &[u8]) -> DuplexStream {
     let (mut client, connection) = duplex(1_000);
     client.write_all(sent).await.unwrap();
@@ -109,7 +110,7 @@ async fn connect(connections: &mpsc::Sender<DuplexStream>, sent: &[u8]) -> Duple
     client
 }
 
-/// What comes until the connection ends.
+/// Reads until the connection is closed.
 async fn answer(client: &mut DuplexStream) -> String {
     let mut text = String::new();
     client.read_to_string(&mut text).await.unwrap();
@@ -117,7 +118,7 @@ async fn answer(client: &mut DuplexStream) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_that_only_holds_connections_keeps_nobody_away() {
+async fn idle_connections_do_not_block_probes() {
     let (connections, _server) = serve(Registry::default());
     let start = Instant::now();
     let mut crowd = Vec::new();
@@ -126,18 +127,18 @@ async fn a_crowd_that_only_holds_connections_keeps_nobody_away() {
     }
     let mut probe = connect(&connections, b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").await;
     assert!(answer(&mut probe).await.starts_with("HTTP/1.1 200 "));
-    // Those that had to go for it are the oldest: the newest of the crowd still gets its answer.
+    // The oldest connections were evicted, and the newest one still gets its response.
     let mut newest = crowd.pop().unwrap();
     newest.write_all(b"host: x\r\n\r\n").await.unwrap();
     assert!(answer(&mut newest).await.starts_with("HTTP/1.1 200 "));
     for oldest in &mut crowd[..50] {
         assert_eq!(answer(oldest).await, "");
     }
-    assert_eq!(start.elapsed(), Duration::ZERO, "a connection was given up for its age");
+    assert_eq!(start.elapsed(), Duration::ZERO, "connections must be evicted, not timed out");
 }
 
-/// Connects a client whose pipe holds so many bytes; returns when the server ends the connection
-/// that has sent `sent` and reads nothing but the first byte of the answer.
+/// Sends `sent` through a pipe of `pipe_bytes`, reads the response very slowly, and returns how
+/// long the server kept the connection open.
 async fn ends_after(sent: &[u8], pipe_bytes: usize) -> Duration {
     let mut registry = Registry::default();
     for number in 0..100 {
@@ -149,17 +150,19 @@ async fn ends_after(sent: &[u8], pipe_bytes: usize) -> Duration {
     let began = Instant::now();
     connections.send(connection).await.unwrap();
     client.write_all(sent).await.unwrap();
-    // The pipe breaks when the server drops its end.
+    // The pipe breaks when the server drops its side.
     let ended = async {
         while client.write_all(b"").await.is_ok() && !is_over(&mut client).await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(Duration::from_secs(600), ended).await.expect("it ends");
+    timeout(Duration::from_secs(600), ended)
+        .await
+        .expect("the connection closes before the deadline");
     began.elapsed()
 }
 
-/// Reads one byte a look, as slowly as can be.
+/// Reads one byte and returns whether the connection is closed.
 async fn is_over(client: &mut DuplexStream) -> bool {
     let mut byte = [0; 1];
     match timeout(Duration::from_millis(1), client.read(&mut byte)).await {
@@ -169,19 +172,19 @@ async fn is_over(client: &mut DuplexStream) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn half_a_request_is_given_up() {
+async fn incomplete_request_times_out() {
     let took = ends_after(b"GET /healthz HT", 1_000).await;
     assert!((ops::HEAD_TIMEOUT..ops::HEAD_TIMEOUT * 2).contains(&took), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_nobody_reads_is_given_up() {
+async fn slow_reader_times_out() {
     let request = b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n";
     let took = ends_after(request, 64).await;
     let limit = ops::CONNECTION_TIMEOUT;
-    // What lies in the pipe by then is still read, byte by byte.
+    // The client still has to drain the pipe after the timeout.
     assert!((limit..limit + Duration::from_secs(10)).contains(&took), "{took:?}");
-    // The same client with a pipe that takes the answer is done as fast as it reads.
+    // The same client finishes in time if the response is short.
     let took = ends_after(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n", 64).await;
     assert!(took < limit, "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! Health and metrics over real sockets.
+//! Tests the probe and metrics endpoints over real sockets.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,

@@ -1,4 +1,4 @@
-//! What is answered to whom.
+//! Tests the responses for each path and method.
 
 use pyramid_telemetry::metrics::CONTENT_TYPE;
 
@@ -9,13 +9,13 @@ fn ok() -> (u16, String) {
 }
 
 #[tokio::test]
-async fn each_probe_has_its_own_answer_and_says_why_not() {
+async fn each_probe_reports_its_own_failure_reason() {
     let server = Server::start().await;
     for path in ["/startupz", "/healthz", "/readyz"] {
         assert_eq!(server.get(path).await, ok());
     }
-    server.say(Some("reads its log"), None, Some("not yet"));
-    assert_eq!(server.get("/startupz").await, (503, "no: reads its log\n".to_owned()));
+    server.say(Some("replaying the log"), None, Some("not yet"));
+    assert_eq!(server.get("/startupz").await, (503, "no: replaying the log\n".to_owned()));
     assert_eq!(server.get("/healthz").await, ok());
     assert_eq!(server.get("/readyz?verbose").await, (503, "no: not yet\n".to_owned()));
     server.say(None, Some("hangs"), None);
@@ -25,7 +25,7 @@ async fn each_probe_has_its_own_answer_and_says_why_not() {
 }
 
 #[tokio::test]
-async fn metrics_have_the_content_type_that_prometheus_knows() {
+async fn metrics_use_the_openmetrics_content_type() {
     let server = Server::start().await;
     server.counter.inc_by(3);
     let response = server.send(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n").await;
@@ -38,7 +38,7 @@ async fn metrics_have_the_content_type_that_prometheus_knows() {
 }
 
 #[tokio::test]
-async fn a_head_request_gets_the_head_alone() {
+async fn head_request_has_no_body() {
     let server = Server::start().await;
     server.say(None, None, Some("not yet"));
     for (path, status) in [("/healthz", "200"), ("/readyz", "503"), ("/metrics", "200")] {
@@ -51,7 +51,7 @@ async fn a_head_request_gets_the_head_alone() {
 }
 
 #[tokio::test]
-async fn other_paths_list_those_that_there_are_and_other_methods_are_refused() {
+async fn unknown_paths_and_methods_are_rejected() {
     let server = Server::start().await;
     for path in ["/", "/health", "/metrics/", "/../metrics", "//healthz"] {
         let (status, body) = server.get(path).await;
@@ -68,7 +68,7 @@ async fn other_paths_list_those_that_there_are_and_other_methods_are_refused() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_what_is_open() {
+async fn shutdown_closes_open_connections() {
     let server = Server::start().await;
     let mut idle = server.connect().await;
     server.stop().await;

@@ -1,4 +1,4 @@
-//! A served program that answers as a test wants, and a client that sends bytes.
+//! A test server with configurable probe results, and a raw HTTP client.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Ends a test that waits in vain. Nothing takes this long on a busy machine.
+/// Fails a test that hangs. It is generous enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(120);
 
 pub(crate) struct Server {
@@ -25,7 +25,7 @@ pub(crate) struct Server {
     task: JoinSet<()>,
 }
 
-/// Started, alive, ready.
+/// The failure reasons of the startup, liveness and readiness probes.
 #[derive(Clone, Default)]
 struct Said(Arc<Mutex<[Option<&'static str>; 3]>>);
 
@@ -73,7 +73,7 @@ impl Server {
         (head[9..12].parse().unwrap(), body.to_owned())
     }
 
-    /// Sends bytes and reads what comes until the connection ends.
+    /// Sends raw bytes and reads until the connection is closed.
     pub(crate) async fn send(&self, bytes: &[u8]) -> String {
         let mut connection = self.connect().await;
         connection.write_all(bytes).await.unwrap();
@@ -92,10 +92,13 @@ impl Server {
 
 pub(crate) type Answers = Option<&'static str>;
 
-/// What comes until the connection ends, however it ends.
+/// Reads until the connection is closed.
 pub(crate) async fn read(connection: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
-    // A connection that is cut says nothing more.
-    timeout(DEADLINE, connection.read_to_end(&mut bytes)).await.expect("it ends").ok();
+    // Treat a connection reset as the end of the response.
+    timeout(DEADLINE, connection.read_to_end(&mut bytes))
+        .await
+        .expect("the connection closes before the deadline")
+        .ok();
     String::from_utf8(bytes).unwrap()
 }

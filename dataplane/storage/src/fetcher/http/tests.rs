@@ -30,7 +30,7 @@ async fn read(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, 
     Ok(bytes.into())
 }
 
-/// The reason, of an error that shows nothing secret.
+/// Asserts that the error leaks no signature, and returns its reason.
 fn reason(error: &Error) -> &str {
     for text in [error.to_string(), format!("{error:?}")] {
         assert!(!text.contains("0123456789abcdef") && !text.contains("X-Amz"), "{text}");
@@ -43,7 +43,7 @@ fn reason(error: &Error) -> &str {
     }
 }
 
-/// Answers ranges of ten digits as an S3 server does.
+/// Starts a server that serves ranges of a ten-digit object as S3 does.
 async fn digits() -> Server {
     Server::start(|asked| {
         let range = asked.header("range").unwrap().strip_prefix("bytes=").unwrap();
@@ -59,7 +59,7 @@ async fn digits() -> Server {
 }
 
 #[tokio::test]
-async fn ranges_of_an_object_and_of_its_url_are_read() {
+async fn http_ranges_are_relative_to_the_url_fragment() {
     let server = digits().await;
     let object = format!("{}/bucket/a/b.pyc?{SECRET}", server.url());
     for (fragment, range, expected) in [
@@ -77,7 +77,7 @@ async fn ranges_of_an_object_and_of_its_url_are_read() {
         assert_eq!(read, Ok(Bytes::from_static(expected.as_bytes())), "{fragment} {range:?}");
     }
     let asked = server.asked().remove(5);
-    assert_eq!(asked.target, format!("/bucket/a/b.pyc?{SECRET}"), "the fragment stays here");
+    assert_eq!(asked.target, format!("/bucket/a/b.pyc?{SECRET}"), "the fragment must not be sent");
     assert_eq!(asked.header("range"), Some("bytes=2-7"));
     assert_eq!(asked.header("host"), Some(format!("127.0.0.1:{}", server.port()).as_str()));
     assert_eq!(asked.header("authorization"), None);
@@ -87,11 +87,11 @@ async fn ranges_of_an_object_and_of_its_url_are_read() {
         let read = read(&plain(), &format!("{object}{fragment}"), range).await;
         assert_eq!(read, Ok(Bytes::new()));
     }
-    assert_eq!(server.asked().len(), before, "nothing is not asked for");
+    assert_eq!(server.asked().len(), before, "an empty range must not cause a request");
 }
 
 #[tokio::test]
-async fn a_long_body_comes_whole_and_in_pieces_and_its_connection_is_used_again() {
+async fn large_body_is_streamed_in_pieces() {
     let content: Bytes = (0..3_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
     let (total, body) = (length(&content), content.clone());
     let server = Server::start(move |_| Canned::part(body.clone(), 0, total)).await;
@@ -104,27 +104,27 @@ async fn a_long_body_comes_whole_and_in_pieces_and_its_connection_is_used_again(
 }
 
 #[tokio::test]
-async fn answers_that_are_not_the_range_are_not_taken_for_it() {
+async fn response_with_wrong_range_is_rejected() {
     let whole = || Canned::new(200, "0123456789");
     let part = |start, total| Canned::part("0123456789", start, total);
-    let other = "another range than was asked for";
+    let other = "a different range than requested";
     for (name, canned, expected) in [
-        ("as asked", part(0, 10), Ok("0123456789")),
-        ("as asked, of more", part(0, 20), Ok("0123456789")),
+        ("exact range", part(0, 10), Ok("0123456789")),
+        ("exact range of a larger object", part(0, 20), Ok("0123456789")),
         ("elsewhere", part(1, 20), Err(other)),
         ("shorter", Canned::part("012", 0, 20), Err(other)),
         ("longer", Canned::part("0123456789a", 0, 20), Err(other)),
-        ("the end", Canned::part("012", 0, 3), Ok("012")),
+        ("end of the object", Canned::part("012", 0, 3), Ok("012")),
         ("no Content-Range", Canned::new(206, "0123456789"), Err(other)),
-        ("odd Content-Range", part(0, 10).with("content-range", "bytes 0-9/*"), Err(other)),
+        ("unknown total length", part(0, 10).with("content-range", "bytes 0-9/*"), Err(other)),
         (
-            "odd length",
+            "wrong length",
             Canned::part("012", 0, 20).with("content-range", "bytes 0-9/20"),
             Err(other),
         ),
-        ("the whole", whole(), Ok("0123456789")),
-        ("a longer whole", Canned::new(200, "0123456789a"), Err(other)),
-        ("an empty whole", Canned::new(200, ""), Ok("")),
+        ("whole object", whole(), Ok("0123456789")),
+        ("whole object, too long", Canned::new(200, "0123456789a"), Err(other)),
+        ("empty object", Canned::new(200, ""), Ok("")),
     ] {
         let server = Server::start(move |_| canned.clone()).await;
         match (read(&plain(), &url(&server), 0..10).await, expected) {
@@ -137,11 +137,11 @@ async fn answers_that_are_not_the_range_are_not_taken_for_it() {
     }
     let server = Server::start(move |_| whole()).await;
     let behind = read(&plain(), &url(&server), 1..10).await;
-    assert!(matches!(behind, Err(Error::Unavailable { .. })), "the server knows no ranges");
+    assert!(matches!(behind, Err(Error::Unavailable { .. })), "the server ignored the range");
 }
 
 #[tokio::test]
-async fn what_a_server_refuses_is_told_by_what_to_do() {
+async fn error_responses_are_classified() {
     type Check = fn(&Error) -> bool;
     let expired: Check = |error| matches!(error, Error::Expired { .. });
     let not_found: Check = |error| matches!(error, Error::NotFound { .. });
@@ -169,30 +169,30 @@ async fn what_a_server_refuses_is_told_by_what_to_do() {
         let error = read(&plain(), &url(&server), 0..10).await.unwrap_err();
         reason(&error);
         assert!(check(&error), "{said}: {error:?}");
-        // Nothing is tried twice here.
+        // The fetcher never retries.
         let asked = server.one();
         assert_eq!((asked.method, asked.body), (Method::GET, Bytes::new()));
     }
 }
 
 #[tokio::test]
-async fn a_redirect_is_not_followed() {
+async fn redirect_is_not_followed() {
     let secret = Server::start(|_| Canned::part("0123456789", 0, 10)).await;
     let target = url(&secret);
-    assert!(read(&plain(), &target, 0..10).await.is_ok(), "without the redirect it is read");
+    assert!(read(&plain(), &target, 0..10).await.is_ok(), "the target must be readable directly");
     for status in [301, 302, 303, 307, 308] {
         let target = target.clone();
         let server =
             Server::start(move |_| Canned::new(status, "").with("location", &target)).await;
         let error = read(&plain(), &url(&server), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(reason(&error).contains("goes where it was told and not further"));
+        assert!(reason(&error).contains("do not follow redirects"));
     }
     assert_eq!(secret.asked().len(), 1);
 }
 
 #[tokio::test]
-async fn a_body_that_ends_early_is_an_error_and_not_an_end() {
+async fn truncated_body_is_an_error() {
     for cut in [Some(0), Some(4), Some(9), None] {
         let server = Server::start(move |_| {
             let whole = Canned::part("0123456789", 0, 10);
@@ -202,7 +202,7 @@ async fn a_body_that_ends_early_is_an_error_and_not_an_end() {
         match (read(&plain(), &url(&server), 0..10).await, cut) {
             (Ok(bytes), None) => assert_eq!(bytes, "0123456789"),
             (Err(error @ Error::Unavailable { .. }), Some(_)) => {
-                let expected = "ended the connection before its answer was complete";
+                let expected = "closed the connection before the response was complete";
                 assert!(reason(&error).ends_with(expected), "{error}");
             }
             (read, cut) => panic!("cut at {cut:?}: {read:?}"),
@@ -211,7 +211,7 @@ async fn a_body_that_ends_early_is_an_error_and_not_an_end() {
 }
 
 #[tokio::test]
-async fn a_body_that_stands_still_is_given_up_after_a_time() {
+async fn stalled_body_times_out() {
     let server = Server::start(|_| Canned::part("0123456789", 0, 10).stalled_after(4)).await;
     let mut body = plain().open(&url(&server), 0..10).await.unwrap();
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"0123"))));
@@ -219,24 +219,24 @@ async fn a_body_that_stands_still_is_given_up_after_a_time() {
     let began = Instant::now();
     let error = body.next().await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(reason(&error).ends_with("did not answer in time"));
+    assert!(reason(&error).ends_with("did not respond in time"));
     assert!(began.elapsed() >= STALL_TIMEOUT && began.elapsed() < STALL_TIMEOUT * 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_takes_a_request_and_says_nothing_is_given_up_after_a_time() {
+async fn unresponsive_server_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/b/a?{SECRET}", listener.local_addr().unwrap());
     let began = Instant::now();
     let error = read(&plain(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(reason(&error).ends_with("did not answer in time"));
+    assert!(reason(&error).ends_with("did not respond in time"));
     assert!(began.elapsed() <= HEADER_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
-async fn more_bytes_than_the_range_are_never_delivered() {
-    // hyper's own server refuses to send more than it announced; without a length it is chunked.
+async fn body_never_exceeds_requested_range() {
+    // hyper's server does not send more than `Content-Length`, so use chunked encoding.
     let server = Server::start(|_| {
         let canned =
             Canned::part("0123456789", 0, 10).repeated(3).with("transfer-encoding", "chunked");
@@ -252,28 +252,25 @@ async fn more_bytes_than_the_range_are_never_delivered() {
 }
 
 #[tokio::test]
-async fn nobody_listening_is_unavailable() {
+async fn refused_connection_is_unavailable() {
     let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/b/a?{SECRET}", free.local_addr().unwrap());
     drop(free);
     let error = read(&plain(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(reason(&error).starts_with("nothing listens at http://127.0.0.1:"));
+    assert!(reason(&error).starts_with("connection refused by http://127.0.0.1:"));
 }
 
 #[tokio::test]
-async fn a_name_without_an_address_is_unavailable() {
+async fn unresolvable_host_is_unavailable() {
     let url = format!("http://no-such-name.invalid:9/b/a?{SECRET}");
     let error = read(&plain(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert_eq!(
-        reason(&error),
-        "the name of http://no-such-name.invalid:9 has no address; is it right?"
-    );
+    assert_eq!(reason(&error), "cannot resolve http://no-such-name.invalid:9; check the host name");
 }
 
 #[tokio::test]
-async fn http_is_read_only_if_the_settings_say_so() {
+async fn plain_http_requires_opt_in() {
     let server = digits().await;
     let without = Fetcher::new().with_http(HttpSettings::default()).unwrap();
     let error = read(&without, &url(&server), 0..10).await.unwrap_err();
@@ -284,7 +281,7 @@ async fn http_is_read_only_if_the_settings_say_so() {
 }
 
 #[tokio::test]
-async fn metadata_services_are_not_asked_by_address_or_by_name() {
+async fn metadata_services_are_blocked_by_address_and_name() {
     let server = digits().await;
     let port = server.port();
     let refusal = |url: String| async move {
@@ -302,16 +299,16 @@ async fn metadata_services_are_not_asked_by_address_or_by_name() {
     ] {
         for scheme in ["http", "https"] {
             let reason = refusal(format!("{scheme}://{host}/latest/meta-data?{SECRET}")).await;
-            assert!(reason.contains("where machines keep secrets"), "{host}: {reason}");
+            assert!(reason.contains("is blocked"), "{host}: {reason}");
         }
     }
-    // No addresses in a URL's eyes, and no names in those of TLS: a resolver makes them addresses.
+    // The URL parser does not treat these as IP addresses, but the resolver does.
     for host in ["2852039166", "0xa9fea9fe", "0251.0376.0251.0376"] {
         let reason = refusal(format!("http://{host}/latest/meta-data?{SECRET}")).await;
-        assert!(reason.contains("where machines keep secrets"), "{host}: {reason}");
+        assert!(reason.contains("is blocked"), "{host}: {reason}");
     }
-    assert_eq!(refusal("https://2852039166/a".to_owned()).await, "it names no server");
-    // The same ways lead to this machine.
+    assert_eq!(refusal("https://2852039166/a".to_owned()).await, "the URL has no valid host");
+    // The same notations are allowed for loopback.
     for host in ["127.0.0.1", "localhost", "2130706433", "0x7f000001"] {
         let url = format!("http://{host}:{port}/b/a");
         assert!(read(&plain(), &url, 0..10).await.is_ok(), "{host}");
@@ -319,7 +316,7 @@ async fn metadata_services_are_not_asked_by_address_or_by_name() {
 }
 
 #[tokio::test]
-async fn urls_that_name_a_user_or_no_server_are_refused() {
+async fn url_with_user_info_or_no_host_is_refused() {
     let server = digits().await;
     for url in [
         format!("http://user:{SECRET}@127.0.0.1:{}/b/a", server.port()),
@@ -337,9 +334,9 @@ async fn urls_that_name_a_user_or_no_server_are_refused() {
 }
 
 #[tokio::test]
-async fn only_the_authority_of_the_settings_is_believed() {
+async fn only_the_configured_ca_is_trusted() {
     let (right, wrong) = (Authority::new("right"), Authority::new("wrong"));
-    // The same name and another key.
+    // This CA has the right name but a different key.
     let twin = Authority::new("right");
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
@@ -361,13 +358,13 @@ async fn only_the_authority_of_the_settings_is_believed() {
     for other in [with("wrong", wrong.pem()), with("twin", twin.pem()), machine] {
         let error = read(&other, &url(&good), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(reason(&error).ends_with("give the right one with --object-store-ca"), "{error}");
+        assert!(reason(&error).ends_with("set the correct CA with --object-store-ca"), "{error}");
     }
 
     let right_ca = with("right", right.pem());
     for (certificate, expected) in [
-        (right.issue_until("127.0.0.2", 4000), "is for another name"),
-        (right.issue_until("127.0.0.1", 2001), "is not valid at this time"),
+        (right.issue_until("127.0.0.2", 4000), "does not match the host name"),
+        (right.issue_until("127.0.0.1", 2001), "has expired or is not yet valid"),
     ] {
         let bad = Server::start_tls(&certificate, |_| Canned::part("0123456789", 0, 10)).await;
         let error = read(&right_ca, &url(&bad), 0..10).await.unwrap_err();
@@ -377,7 +374,7 @@ async fn only_the_authority_of_the_settings_is_believed() {
 }
 
 #[tokio::test]
-async fn tls_and_no_tls_are_told_apart() {
+async fn tls_mismatch_is_diagnosed() {
     let authority = Authority::new("right");
     let tls = Server::start_tls(&authority.issue(), |_| Canned::part("0123456789", 0, 10)).await;
     let clear = digits().await;
@@ -392,7 +389,7 @@ async fn tls_and_no_tls_are_told_apart() {
 }
 
 #[tokio::test]
-async fn a_changed_authority_counts_without_a_new_fetcher() {
+async fn changed_ca_file_is_reloaded() {
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ca.crt");
@@ -403,7 +400,7 @@ async fn a_changed_authority_counts_without_a_new_fetcher() {
     let refused = read(&fetcher, &url(&server), 0..10).await;
     assert!(matches!(refused, Err(Error::Refused { .. })));
 
-    // What cannot be used changes nothing.
+    // An invalid file is ignored.
     let aged = |text: &str| {
         fs::write(&path, text).unwrap();
         let file = fs::File::options().write(true).open(&path).unwrap();
@@ -421,7 +418,7 @@ async fn a_changed_authority_counts_without_a_new_fetcher() {
 }
 
 #[test]
-fn a_file_without_an_authority_is_refused_at_once() {
+fn invalid_ca_file_is_rejected_up_front() {
     let folder = tempfile::tempdir().unwrap();
     let good = Authority::new("good").pem();
     for (text, is_good) in [

@@ -1,4 +1,4 @@
-//! The one client of a store: connections, timeouts, trust and credentials.
+//! Configures the S3 client: connections, timeouts, TLS, region and credentials.
 
 use std::time::Duration;
 
@@ -31,17 +31,18 @@ use crate::{
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a machine's own metadata service may take: on most machines there is none, and nobody
-/// wants to wait for that.
+/// The timeout for the instance metadata service. It is short because most machines do not have
+/// one.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For servers that are not AWS and have no regions; it must stand in the signature all the same.
+/// The default region for servers other than AWS. They have no regions, but the signature requires
+/// one.
 const REGION_OF_OTHERS: &str = "us-east-1";
 
-/// A client and what its errors need to know.
+/// A configured client and the context for its error messages.
 pub(super) struct Opened {
     pub(super) client: Client,
-    /// Where the bucket is, for people.
+    /// The endpoint or AWS region, for error messages.
     pub(super) place: String,
     pub(super) credentials: Source,
 }
@@ -53,7 +54,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
     };
     let needs_native_roots =
         pem.is_none() && settings.endpoint.as_ref().is_none_or(Endpoint::is_https);
-    // The SDK would go on without any authority, and every handshake would fail.
+    // Without CAs the SDK would start normally, and then every handshake would fail.
     let has_native_roots = client_config(None).is_ok();
     if needs_native_roots && !has_native_roots {
         return Err(OpenError::Trust(TrustError::NoNativeRoots));
@@ -63,7 +64,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
         None => TrustStore::empty().with_native_roots(has_native_roots),
     };
     let http = http_client(trusted);
-    // What gives credentials is another server than the bucket's.
+    // Credential providers contact other servers, so they use the system's CAs.
     let ambient_http = http_client(TrustStore::empty().with_native_roots(has_native_roots));
     let ambient = ProviderConfig::without_region().with_http_client(ambient_http);
     let imds = imds::Client::builder()
@@ -84,7 +85,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
     let (config, credentials) = match &settings.credentials_dir {
         Some(directory) => {
             let provider = FileCredentials::new(directory.clone());
-            // It knows itself when to read again.
+            // The provider has its own cache.
             let config = config
                 .identity_cache(IdentityCache::no_cache())
                 .credentials_provider(SharedCredentialsProvider::new(provider));
@@ -103,8 +104,8 @@ pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
     Ok(Opened { client: Client::from_conf(config.build()), place, credentials })
 }
 
-/// What was given, else what the environment says. Where a machine is at AWS says nothing about
-/// another server.
+/// Returns the configured region, or else the one from the environment. The instance's own AWS
+/// region is ignored if a custom endpoint is set.
 async fn region(
     settings: &S3Settings,
     ambient: RegionProviderChain,
@@ -122,7 +123,7 @@ async fn region(
     found.ok_or_else(|| OpenError::NoRegion { bucket: settings.bucket.clone() })
 }
 
-/// All that does not depend on credentials.
+/// Builds the client configuration, except for the credentials.
 fn configured(
     settings: &S3Settings,
     region: Region,
@@ -134,7 +135,7 @@ fn configured(
         .region(region)
         .retry_config(RetryConfig::disabled())
         .timeout_config(TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).build())
-        // The store bounds each call itself, and not by the wall clock as the SDK does.
+        // The store detects stalls itself. The SDK would use the wall clock.
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
@@ -150,7 +151,7 @@ fn http_client(trusted: TrustStore) -> SharedHttpClient {
     let context = TlsContext::builder()
         .with_trust_store(trusted)
         .build()
-        .expect("a context of certificates that were read before can be built");
+        .expect("the certificates were already validated");
     Builder::new()
         .tls_provider(Provider::Rustls(CryptoMode::Ring))
         .tls_context(context)
@@ -171,14 +172,14 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_metadata_service_that_refuses_gives_no_credentials_later_either() {
+    async fn metadata_service_denial_is_permanent() {
         let server = Server::start(|_| Canned::new(403, "")).await;
         let http = http_client(TrustStore::empty());
         let ambient = ProviderConfig::without_region().with_http_client(http.clone());
         let imds = imds::Client::builder()
             .configure(&ambient)
             .endpoint(server.url())
-            .expect("an address")
+            .expect("the endpoint is valid")
             .max_attempts(1)
             .build();
         let provider =
@@ -188,23 +189,23 @@ mod tests {
         let config = configured(&settings, Region::from_static(REGION_OF_OTHERS), http)
             .credentials_provider(SharedCredentialsProvider::new(provider));
         let client = Client::from_conf(config.build());
-        // On the heap: the SDK's futures are large.
+        // The SDK's futures are large, so box them.
         let list = Box::pin(client.list_objects_v2().bucket("chunks").send());
         let error = list.await.unwrap_err();
-        let cause = Some("the metadata service of this machine answered 403".to_owned());
+        let cause = Some("the instance metadata service returned 403".to_owned());
         assert_eq!(from_sdk_error(&error), Failure::Credentials { is_lasting: true, cause });
     }
 
     #[tokio::test]
-    async fn a_region_is_given_or_ambient_or_that_of_other_servers() {
+    async fn region_falls_back_to_environment_then_default() {
         let endpoint = || Some("http://127.0.0.1:9000".to_owned());
         let given = || Some("eu-west-1".to_owned());
-        // Where no machine's own metadata service is.
+        // No metadata service listens on this port.
         let http = http_client(TrustStore::empty());
         let imds = imds::Client::builder()
             .configure(&ProviderConfig::without_region().with_http_client(http))
             .endpoint("http://127.0.0.1:1")
-            .expect("an address")
+            .expect("the endpoint is valid")
             .connect_timeout(METADATA_TIMEOUT)
             .max_attempts(1)
             .build();

@@ -1,7 +1,7 @@
-//! Credentials from three files, as Kubernetes mounts a Secret.
+//! Loads S3 credentials from the files of a mounted Secret.
 //!
-//! They are read again at each use, at most once a second: a rotated Secret counts at once and
-//! nothing has to be restarted.
+//! The files are reloaded on use, at most once per second, so a rotated Secret takes effect without
+//! a restart.
 
 use std::{
     fmt, io,
@@ -17,22 +17,22 @@ const ACCESS_KEY_ID: &str = "accessKeyId";
 const SECRET_ACCESS_KEY: &str = "secretAccessKey";
 const SESSION_TOKEN: &str = "sessionToken";
 
-/// How long what was read is used.
+/// How long loaded credentials are cached.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// Longest file. Unit: bytes. Session tokens have about 1 kB.
+/// The maximum size of a credentials file in bytes. A session token is about 1 kB.
 const FILE_LEN_MAX: u64 = 64 << 10;
 
-/// Where credentials come from, for people.
+/// The origin of the credentials, for error messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// The files of this directory.
+    /// The credentials are files in this directory.
     Directory(String),
-    /// Whatever the environment offers.
+    /// The credentials come from the SDK's default provider chain.
     Ambient,
 }
 
-/// A file of the credentials cannot be used.
+/// A credentials file is missing or invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{file}: {reason}")]
 pub(super) struct FileError {
@@ -45,7 +45,7 @@ pub(super) struct FileCredentials {
     read: Mutex<Option<(Instant, Credentials)>>,
 }
 
-/// Never what was read.
+/// Omits the credentials.
 impl fmt::Debug for FileCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "credentials in {}", self.directory.display())
@@ -80,8 +80,8 @@ impl ProvideCredentials for FileCredentials {
 }
 
 async fn load(directory: &Path) -> Result<Credentials, FileError> {
-    // Kubernetes swaps all files of a Secret at once by turning this link: what it led to at the
-    // first file counts for all, or the halves of two pairs could meet.
+    // Kubernetes updates a Secret atomically by swapping this symlink. Resolve it once, so that the
+    // key id and the secret key come from the same version.
     let directory = match tokio::fs::canonicalize(directory.join("..data")).await {
         Ok(swapped) => swapped,
         Err(_) => directory.to_owned(),
@@ -93,7 +93,7 @@ async fn load(directory: &Path) -> Result<Credentials, FileError> {
                 Some(text) => Ok(text),
                 None => Err(FileError {
                     file: path.display().to_string(),
-                    reason: "there is no such file".to_owned(),
+                    reason: "file not found".to_owned(),
                 }),
             }
         }
@@ -104,7 +104,7 @@ async fn load(directory: &Path) -> Result<Credentials, FileError> {
     Ok(Credentials::new(access_key_id, secret_access_key, session_token, None, "files"))
 }
 
-/// The text of a file without the space around it, or `None` if there is no such file.
+/// Returns the trimmed content of a file, or `None` if it does not exist.
 async fn read(path: &Path) -> Result<Option<String>, FileError> {
     let failed = |reason: String| FileError { file: path.display().to_string(), reason };
     let len = match tokio::fs::metadata(path).await {
@@ -113,13 +113,13 @@ async fn read(path: &Path) -> Result<Option<String>, FileError> {
         Err(error) => return Err(failed(error.to_string())),
     };
     if len > FILE_LEN_MAX {
-        return Err(failed(format!("it has {len} bytes, at most {FILE_LEN_MAX} are read")));
+        return Err(failed(format!("the file has {len} bytes, but the limit is {FILE_LEN_MAX}")));
     }
     let text = tokio::fs::read_to_string(path).await.map_err(|error| failed(error.to_string()))?;
     let text = text.trim();
-    // Headers could not carry it.
+    // The value must be valid in an HTTP header.
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(failed("it does not hold one word of visible characters".to_owned()));
+        return Err(failed("the file must contain printable ASCII without spaces".to_owned()));
     }
     Ok(Some(text.to_owned()))
 }
@@ -149,7 +149,7 @@ mod tests {
         error.source().unwrap().to_string()
     }
 
-    /// File reads go to other threads, so the clock is stopped only while it is set.
+    /// Advances the clock. It cannot stay paused, because file reads run on other threads.
     async fn advance(by: Duration) {
         tokio::time::pause();
         tokio::time::advance(by).await;
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changed_files_count_after_a_second() {
+    async fn changed_files_are_reloaded_after_a_second() {
         let folder = tempfile::tempdir().unwrap();
         write(folder.path(), " key1\n", "secret1\n");
         let files = FileCredentials::new(folder.path().to_owned());
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_secret_that_kubernetes_swaps_is_read_as_one() {
+    async fn secret_update_is_read_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         for (version, key, secret) in [("..1", "key1", "secret1"), ("..2", "key2", "secret2")] {
@@ -195,16 +195,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_cannot_be_used_is_named_and_not_shown() {
+    async fn errors_name_the_file_but_not_its_content() {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
         let files = FileCredentials::new(folder.path().to_owned());
-        let is_missing = |name: &str| format!("{}: there is no such file", path(name).display());
+        let is_missing = |name: &str| format!("{}: file not found", path(name).display());
         assert_eq!(refusal(&files).await, is_missing(ACCESS_KEY_ID));
         fs::write(path(ACCESS_KEY_ID), "key").unwrap();
         assert_eq!(refusal(&files).await, is_missing(SECRET_ACCESS_KEY));
         let odd = format!(
-            "{}: it does not hold one word of visible characters",
+            "{}: the file must contain printable ASCII without spaces",
             path(SECRET_ACCESS_KEY).display()
         );
         for content in ["", " \n", "two words", "line1\nline2", "gehei\u{df}"] {
@@ -215,7 +215,7 @@ mod tests {
         assert!(refusal(&files).await.contains("UTF-8"));
         let longest = usize::try_from(FILE_LEN_MAX).unwrap();
         fs::write(path(SECRET_ACCESS_KEY), "s".repeat(longest + 1)).unwrap();
-        assert!(refusal(&files).await.contains("at most 65536 are read"));
+        assert!(refusal(&files).await.contains("the limit is 65536"));
         fs::write(path(SECRET_ACCESS_KEY), "s".repeat(longest)).unwrap();
         assert_eq!(provided(&files).await.1.len(), longest);
         assert!(!format!("{files:?}").contains("sss"));

@@ -1,4 +1,4 @@
-//! What a failed call means for whoever made it: one pure function over all that S3 can say.
+//! Converts S3 failures into object store errors that explain how to fix the problem.
 
 use std::{error::Error as StdError, time::Duration};
 
@@ -16,74 +16,73 @@ use crate::{
     transport::{Cause, cause, shortened},
 };
 
-/// The setting that holds the authority of the endpoint.
+/// The flag that error messages suggest for the object store's CA.
 pub(super) const CA_SETTING: &str = "--s3-ca";
 
-/// Longest wait that a server may ask for: a wrong header must not stop shipping for a day.
+/// The longest `Retry-After` delay that is honoured, so that a bad header cannot stop uploads for a
+/// day.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
-/// How far two clocks may be apart before it is worth saying. S3 refuses 15 minutes.
+/// The smallest clock skew that is reported. S3 rejects requests at 15 minutes.
 const SKEW_TOLD_MIN: Duration = Duration::from_secs(60);
 
-/// Why a call did not do what was asked.
+/// The reason why an S3 call failed, independent of the SDK's types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// The server said no.
+    /// The server returned an error response.
     Answer(Answer),
-    /// The server said nothing.
+    /// No response was received.
     Transport(Cause),
-    /// The files with the credentials cannot be used.
+    /// A credentials file is missing or invalid.
     CredentialFiles(String),
-    /// The environment gave no credentials.
+    /// The default provider chain returned no credentials.
     Credentials {
-        /// Another attempt fails, too, until a setting changes.
+        /// Whether retries will fail until the configuration changes.
         is_lasting: bool,
-        /// What went wrong. `None`: nothing that could give some is set up.
+        /// The provider's error, or `None` if no provider is configured.
         cause: Option<String>,
     },
-    /// The server said yes and then something that no S3 server says.
+    /// The server reported success, but its response is not valid S3.
     Unusable(&'static str),
-    /// A listing is not in the order of the keys' bytes.
+    /// A listing is not sorted bytewise by key.
     Unordered,
-    /// No URL can live so long.
+    /// The requested URL lifetime exceeds the limit for presigned URLs.
     LifeTooLong,
 }
 
-/// A server's refusal.
+/// An error response from the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Answer {
-    /// Of HTTP.
     pub(super) status: u16,
-    /// Of S3, such as `NoSuchKey`.
+    /// The S3 error code, such as `NoSuchKey`.
     pub(super) code: Option<String>,
-    /// For people.
     pub(super) message: Option<String>,
-    /// Where the bucket is, if the server told.
+    /// The bucket's region, if the server reported it.
     pub(super) region: Option<String>,
-    /// The server's clock. Unit: milliseconds since 1970 UTC.
+    /// The server's time in milliseconds since the Unix epoch.
     pub(super) server_ms: Option<u64>,
-    /// How long the server wants to be left alone.
+    /// The retry delay that the server requested.
     pub(super) retry_after: Option<Duration>,
 }
 
-/// Of which call.
+/// The call that failed, and the configuration that its error message refers to.
 #[derive(Debug)]
 pub(super) struct Context<'a> {
-    /// As a verb.
     pub(super) action: &'static str,
     /// The key or prefix.
     pub(super) key: &'a str,
     pub(super) bucket: &'a str,
-    /// Where the bucket is, for people.
+    /// The endpoint or AWS region, for error messages.
     pub(super) place: &'a str,
-    /// An endpoint was given, so it is not AWS.
+    /// Whether a custom endpoint is configured instead of AWS.
     pub(super) has_endpoint: bool,
     pub(super) credentials: &'a Source,
-    /// Our clock. Unit: milliseconds since 1970 UTC.
+    /// The local time in milliseconds since the Unix epoch.
     pub(super) now_ms: u64,
 }
 
-/// The error that says what to do. Never holds what a server quoted of a signature.
+/// Converts a failure into an error with advice. The error never includes a signature that the
+/// server echoed.
 pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
     let Context { bucket, place, .. } = context;
     match failure {
@@ -129,12 +128,12 @@ fn of_answer(answer: &Answer, context: &Context<'_>) -> Error {
     let said = said(answer);
     match answer.status {
         301 | 302 | 307 | 308 => refused(context, wrong_region(answer, context)),
-        // Not by this status alone: a web server that is no S3 server answers so as well.
+        // A bare 404 does not mean `NotFound`, because any web server could have sent it.
         404 => refused(
             context,
             format!("{place} answered {said}, which says nothing of a bucket; is it an S3 server?"),
         ),
-        // An S3 server says why; a port for TLS does not in S3's form.
+        // S3 servers include an error code. A TLS port that receives plain HTTP does not.
         400 if speaks_of_https(answer)
             || (answer.code.is_none() && place.starts_with("http://")) =>
         {
@@ -154,7 +153,8 @@ fn of_answer(answer: &Answer, context: &Context<'_>) -> Error {
     }
 }
 
-/// What the codes mean that S3 servers agree on. Some servers send them with another status.
+/// Classifies the error codes that S3 servers agree on. The status is ignored because it varies
+/// between servers.
 #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
 fn of_code(code: &str, answer: &Answer, context: &Context<'_>) -> Option<Error> {
     let Context { bucket, place, action, .. } = context;
@@ -171,7 +171,7 @@ fn of_code(code: &str, answer: &Answer, context: &Context<'_>) -> Option<Error> 
             format!("{place} takes no bucket of the name {bucket}; change --object-store"),
         ),
         "PreconditionFailed" => Error::ConditionFailed { key: context.key.to_owned() },
-        // Of several puts at once, none may have been done.
+        // It is possible that none of the concurrent puts succeeded.
         "ConditionalRequestConflict" | "OperationAborted" => {
             waiting(context, answer, "another write to it was under way".to_owned())
         }
@@ -185,14 +185,14 @@ fn of_code(code: &str, answer: &Answer, context: &Context<'_>) -> Option<Error> 
         ),
         "InvalidAccessKeyId" => refused(
             context,
-            format!("{place} does not know the access key; check {}", credentials(context)),
+            format!("{place} does not recognise the access key; check {}", credentials(context)),
         ),
         "SignatureDoesNotMatch" => {
             let text = format!(
-                "the secret key does not belong to the access key; check {}",
+                "the secret key does not match the access key; check {}",
                 credentials(context)
             );
-            // A server that sees a wrong date only as a wrong signature.
+            // Some servers report clock skew only as a signature mismatch.
             refused(
                 context,
                 skew(answer, context).map_or(text.clone(), |skew| format!("{text}; and {skew}")),
@@ -208,7 +208,7 @@ fn of_code(code: &str, answer: &Answer, context: &Context<'_>) -> Option<Error> 
             context,
             skew(answer, context).unwrap_or_else(|| {
                 format!("the clock of this machine and that of {place} are too far apart")
-            }) + "; set the clock of this machine",
+            }) + "; correct the local clock",
         ),
         "PermanentRedirect"
         | "TemporaryRedirect"
@@ -216,7 +216,7 @@ fn of_code(code: &str, answer: &Answer, context: &Context<'_>) -> Option<Error> 
         | "AuthorizationHeaderMalformed"
         | "IllegalLocationConstraintException"
         | "InvalidRegion" => refused(context, wrong_region(answer, context)),
-        // The body came as something else: on the next way it may not.
+        // The body was corrupted in transit, so a retry may succeed.
         "BadDigest"
         | "InvalidDigest"
         | "XAmzContentSHA256Mismatch"
@@ -265,13 +265,13 @@ fn wrong_region(answer: &Answer, context: &Context<'_>) -> String {
     }
 }
 
-/// The region in "…; the region 'us-east-1' is wrong; expecting 'eu-west-1'".
+/// Extracts the region from "…; the region 'us-east-1' is wrong; expecting 'eu-west-1'".
 fn expected_region(message: &str) -> Option<&str> {
     let (_, rest) = message.split_once("expecting '")?;
     rest.split_once('\'').map(|(region, _)| region)
 }
 
-/// By how much the clocks differ, if the server told its own.
+/// Describes the clock skew, if the server reported its time and the skew is significant.
 fn skew(answer: &Answer, context: &Context<'_>) -> Option<String> {
     let server_ms = answer.server_ms?;
     let apart = Duration::from_millis(server_ms.abs_diff(context.now_ms));
@@ -305,7 +305,7 @@ fn rights(action: &str) -> &'static str {
     }
 }
 
-/// A server without TLS support for plain requests says so in its own words.
+/// Returns whether a non-S3 response complains about plain HTTP on a TLS port.
 fn speaks_of_https(answer: &Answer) -> bool {
     answer.code.is_none()
         && answer.message.as_deref().is_some_and(|message| {
@@ -313,8 +313,8 @@ fn speaks_of_https(answer: &Answer) -> bool {
         })
 }
 
-/// Status, code and text of the server; never a text that speaks of keys or signatures, which
-/// could be quoted in it.
+/// Formats the status, code and message of a response. The message is omitted if it could quote a
+/// key or signature.
 fn said(answer: &Answer) -> String {
     let mut said = format!("{}", answer.status);
     if let Some(code) = answer.code.as_deref()
@@ -351,7 +351,7 @@ fn refused(context: &Context<'_>, reason: String) -> Error {
     Error::Refused { action: context.action, key: context.key.to_owned(), reason }
 }
 
-/// Most that is looked at of a server's error. Unit: bytes.
+/// The maximum number of bytes of an error response that are inspected.
 const BODY_LEN_MAX: usize = 64 << 10;
 
 pub(super) fn from_sdk_error<E>(error: &SdkError<E, HttpResponse>) -> Failure
@@ -365,7 +365,7 @@ where
         SdkError::ServiceError(context) => {
             let (code, message) = (context.err().code(), context.err().message());
             if code.is_none() && context.raw().status().is_success() {
-                return Failure::Unusable("an answer that cannot be read");
+                return Failure::Unusable("a response that cannot be parsed");
             }
             Failure::Answer(parse_error_response(context.raw(), code, message))
         }
@@ -387,7 +387,7 @@ where
     }
 }
 
-/// An answer that began well and could not be read to its end is not a wrong setting.
+/// A response that started successfully and then broke off does not indicate a configuration error.
 fn lasting_is_passing(cause: Cause) -> Cause {
     if cause.is_lasting() { Cause::Closed } else { cause }
 }
@@ -414,13 +414,13 @@ fn parse_error_response(raw: &HttpResponse, code: Option<&str>, message: Option<
     }
 }
 
-/// The first sentence of a server that does not answer as S3 does.
+/// Returns the start of a plain-text error body, as sent by servers that are not S3.
 fn plain_text(body: &str) -> Option<String> {
     let text = body.trim();
     (!text.is_empty() && !text.starts_with('<')).then(|| shortened(text))
 }
 
-/// The text of an XML element that has nothing inside.
+/// Returns the text of an XML element that has no children.
 fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = body.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once("</")?;
@@ -445,31 +445,31 @@ fn of_credentials(error: &(dyn StdError + 'static)) -> Option<Failure> {
     None
 }
 
-/// What gives credentials on this machine gave none.
+/// Classifies a failure of the SDK's default credentials chain.
 fn of_provider(error: &CredentialsError) -> Failure {
     if matches!(error, CredentialsError::CredentialsNotLoaded(_)) {
         return Failure::Credentials { is_lasting: true, cause: None };
     }
     if let Some(status) = metadata_status(error) {
-        // A machine of another provider, or one whose metadata this program may not read.
+        // A 4xx status means another cloud provider, or a metadata service that denies access.
         let is_lasting = (400..500).contains(&status) && status != 429;
-        let cause = format!("the metadata service of this machine answered {status}");
+        let cause = format!("the instance metadata service returned {status}");
         return Failure::Credentials { is_lasting, cause: Some(cause) };
     }
-    // Deeper errors could quote the answer that held the credentials.
+    // Omit the source errors, which could quote the response that held the credentials.
     let cause = Some(shortened(&error.to_string()));
     let is_lasting = matches!(error, CredentialsError::InvalidConfiguration(_));
     Failure::Credentials { is_lasting, cause }
 }
 
-/// The status with which the metadata service of this machine refused.
+/// Returns the HTTP status with which the instance metadata service rejected the request.
 fn metadata_status(error: &CredentialsError) -> Option<u16> {
     let mut current = error.source();
     while let Some(error) = current {
         if let Some(ImdsError::ErrorResponse(refused)) = error.downcast_ref::<ImdsError>() {
             return Some(refused.response().status().as_u16());
         }
-        // It asks for a token first.
+        // The SDK requests an IMDSv2 token first.
         if let Some(refused) = error.downcast_ref::<SdkError<TokenError, HttpResponse>>() {
             return refused.raw_response().map(|raw| raw.status().as_u16());
         }
@@ -501,13 +501,13 @@ mod tests {
         Failure::Answer(Answer { status, code, ..Answer::default() })
     }
 
-    /// What somebody has to do about a failed put.
+    /// Classifies a failure of a put.
     fn of_put(failure: &Failure) -> Error {
         let source = Source::Directory("/keys".to_owned());
         classify(failure, &context("put", &source))
     }
 
-    /// Of a refusal.
+    /// Returns the reason of an [`Error::Refused`].
     fn reason(error: Error) -> String {
         let Error::Refused { reason, .. } = error else { panic!("{error:?}") };
         reason
@@ -524,7 +524,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
-    fn every_answer_of_s3_says_what_to_do() {
+    fn error_responses_are_classified_with_advice() {
         let changed = "the bytes were changed on their way to https://s3.example:9000";
         let slow = "https://s3.example:9000 asks for fewer requests";
         let full = "https://s3.example:9000 is full; give it room";
@@ -532,7 +532,7 @@ mod tests {
         let region = "the bucket chunks is not served at https://s3.example:9000; check --s3-endpoint \
                       and --s3-region";
         let clock = "the clock of this machine and that of https://s3.example:9000 are too far apart; \
-                     set the clock of this machine";
+             correct the local clock";
         let denied = "the credentials in /keys may not put in bucket chunks; grant s3:PutObject";
         let conflict = "another write to it was under way";
         for (status, code, expected) in [
@@ -556,15 +556,15 @@ mod tests {
                 404,
                 "",
                 refused_put(
-                    "https://s3.example:9000 answered 404, which says nothing of a bucket; is it an S3 \
-                     server?",
+                    "https://s3.example:9000 returned 404, which says nothing of a bucket; is it \
+                     an S3 server?",
                 ),
             ),
             (412, "PreconditionFailed", Error::ConditionFailed { key: "dev/a".to_owned() }),
             (412, "", Error::ConditionFailed { key: "dev/a".to_owned() }),
             (409, "ConditionalRequestConflict", unavailable_put(conflict)),
             (409, "OperationAborted", unavailable_put(conflict)),
-            (409, "", unavailable_put("https://s3.example:9000 answered 409")),
+            (409, "", unavailable_put("https://s3.example:9000 returned 409")),
             (403, "AccessDenied", refused_put(denied)),
             (403, "AllAccessDisabled", refused_put(denied)),
             (403, "AccountProblem", refused_put(denied)),
@@ -572,15 +572,15 @@ mod tests {
                 403,
                 "InvalidAccessKeyId",
                 refused_put(
-                    "https://s3.example:9000 does not know the access key; check the credentials in \
-                     /keys",
+                    "https://s3.example:9000 does not recognise the access key; check the \
+                     credentials in /keys",
                 ),
             ),
             (
                 403,
                 "SignatureDoesNotMatch",
                 refused_put(
-                    "the secret key does not belong to the access key; check the credentials in /keys",
+                    "the secret key does not match the access key; check the credentials in /keys",
                 ),
             ),
             (403, "RequestTimeTooSkewed", refused_put(clock)),
@@ -594,13 +594,14 @@ mod tests {
             (
                 403,
                 "",
-                refused_put("https://s3.example:9000 answered 403; check the credentials in /keys"),
+                refused_put("https://s3.example:9000 returned 403; check the credentials in /keys"),
             ),
             (
                 401,
                 "Unauthorized",
                 refused_put(
-                    "https://s3.example:9000 answered 401 Unauthorized; check the credentials in /keys",
+                    "https://s3.example:9000 returned 401 Unauthorized; check the credentials in \
+                     /keys",
                 ),
             ),
             (301, "PermanentRedirect", refused_put(region)),
@@ -634,17 +635,17 @@ mod tests {
             (
                 400,
                 "InvalidRequest",
-                refused_put("https://s3.example:9000 answered 400 InvalidRequest"),
+                refused_put("https://s3.example:9000 returned 400 InvalidRequest"),
             ),
-            (400, "", refused_put("https://s3.example:9000 answered 400")),
+            (400, "", refused_put("https://s3.example:9000 returned 400")),
             (
                 405,
                 "MethodNotAllowed",
-                refused_put("https://s3.example:9000 answered 405 MethodNotAllowed"),
+                refused_put("https://s3.example:9000 returned 405 MethodNotAllowed"),
             ),
-            (408, "", unavailable_put("https://s3.example:9000 answered 408")),
-            (425, "", unavailable_put("https://s3.example:9000 answered 425")),
-            (429, "", unavailable_put("https://s3.example:9000 answered 429")),
+            (408, "", unavailable_put("https://s3.example:9000 returned 408")),
+            (425, "", unavailable_put("https://s3.example:9000 returned 425")),
+            (429, "", unavailable_put("https://s3.example:9000 returned 429")),
             (429, "TooManyRequests", unavailable_put(slow)),
             (503, "SlowDown", unavailable_put(slow)),
             (503, "ServiceUnavailable", unavailable_put(slow)),
@@ -659,19 +660,19 @@ mod tests {
             (
                 500,
                 "InternalError",
-                unavailable_put("https://s3.example:9000 answered 500 InternalError"),
+                unavailable_put("https://s3.example:9000 returned 500 InternalError"),
             ),
-            (500, "", unavailable_put("https://s3.example:9000 answered 500")),
-            (502, "", unavailable_put("https://s3.example:9000 answered 502")),
-            (504, "", unavailable_put("https://s3.example:9000 answered 504")),
-            (599, "", unavailable_put("https://s3.example:9000 answered 599")),
+            (500, "", unavailable_put("https://s3.example:9000 returned 500")),
+            (502, "", unavailable_put("https://s3.example:9000 returned 502")),
+            (504, "", unavailable_put("https://s3.example:9000 returned 504")),
+            (599, "", unavailable_put("https://s3.example:9000 returned 599")),
             (600, "", refused_put("https://s3.example:9000 answered 600")),
             (
                 501,
                 "NotImplemented",
                 refused_put(
-                    "https://s3.example:9000 answered 501 NotImplemented: it lacks a call that is \
-                     needed; use another server",
+                    "https://s3.example:9000 returned 501 NotImplemented: it lacks a call that \
+                     is needed; use another server",
                 ),
             ),
         ] {
@@ -681,27 +682,27 @@ mod tests {
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
-    fn what_is_no_answer_says_what_to_do() {
+    fn other_failures_are_classified_with_advice() {
         for (failure, expected) in [
             (
                 Failure::Transport(Cause::UntrustedIssuer),
                 refused_put(
-                    "the certificate of https://s3.example:9000 is signed by an authority that is not \
-                     trusted here; give the right one with --s3-ca",
+                    "the certificate of https://s3.example:9000 is signed by an untrusted CA; \
+                     set the correct CA with --s3-ca",
                 ),
             ),
             (
                 Failure::Transport(Cause::WrongName),
                 refused_put(
-                    "the certificate of https://s3.example:9000 is for another name; use a name that \
-                     stands in it, or give the server a certificate for this one",
+                    "the certificate of https://s3.example:9000 does not match the host name; \
+                     use a name that the certificate lists, or reissue it for this one",
                 ),
             ),
             (
                 Failure::Transport(Cause::NotValidNow),
                 refused_put(
-                    "the certificate of https://s3.example:9000 is not valid at this time; renew it, \
-                     or set the clock of this machine",
+                    "the certificate of https://s3.example:9000 has expired or is not yet valid; \
+                     renew it or correct the local clock",
                 ),
             ),
             (
@@ -722,27 +723,28 @@ mod tests {
             ),
             (
                 Failure::Transport(Cause::NameUnknown),
-                unavailable_put("the name of https://s3.example:9000 has no address; is it right?"),
+                unavailable_put("the name of https://s3.example:9000 check the host name"),
             ),
             (
                 Failure::Transport(Cause::ConnectRefused),
                 unavailable_put(
-                    "nothing listens at https://s3.example:9000; is the address right and the server \
-                     running?",
+                    "connection refused by https://s3.example:9000; is the address right and the \
+                     server running?",
                 ),
             ),
             (
                 Failure::Transport(Cause::Unreachable),
-                unavailable_put("no network route leads to https://s3.example:9000"),
+                unavailable_put("no route to https://s3.example:9000"),
             ),
             (
                 Failure::Transport(Cause::Timeout),
-                unavailable_put("https://s3.example:9000 did not answer in time"),
+                unavailable_put("https://s3.example:9000 did not respond in time"),
             ),
             (
                 Failure::Transport(Cause::Closed),
                 unavailable_put(
-                    "https://s3.example:9000 ended the connection before its answer was complete",
+                    "https://s3.example:9000 closed the connection before the response was \
+                     complete",
                 ),
             ),
             (
@@ -750,9 +752,9 @@ mod tests {
                 unavailable_put("https://s3.example:9000: odd"),
             ),
             (
-                Failure::CredentialFiles("/keys/accessKeyId: there is no such file".to_owned()),
+                Failure::CredentialFiles("/keys/accessKeyId: file not found".to_owned()),
                 refused_put(
-                    "the credentials cannot be read: /keys/accessKeyId: there is no such file; see \
+                    "the credentials cannot be read: /keys/accessKeyId: file not found; see \
                      --s3-credentials",
                 ),
             ),
@@ -771,8 +773,11 @@ mod tests {
                 ),
             ),
             (
-                Failure::Unusable("half of a list"),
-                unavailable_put("https://s3.example:9000 sent half of a list; is it an S3 server?"),
+                Failure::Unusable("a truncated listing without a continuation token"),
+                unavailable_put(
+                    "https://s3.example:9000 sent a truncated listing without a continuation \
+                     token; is it an S3 server?",
+                ),
             ),
             (
                 Failure::Unordered,
@@ -791,19 +796,19 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_bucket_is_told_of_every_call() {
+    fn missing_bucket_is_reported_for_every_call() {
         for action in ["put", "get", "list", "delete", "locate"] {
             let error = classify(&answer(404, "NoSuchBucket"), &context(action, &Source::Ambient));
             let expected = format!(
-                "{action} dev/a is refused: the bucket chunks does not exist at {PLACE}; create it or \
-                 change --object-store"
+                "{action} dev/a was refused: the bucket chunks does not exist at {PLACE}; create \
+                 it or change --object-store"
             );
             assert_eq!(error.to_string(), expected);
         }
     }
 
     #[test]
-    fn a_missing_right_is_named() {
+    fn access_denied_names_the_missing_permission() {
         for (action, right) in [
             ("put", "s3:PutObject"),
             ("get", "s3:GetObject and s3:ListBucket"),
@@ -812,15 +817,15 @@ mod tests {
         ] {
             let error = classify(&answer(403, "AccessDenied"), &context(action, &Source::Ambient));
             let expected = format!(
-                "{action} dev/a is refused: the credentials of this machine's environment may not \
-                 {action} in bucket chunks; grant {right}"
+                "{action} dev/a was refused: the credentials from the environment are not \
+                 allowed to {action} in bucket chunks; grant {right}"
             );
             assert_eq!(error.to_string(), expected);
         }
     }
 
     #[test]
-    fn the_right_region_is_named_if_the_server_told_it() {
+    fn wrong_region_error_names_the_correct_region() {
         let told = |region: Option<&str>, message: Option<&str>, has_endpoint| {
             let failure = Failure::Answer(Answer {
                 status: 400,
@@ -832,7 +837,7 @@ mod tests {
             let source = Source::Ambient;
             reason(classify(&failure, &Context { has_endpoint, ..context("get", &source) }))
         };
-        let right = "the bucket chunks is in region eu-west-1; give --s3-region eu-west-1";
+        let right = "the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
         assert_eq!(told(Some("eu-west-1"), None, false), right);
         let message = "the region 'us-east-1' is wrong; expecting 'eu-west-1'";
         assert_eq!(told(None, Some(message), false), right);
@@ -843,7 +848,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_is_told_with_the_difference() {
+    fn clock_skew_error_includes_the_difference() {
         let minutes = |minutes: i64, code: &str| {
             let server_ms = 1_000_000_000 + minutes * 60_000;
             let failure = Failure::Answer(Answer {
@@ -866,22 +871,20 @@ mod tests {
             assert_eq!(
                 minutes(difference, "RequestTimeTooSkewed"),
                 format!(
-                    "the clock of this machine is {expected} that of {PLACE}; set the clock of this \
-                     machine"
+                    "the local clock is {expected} the clock of {PLACE}; correct the local clock"
                 )
             );
         }
-        let key =
-            "the secret key does not belong to the access key; check the credentials in /keys";
+        let key = "the secret key does not match the access key; check the credentials in /keys";
         assert_eq!(minutes(0, "SignatureDoesNotMatch"), key);
         assert_eq!(
             minutes(24 * 60, "SignatureDoesNotMatch"),
-            format!("{key}; and the clock of this machine is 24 hours behind that of {PLACE}")
+            format!("{key}; also, the local clock is 24 hours behind the clock of {PLACE}")
         );
     }
 
     #[test]
-    fn a_server_may_ask_for_a_wait_but_not_for_a_day() {
+    fn retry_after_is_capped() {
         let wait = |status, seconds| {
             let failure = Failure::Answer(Answer {
                 status,
@@ -895,11 +898,11 @@ mod tests {
             assert_eq!(wait(status, 300), Some(Duration::from_secs(300)));
             assert_eq!(wait(status, 301), Some(Duration::from_secs(300)));
         }
-        assert_eq!(wait(403, 5), None, "nobody waits for what stays refused");
+        assert_eq!(wait(403, 5), None, "a permanent error has no retry delay");
     }
 
     #[test]
-    fn texts_of_servers_are_quoted_unless_they_could_hold_a_secret() {
+    fn server_messages_are_quoted_unless_sensitive() {
         let said = |message: &str| {
             let failure = Failure::Answer(Answer {
                 status: 500,
@@ -916,17 +919,17 @@ mod tests {
             "the token abc is bad",
             "secret abc",
         ] {
-            assert!(said(secret).contains("answered 500 InternalError;"), "{}", said(secret));
+            assert!(said(secret).contains("returned 500 InternalError;"), "{}", said(secret));
         }
         let long = said(&"a".repeat(10_000));
         assert!(long.len() < 400, "{} bytes", long.len());
         assert!(!said("two\nlines").contains('\n'));
         let odd_code = answer(500, "<script>");
-        assert_eq!(of_put(&odd_code), unavailable_put("https://s3.example:9000 answered 500"));
+        assert_eq!(of_put(&odd_code), unavailable_put("https://s3.example:9000 returned 500"));
     }
 
     #[test]
-    fn a_server_with_tls_that_was_asked_without_is_told_as_such() {
+    fn plain_http_to_tls_port_is_diagnosed() {
         let failure = |message: &str| {
             let message = Some(message.to_owned());
             of_put(&Failure::Answer(Answer { status: 400, message, ..Answer::default() }))
@@ -939,7 +942,7 @@ mod tests {
         );
         assert_eq!(
             failure("bad request"),
-            refused_put("https://s3.example:9000 answered 400 (bad request)")
+            refused_put("https://s3.example:9000 returned 400 (bad request)")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The store against canned answers: what is sent, and what each answer becomes.
+//! Tests the requests that the S3 store sends and its handling of canned responses.
 
 use std::{fs, path::Path};
 
@@ -46,7 +46,7 @@ fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> S3Set
     S3Settings::new("chunks", options).unwrap()
 }
 
-/// A store at a server that answers as `answer` says.
+/// Starts a test server with the given handler and opens a store on it.
 async fn store(
     answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static,
 ) -> (S3Store, Server, tempfile::TempDir) {
@@ -60,7 +60,7 @@ fn stored() -> Canned {
     Canned::new(200, "").with("etag", ETAG)
 }
 
-/// The text of an error that shows nothing secret.
+/// Asserts that the error leaks no credentials, and returns its message.
 fn text(error: &Error) -> String {
     for text in [error.to_string(), format!("{error:?}")] {
         assert!(!text.contains(SECRET) && !text.contains(ACCESS), "{text}");
@@ -70,7 +70,7 @@ fn text(error: &Error) -> String {
 }
 
 #[tokio::test]
-async fn a_put_sends_its_condition_and_proves_its_body() {
+async fn put_sends_condition_and_signed_checksum() {
     let (store, server, _keys) = store(|_| stored()).await;
     let version = Version::new(ETAG);
     let body = Bytes::from_static(b"the body");
@@ -102,7 +102,7 @@ async fn a_put_sends_its_condition_and_proves_its_body() {
 }
 
 #[tokio::test]
-async fn a_put_over_tls_does_not_hash_its_body() {
+async fn put_over_tls_does_not_hash_the_body() {
     let authority = Authority::new("right");
     let server = Server::start_tls(&authority.issue(), |_| stored()).await;
     let keys = credentials();
@@ -119,7 +119,7 @@ async fn a_put_over_tls_does_not_hash_its_body() {
 }
 
 #[tokio::test]
-async fn a_put_whose_condition_fails_has_written_nothing() {
+async fn failed_precondition_and_missing_etag_are_errors() {
     let failed = Err(Error::ConditionFailed { key: "a".to_owned() });
     for (status, code) in [(412, "PreconditionFailed"), (404, "NoSuchKey")] {
         let (store, _server, _keys) = store(move |_| Canned::s3_error(status, code, "")).await;
@@ -131,7 +131,7 @@ async fn a_put_whose_condition_fails_has_written_nothing() {
     assert!(text(&put.unwrap_err()).contains("without the object's ETag"));
 }
 
-/// Answers ranges of an object of these bytes.
+/// Returns a handler that serves ranges of `content`.
 fn object(content: &'static [u8]) -> impl Fn(&Asked) -> Canned + Send + Sync + 'static {
     move |asked| {
         let total = u64::try_from(content.len()).unwrap();
@@ -152,7 +152,7 @@ fn object(content: &'static [u8]) -> impl Fn(&Asked) -> Canned + Send + Sync + '
 }
 
 #[tokio::test]
-async fn a_range_is_cut_at_the_end_of_the_object() {
+async fn range_is_clamped_to_the_object() {
     let (store, server, _keys) = store(object(b"0123456789")).await;
     let version = Some(Version::new(ETAG));
     for (range, expected) in [
@@ -174,40 +174,40 @@ async fn a_range_is_cut_at_the_end_of_the_object() {
 }
 
 #[tokio::test]
-async fn an_empty_object_has_a_version() {
+async fn empty_object_has_a_version() {
     let (store, _server, _keys) = store(object(b"")).await;
     let empty = Object { bytes: Bytes::new(), total_len: 0, version: Some(Version::new(ETAG)) };
     assert_eq!(store.get(&key("a"), 0..10).await, Ok(empty));
 }
 
 #[tokio::test]
-async fn an_object_that_is_not_there_is_not_found() {
+async fn missing_object_is_not_found() {
     let not_found = Error::NotFound { key: "a".to_owned() };
     let (there, _server, _keys) = store(|_| Canned::s3_error(404, "NoSuchKey", "")).await;
     assert_eq!(there.get(&key("a"), 0..10).await, Err(not_found.clone()));
-    assert_eq!(there.delete(&key("a")).await, Ok(()), "then it is removed already");
-    // Removed between the two requests.
+    assert_eq!(there.delete(&key("a")).await, Ok(()), "deleting a missing object succeeds");
+    // The object is deleted between the GET and the HEAD.
     let (gone, _server, _keys) = store(|asked| match asked.method.as_str() {
         "HEAD" => Canned::new(404, ""),
         _ => Canned::s3_error(416, "InvalidRange", ""),
     })
     .await;
     assert_eq!(gone.get(&key("a"), 5..10).await, Err(not_found));
-    // A web server that is no S3 server does not know what is there.
+    // A 404 from a server that is not S3 does not prove that the object is missing.
     let (web, _server, _keys) = store(|_| Canned::new(404, "<html>Not found</html>")).await;
     assert!(matches!(web.get(&key("a"), 0..10).await, Err(Error::Refused { .. })));
 }
 
 #[tokio::test]
-async fn a_body_that_is_not_what_was_asked_for_is_not_returned() {
+async fn response_with_wrong_range_is_rejected() {
     let ten = || Canned::part("0123456789", 0, 20).with("etag", ETAG);
     for (name, canned, expected) in [
-        ("as asked", ten(), Ok("0123456789")),
+        ("exact range", ten(), Ok("0123456789")),
         ("without ranges", Canned::new(200, "0123").with("etag", ETAG), Ok("0123")),
-        ("elsewhere", ten().with("content-range", "bytes 1-10/20"), Err("another range")),
-        ("too much", Canned::new(200, "0123456789a"), Err("another range")),
-        ("too little", Canned::part("012", 0, 20), Err("another range")),
-        ("cut", ten().cut_after(4), Err("ended the connection")),
+        ("elsewhere", ten().with("content-range", "bytes 1-10/20"), Err("a different range")),
+        ("too much", Canned::new(200, "0123456789a"), Err("a different range")),
+        ("too little", Canned::part("012", 0, 20), Err("a different range")),
+        ("cut", ten().cut_after(4), Err("closed the connection")),
     ] {
         let (store, _server, _keys) = store(move |_| canned.clone()).await;
         match (store.get(&key("a"), 0..10).await, expected) {
@@ -239,7 +239,7 @@ fn listed(keys: &[&str]) -> Vec<Listed> {
 }
 
 #[tokio::test]
-async fn pages_are_put_together_and_foreign_keys_left_out() {
+async fn list_joins_pages_and_skips_invalid_keys() {
     let (store, server, _keys) = store(|asked| {
         if asked.target.contains("continuation-token=two") {
             page(&["dev/c", "dev/d"], None)
@@ -258,7 +258,7 @@ async fn pages_are_put_together_and_foreign_keys_left_out() {
 }
 
 #[tokio::test]
-async fn a_full_page_says_that_there_are_more() {
+async fn full_page_sets_more() {
     let keys: Vec<_> = (0..LISTING_LEN_MAX).map(|number| format!("dev/{number:04}")).collect();
     let (store, server, _keys) =
         store(move |_| page(&keys.iter().map(String::as_str).collect::<Vec<_>>(), Some("next")))
@@ -269,7 +269,7 @@ async fn a_full_page_says_that_there_are_more() {
 }
 
 #[tokio::test]
-async fn a_listing_begins_behind_a_key_of_its_prefix() {
+async fn start_after_is_sent_only_within_the_prefix() {
     let (store, server, _keys) = store(|_| page(&["dev/b"], None)).await;
     let begin = |after: &'static str| {
         let store = &store;
@@ -278,13 +278,13 @@ async fn a_listing_begins_behind_a_key_of_its_prefix() {
     assert_eq!(begin("dev/a").await, listed(&["dev/b"]));
     assert!(server.one().target.contains("start-after=dev%2Fa"));
     assert_eq!(begin("a").await, listed(&["dev/b"]));
-    assert!(!server.asked()[1].target.contains("start-after"), "all of the prefix is behind it");
+    assert!(!server.asked()[1].target.contains("start-after"), "the key sorts before the prefix");
     assert_eq!(begin("zzz").await, []);
-    assert_eq!(server.asked().len(), 2, "nothing of the prefix is behind it");
+    assert_eq!(server.asked().len(), 2, "the key sorts after the prefix");
 }
 
 #[tokio::test]
-async fn a_server_that_lists_out_of_order_is_not_trusted() {
+async fn unordered_listing_is_refused() {
     for keys in [&["dev/b", "dev/a"][..], &["dev/a", "dev/a"], &["other/a"]] {
         let (store, _server, _keys) = store(move |_| page(keys, None)).await;
         let error = store.list("dev/", None).await.unwrap_err();
@@ -293,7 +293,7 @@ async fn a_server_that_lists_out_of_order_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn a_location_is_a_url_for_anybody_and_for_any_range() {
+async fn location_is_presigned_for_any_range() {
     let (store, server, _keys) = store(|_| stored()).await;
     let located = store.locate(&key("dev/a.pyc"), 3..9, Duration::from_secs(300)).await.unwrap();
     let (url, fragment) = located.split_once('#').unwrap();
@@ -310,7 +310,7 @@ async fn a_location_is_a_url_for_anybody_and_for_any_range() {
     assert_eq!(value("X-Amz-Signature").map(|value| value.len()), Some(64));
     assert_eq!(value("x-amz-checksum-mode"), None);
     assert!(!located.contains(SECRET));
-    assert_eq!(server.asked().len(), 0, "nobody is asked");
+    assert_eq!(server.asked().len(), 0, "presigning must not send a request");
 
     let week = Duration::from_secs(7 * 24 * 3600);
     assert!(store.locate(&key("a"), 0..1, week).await.is_ok());
@@ -319,7 +319,7 @@ async fn a_location_is_a_url_for_anybody_and_for_any_range() {
 }
 
 #[tokio::test]
-async fn a_location_is_read_by_the_fetcher() {
+async fn fetcher_reads_a_presigned_location() {
     let (store, server, _keys) = store(object(b"0123456789")).await;
     let url = store.locate(&key("dev/a"), 2..8, Duration::from_secs(300)).await.unwrap();
     let settings = crate::HttpSettings { allows_plain_http: true, ..Default::default() };
@@ -331,7 +331,7 @@ async fn a_location_is_read_by_the_fetcher() {
 }
 
 #[tokio::test]
-async fn nothing_is_tried_twice_here() {
+async fn sdk_does_not_retry() {
     let (store, server, _keys) =
         store(|_| Canned::s3_error(503, "SlowDown", "").with("retry-after", "7")).await;
     let error = store.put(&key("a"), Bytes::from_static(b"a"), Condition::Absent).await;
@@ -340,18 +340,21 @@ async fn nothing_is_tried_twice_here() {
 }
 
 #[tokio::test]
-async fn answers_are_told_by_what_to_do() {
+async fn error_responses_are_parsed_and_classified() {
     let later = "Sun, 01 Jan 3000 00:00:00 GMT";
     for (canned, expected) in [
         (
             Canned::s3_error(404, "NoSuchBucket", ""),
             "the bucket chunks does not exist at http://127",
         ),
-        (Canned::s3_error(403, "AccessDenied", ""), "may not list in bucket chunks; grant s3:List"),
-        (Canned::s3_error(403, "InvalidAccessKeyId", SECRET), "does not know the access key"),
+        (
+            Canned::s3_error(403, "AccessDenied", ""),
+            "not allowed to list in bucket chunks; grant s3:List",
+        ),
+        (Canned::s3_error(403, "InvalidAccessKeyId", SECRET), "does not recognise the access key"),
         (
             Canned::s3_error(403, "RequestTimeTooSkewed", "").with("date", later),
-            "days behind that of http://127.0.0.1",
+            "days behind the clock of http://127.0.0.1",
         ),
         (
             Canned::s3_error(
@@ -360,20 +363,20 @@ async fn answers_are_told_by_what_to_do() {
                 "<ServerTime>3000-01-01T00:00:00Z</ServerTime>",
             )
             .with("date", "yesterday"),
-            "days behind that of http://127.0.0.1",
+            "days behind the clock of http://127.0.0.1",
         ),
         (
             Canned::s3_error(301, "PermanentRedirect", "").with("x-amz-bucket-region", "eu-west-1"),
-            "give --s3-region eu-west-1",
+            "set --s3-region eu-west-1",
         ),
         (
             Canned::s3_error(400, "AuthorizationHeaderMalformed", "<Region>eu-west-1</Region>"),
-            "give --s3-region eu-west-1",
+            "set --s3-region eu-west-1",
         ),
         (Canned::s3_error(500, "InternalError", ""), "500 InternalError (text of InternalError)"),
-        (Canned::new(502, "<html>bad gateway</html>"), "answered 502; this is retried"),
+        (Canned::new(502, "<html>bad gateway</html>"), "returned 502; will retry"),
         (Canned::new(400, "Client sent an HTTP request to an HTTPS server."), "use https://"),
-        (Canned::new(200, "no XML"), "this is retried"),
+        (Canned::new(200, "no XML"), "will retry"),
     ] {
         let said = format!("{canned:?}");
         let (store, _server, _keys) = store(move |_| canned.clone()).await;
@@ -391,8 +394,8 @@ impl Clock for AClock {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_wrong_by_a_day_is_told_and_not_worked_around() {
-    // 1 January 2000, told by the server.
+async fn clock_skew_is_reported_and_not_corrected() {
+    // The server's clock is at 1 January 2000.
     let (store, server, _keys) = store(|_| {
         Canned::s3_error(403, "RequestTimeTooSkewed", "")
             .with("date", "Sat, 01 Jan 2000 00:00:00 GMT")
@@ -401,15 +404,15 @@ async fn a_clock_that_is_wrong_by_a_day_is_told_and_not_worked_around() {
     let store = store.with_clock(Arc::new(AClock(946_684_800_000 + 24 * 3_600_000)));
     for _ in 0..2 {
         let error = text(&store.list("dev/", None).await.unwrap_err());
-        assert!(error.contains("is 24 hours ahead of that of http://127.0.0.1"), "{error}");
-        assert!(error.ends_with("set the clock of this machine"), "{error}");
+        assert!(error.contains("is 24 hours ahead of the clock of http://127.0.0.1"), "{error}");
+        assert!(error.ends_with("correct the local clock"), "{error}");
     }
     let asked = server.asked();
     assert!(asked.iter().all(|asked| asked.header("x-amz-date") > Some("2001")));
 }
 
 #[tokio::test]
-async fn changed_credentials_count_without_a_restart() {
+async fn rotated_credentials_apply_without_restart() {
     let (store, server, keys) = store(|_| page(&[], None)).await;
     store.list("", None).await.unwrap();
     write_credentials(keys.path(), "AKIANEW", SECRET);
@@ -438,13 +441,13 @@ async fn changed_credentials_count_without_a_restart() {
         store.get(&key("a"), 0..1).await.unwrap_err(),
     ] {
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(text(&error).contains("accessKeyId: there is no such file"), "{error}");
+        assert!(text(&error).contains("accessKeyId: file not found"), "{error}");
     }
     assert_eq!(server.asked().len(), 2);
 }
 
 #[tokio::test]
-async fn only_the_authority_of_the_settings_is_believed() {
+async fn only_the_configured_ca_is_trusted() {
     let (right, wrong) = (Authority::new("right"), Authority::new("wrong"));
     let server = Server::start_tls(&right.issue(), |_| page(&[], None)).await;
     let keys = credentials();
@@ -462,13 +465,13 @@ async fn only_the_authority_of_the_settings_is_believed() {
     let mut others = vec![open("wrong.crt", wrong.pem()).await];
     match S3Store::open(&settings(&server.url(), keys.path(), None)).await {
         Ok(store) => others.push(store),
-        // A machine without a bundle says so even earlier.
+        // On a machine without a CA bundle, opening the store already fails.
         Err(error) => assert_eq!(error, OpenError::Trust(crate::TrustError::NoNativeRoots)),
     }
     for store in others {
         let error = store.list("", None).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(text(&error).ends_with("give the right one with --s3-ca"), "{error}");
+        assert!(text(&error).ends_with("set the correct CA with --s3-ca"), "{error}");
     }
     for pem in ["", "no PEM"] {
         let path = keys.path().join("bad.crt");
@@ -479,7 +482,7 @@ async fn only_the_authority_of_the_settings_is_believed() {
 }
 
 #[tokio::test]
-async fn tls_and_no_tls_are_told_apart() {
+async fn tls_mismatch_is_diagnosed() {
     let authority = Authority::new("right");
     let tls = Server::start_tls(&authority.issue(), |_| page(&[], None)).await;
     let clear = Server::start(|_| page(&[], None)).await;
@@ -493,7 +496,7 @@ async fn tls_and_no_tls_are_told_apart() {
 }
 
 #[tokio::test]
-async fn a_server_that_cannot_be_reached_is_unavailable() {
+async fn unreachable_server_is_unavailable() {
     let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = free.local_addr().unwrap();
     let keys = credentials();
@@ -504,30 +507,33 @@ async fn a_server_that_cannot_be_reached_is_unavailable() {
     drop(free);
     let refused = at(format!("http://{address}")).await;
     assert!(matches!(&refused, Error::Unavailable { .. }), "{refused:?}");
-    assert!(text(&refused).contains(&format!("nothing listens at http://{address}")), "{refused}");
+    assert!(
+        text(&refused).contains(&format!("connection refused by http://{address}")),
+        "{refused}"
+    );
     let unknown = at("http://no-such-name.invalid:9".to_owned()).await;
     assert!(matches!(&unknown, Error::Unavailable { .. }), "{unknown:?}");
-    assert!(text(&unknown).contains("has no address; is it right?"), "{unknown}");
+    assert!(text(&unknown).contains("check the host name"), "{unknown}");
 }
 
 #[tokio::test]
-async fn a_server_that_says_nothing_is_given_up_after_a_time() {
+async fn unresponsive_server_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let keys = credentials();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let store = S3Store::open(&settings(&endpoint, keys.path(), None)).await.unwrap();
-    // Credentials are read from files on other threads, which a stopped clock would not wait for.
+    // Load the credentials first, because a paused clock does not wait for file reads.
     store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap();
     tokio::time::pause();
     let began = tokio::time::Instant::now();
     let error = store.list("", None).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(text(&error).contains("did not answer in time"), "{error}");
+    assert!(text(&error).contains("did not respond in time"), "{error}");
     assert!(began.elapsed() <= CALL_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
-async fn a_probe_sees_a_good_bucket_and_a_missing_one() {
+async fn probe_detects_a_missing_bucket() {
     let answer = |bucket_code: &'static str| {
         move |asked: &Asked| match asked.target.contains("list-type=2") {
             true if bucket_code.is_empty() => page(&[], None),
@@ -543,7 +549,7 @@ async fn a_probe_sees_a_good_bucket_and_a_missing_one() {
 }
 
 #[tokio::test]
-async fn a_store_shows_where_it_is_and_no_secret() {
+async fn display_shows_bucket_and_endpoint_only() {
     let (store, server, keys) = store(|_| stored()).await;
     assert_eq!(format!("{store:?}"), format!("bucket chunks at {}", server.url()));
     let settings = StoreSettings::S3(settings(&server.url(), keys.path(), None));
@@ -553,16 +559,17 @@ async fn a_store_shows_where_it_is_and_no_secret() {
 
 const UPLOADS: usize = 4;
 
-/// What the server takes of each upload at a time: more than the buffers on the way there hold, so that the
-/// store gives more to the connection each time. Unit: bytes.
+/// The number of bytes that the server reads from each upload per step. It exceeds the socket
+/// buffers, so the client makes progress in every step.
 const STEP: usize = 6 << 20;
 
 const STEPS: usize = 6;
 
-/// All steps together take longer than any upload was ever waited for.
+/// All steps together take longer than any fixed upload timeout.
 const STEP_TIME: Duration = Duration::from_secs(50);
 
-/// Takes `allowed` bytes of one upload, and then sends whether they came.
+/// Reads one upload up to the `allowed` byte count, and reports after each step whether all bytes
+/// arrived.
 async fn serve(
     mut socket: TcpStream,
     mut allowed: watch::Receiver<usize>,
@@ -594,8 +601,8 @@ async fn serve(
 }
 
 #[tokio::test(start_paused = true)]
-async fn uploads_that_share_a_slow_line_all_arrive() {
-    // While a blocking task runs, the clock moves only by `advance`.
+async fn concurrent_uploads_survive_a_slow_link() {
+    // A running blocking task stops the paused clock from advancing automatically.
     let (_release, held) = std::sync::mpsc::channel::<()>();
     let _clock = spawn_blocking(move || held.recv().is_err());
 
@@ -626,7 +633,7 @@ async fn uploads_that_share_a_slow_line_all_arrive() {
     for step in 1..=STEPS {
         allow.send_replace(step * STEP);
         for _ in 0..UPLOADS {
-            assert_eq!(steps.recv().await, Some(true), "an upload was given up at step {step}");
+            assert_eq!(steps.recv().await, Some(true), "an upload was aborted at step {step}");
         }
         advance(STEP_TIME).await;
     }

@@ -1,8 +1,9 @@
-//! Transfers end when they stall, not when they are slow.
+//! Stall detection for uploads and downloads. A slow transfer does not fail as long as it makes
+//! progress.
 //!
-//! An upload goes to its connection in small pieces, each only when the connection has room for it. So the
-//! number of bytes that it has taken shows whether the upload moves. The pieces are parts of the caller's
-//! memory; nothing is copied.
+//! An upload is handed to the connection in small pieces as buffer space becomes available, so the
+//! number of consumed bytes measures its progress. The pieces reference the caller's buffer and are
+//! not copied.
 
 use std::{
     convert::Infallible,
@@ -34,36 +35,36 @@ use tokio::{
 
 use crate::transport::{Cause, cause};
 
-/// How long a server may be silent: until it answers, and between two parts of an object.
+/// The longest wait for a response, and for the next piece of a download.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An upload of which the connection takes no byte for so long is given up. The system takes more only when
-/// a third of its buffer is free: this is the time for that at [`BUFFER_RATE_MIN`].
+/// An upload fails if the connection accepts no bytes for this long. The kernel accepts more data
+/// only when a third of its buffer is free, which takes this long at [`BUFFER_RATE_MIN`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(BUFFERED_LEN_MAX / 3 / BUFFER_RATE_MIN + 5);
 
-/// How often it is checked whether an upload moves.
+/// How often the progress of an upload is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Longest part of a body that is given to the connection at once. Unit: bytes.
+/// The maximum size in bytes of a piece that is handed to the connection.
 const PIECE_LEN_MAX: usize = 64 << 10;
 
-/// What the buffers of the system may hold of an upload after its last byte was taken. Unit: bytes.
+/// The number of bytes that may still be in socket buffers after the last piece was handed over.
 const BUFFERED_LEN_MAX: u64 = 4 << 20;
 
-/// The slowest line over which an upload succeeds for sure. Unit: bytes a second.
+/// The slowest link, in bytes per second, on which an upload is guaranteed not to time out.
 const BUFFER_RATE_MIN: u64 = 16 << 10;
 
-/// Most memory that is reserved for a body before its bytes come. Unit: bytes.
+/// The maximum number of bytes to preallocate for a download.
 const RESERVED_LEN_MAX: u64 = 64 << 20;
 
-/// The body of an upload. Clones share the count of bytes that the connection has taken.
+/// The body of an upload. Clones share the count of bytes that the connection has consumed.
 #[derive(Clone)]
 pub(super) struct Upload {
     bytes: Bytes,
     taken: Arc<AtomicU64>,
 }
 
-/// Without the bytes.
+/// Omits the content.
 impl fmt::Debug for Upload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "an upload of {} bytes", self.bytes.len())
@@ -75,7 +76,8 @@ impl Upload {
         Self { bytes, taken: Arc::default() }
     }
 
-    /// Waits for the answer to the upload. `None`: it has stalled, or the answer does not come.
+    /// Waits for the response to the upload. Returns `None` if the upload stalls or the response
+    /// times out.
     pub(super) async fn unless_stalled<T>(&self, answer: impl Future<Output = T>) -> Option<T> {
         let mut answer = pin!(answer);
         let len = length(&self.bytes);
@@ -95,12 +97,12 @@ impl Upload {
     }
 }
 
-/// How long an answer may take after the connection has taken the last byte.
+/// Returns how long to wait for the response after the connection has consumed the last byte.
 fn answer_timeout(len: u64) -> Duration {
     CALL_TIMEOUT + Duration::from_secs(len.min(BUFFERED_LEN_MAX) / BUFFER_RATE_MIN)
 }
 
-/// Puts the pieces in place of the whole body after the SDK has signed it.
+/// Replaces the signed body with one that tracks progress.
 impl Intercept for Upload {
     fn name(&self) -> &'static str {
         "Upload"
@@ -118,18 +120,18 @@ impl Intercept for Upload {
     }
 }
 
-/// How the signature of an upload covers the body.
+/// Selects whether the request signature covers the body.
 #[derive(Debug)]
 pub(super) struct BodySignature(PayloadSigningOverride);
 
 impl BodySignature {
-    /// Over plain HTTP, the signature covers the SHA-256 of the body. TLS protects the body itself, and the
-    /// hash of a chunk takes 15 ms without instructions for SHA.
+    /// Signs the SHA-256 of the body only over plain HTTP. TLS already protects the body, and
+    /// hashing a chunk takes 15 ms without SHA instructions.
     pub(super) async fn of(body: Bytes, has_tls: bool) -> Self {
         if has_tls {
             return Self(PayloadSigningOverride::UnsignedPayload);
         }
-        // The SDK would compute it on a thread of the runtime, where it keeps all other tasks waiting.
+        // The SDK would hash on a runtime thread and block other tasks.
         let hash = spawn_blocking(move || hex::encode(Sha256::digest(&body)));
         Self(PayloadSigningOverride::Precomputed(hash.await.expect("hashing does not panic")))
     }
@@ -182,7 +184,7 @@ impl Body for Pieces {
     }
 }
 
-/// Reads a body that was announced with `len` bytes.
+/// Downloads a body whose announced length is `len` bytes.
 pub(super) async fn download(mut body: ByteStream, len: u64) -> Result<Bytes, Cause> {
     let reserved = usize::try_from(len.min(RESERVED_LEN_MAX)).unwrap_or_default();
     let mut bytes = BytesMut::with_capacity(reserved);
@@ -210,7 +212,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes a piece of an upload at a time, as a connection does.
+    /// Consumes an upload one piece per interval, as a connection would.
     async fn take(upload: &Upload, every: Duration) {
         let mut pieces = Pieces { rest: upload.bytes.clone(), taken: Arc::clone(&upload.taken) };
         loop {
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_upload_is_given_up_when_it_stalls_and_not_when_it_is_slow() {
+    async fn upload_times_out_when_stalled_but_not_when_slow() {
         let upload = || Upload::new(Bytes::from(vec![7; 20 * PIECE_LEN_MAX]));
         let slow = upload();
         assert_eq!(
@@ -244,7 +246,7 @@ mod tests {
         assert!(waited >= expected && waited <= expected + 2 * CHECK_EVERY, "{waited:?}");
     }
 
-    /// A body of which one byte comes after each wait.
+    /// A body that yields one byte per interval.
     struct SlowBody {
         left: u64,
         every: Duration,
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_download_is_given_up_when_it_stalls_and_not_when_it_is_slow() {
+    async fn download_times_out_when_stalled_but_not_when_slow() {
         let second = Duration::from_secs(1);
         for (every, expected) in [
             (CALL_TIMEOUT - second, Ok(Bytes::from(vec![b'x'; 20]))),

@@ -1,4 +1,4 @@
-//! Several objects for one range: one that verifies and chains is enough.
+//! Tests chain selection with overlapping chunks and with a Writer's view.
 
 use pyramid_protocol::Offset;
 
@@ -6,7 +6,7 @@ use super::{Bucket, EPOCH, batches, counts, head, span, span_from};
 use crate::verify::{Finding, Kind, Note, NoteKind, StreamLabel, chain::Expected};
 
 #[tokio::test]
-async fn another_attempt_of_an_upload_is_extra() {
+async fn duplicate_upload_is_extra() {
     let bucket = Bucket::full().await;
     let before = bucket.streams["orders"].chunks[1].digest_before();
     let again = bucket.seal("orders", &batches(10, 10), |identity| {
@@ -19,7 +19,7 @@ async fn another_attempt_of_an_upload_is_extra() {
     let [note] = &report.notes[..] else { panic!("{:?}", report.notes) };
     assert_eq!((&note.kind, note.offsets), (&NoteKind::Extra, span(10, 20)));
     assert_eq!(counts(&report)["orders"], (4, 40, 0, 40));
-    // Either is enough.
+    // Either copy is sufficient on its own.
     for key in [bucket.streams["orders"].key(1), again.key()] {
         let bytes = bucket.bytes(key);
         bucket.delete(key).await;
@@ -30,7 +30,7 @@ async fn another_attempt_of_an_upload_is_extra() {
 }
 
 #[tokio::test]
-async fn a_half_written_attempt_is_named_and_no_damage() {
+async fn truncated_duplicate_is_only_a_note() {
     let bucket = Bucket::full().await;
     let before = bucket.streams["orders"].chunks[1].digest_before();
     let again = bucket.seal("orders", &batches(10, 10), |identity| {
@@ -45,7 +45,7 @@ async fn a_half_written_attempt_is_named_and_no_damage() {
         assert_eq!(report.notes, [bucket.note(kind, Some(again.key()), "orders", offsets)]);
         assert!(report.is_clean(), "{len}: {:?}", report.findings);
     }
-    // Of two damaged ones, one is the finding.
+    // If both copies are damaged, one is a finding and the other a note.
     bucket.store.tamper(again.key(), bytes.slice(..bytes.len() - 1));
     let own = bucket.streams["orders"].key(1).clone();
     bucket.flip(&own, bucket.bytes(&own).len() - 1);
@@ -58,13 +58,13 @@ async fn a_half_written_attempt_is_named_and_no_damage() {
 }
 
 #[tokio::test]
-async fn what_an_older_history_left_is_extra_also_where_it_reaches_farther() {
+async fn older_epoch_is_extra_even_if_it_reaches_further() {
     let mut bucket = Bucket::new().await;
     bucket.add_stream("orders", 77);
     let first = bucket.seal("orders", &batches(0, 10), |identity| identity.epoch = EPOCH - 1);
     bucket.put(&first);
     bucket.streams.get_mut("orders").unwrap().chunks.push(first);
-    // The old history had gone on; the new one was built on the first chunk.
+    // The old history continued further, but the new one branches off after the first chunk.
     let old = bucket.seal("orders", &batches(10, 30), |identity| identity.epoch = EPOCH - 1);
     bucket.put(&old);
     bucket.ship("orders");
@@ -76,7 +76,7 @@ async fn what_an_older_history_left_is_extra_also_where_it_reaches_farther() {
 }
 
 #[tokio::test]
-async fn a_way_through_smaller_chunks_is_found_beside_a_larger_one_that_leads_nowhere() {
+async fn path_that_reaches_furthest_is_chosen() {
     let mut bucket = Bucket::new().await;
     bucket.add_stream("orders", 77);
     let large = bucket.seal("orders", &batches(0, 14), |_| {});
@@ -88,7 +88,7 @@ async fn a_way_through_smaller_chunks_is_found_beside_a_larger_one_that_leads_no
     let note = bucket.note(NoteKind::Extra, Some(large.key()), "orders", span(0, 14));
     assert_eq!(report.notes, [note]);
     assert_eq!(counts(&report)["orders"], (2, 20, 0, 20));
-    // Where the smaller ones end, it is not extra: nothing else holds its end.
+    // Without the second small chunk, the large one reaches furthest and is chosen.
     bucket.delete(bucket.streams["orders"].key(1)).await;
     let report = bucket.verify().await;
     assert!(report.is_clean());
@@ -96,7 +96,7 @@ async fn a_way_through_smaller_chunks_is_found_beside_a_larger_one_that_leads_no
 }
 
 #[tokio::test]
-async fn a_chunk_that_overlaps_without_following_is_named() {
+async fn unlinked_overlapping_chunk_is_reported() {
     let bucket = Bucket::full().await;
     let overlap = bucket.seal("orders", &batches(36, 10), |identity| {
         identity.digest_before = [9; 32];
@@ -109,10 +109,10 @@ async fn a_chunk_that_overlaps_without_following_is_named() {
 }
 
 #[tokio::test]
-async fn a_left_over_of_a_trimmed_range_is_part_of_the_stream() {
+async fn leftover_of_trimmed_range_needs_the_writer_view() {
     let bucket = Bucket::full().await;
-    // The chunk between was deleted, as a sweep may do it in any order: that looks like a loss,
-    // and only the Writer knows better.
+    // Cleanup may delete trimmed chunks in any order. Without the Writer's view, the gap looks like
+    // data loss.
     bucket.delete(bucket.streams["orders"].key(1)).await;
     let mut options = bucket.writer();
     let writer = options.writer.as_mut().unwrap();
@@ -129,7 +129,7 @@ async fn a_left_over_of_a_trimmed_range_is_part_of_the_stream() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_holds_what_the_writer_refers_to_is_clean() {
+async fn bucket_matching_the_writer_view_is_clean() {
     let bucket = Bucket::full().await;
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();
     assert!(report.is_clean() && report.notes.is_empty());
@@ -137,7 +137,7 @@ async fn a_bucket_that_holds_what_the_writer_refers_to_is_clean() {
 }
 
 #[tokio::test]
-async fn each_chunk_that_the_writer_refers_to_and_is_missing_is_named() {
+async fn each_missing_referenced_chunk_is_reported() {
     for (chunk, offsets) in [(0, span(0, 10)), (1, span(10, 20)), (3, span(30, 40))] {
         let bucket = Bucket::full().await;
         let key = bucket.streams["orders"].key(chunk).clone();
@@ -147,7 +147,7 @@ async fn each_chunk_that_the_writer_refers_to_and_is_missing_is_named() {
         assert_eq!(report.findings, [expected], "chunk {chunk}");
         assert_eq!(report.notes, [], "chunk {chunk}");
     }
-    // And all of a stream, with or without its key.
+    // A completely missing stream is reported, with or without its key object.
     let bucket = Bucket::full().await;
     for chunk in &bucket.streams["orders"].chunks {
         bucket.delete(chunk.key()).await;
@@ -161,7 +161,7 @@ async fn each_chunk_that_the_writer_refers_to_and_is_missing_is_named() {
 }
 
 #[tokio::test]
-async fn another_attempt_does_not_stand_for_the_one_that_the_writer_refers_to() {
+async fn duplicate_upload_does_not_replace_referenced_chunk() {
     let bucket = Bucket::full().await;
     let before = bucket.streams["orders"].chunks[3].digest_before();
     let again = bucket.seal("orders", &batches(30, 10), |identity| {
@@ -180,7 +180,7 @@ async fn another_attempt_does_not_stand_for_the_one_that_the_writer_refers_to() 
 }
 
 #[tokio::test]
-async fn a_damaged_chunk_is_damaged_and_not_missing() {
+async fn damaged_referenced_chunk_is_not_reported_as_missing() {
     for at in [0, 100, 300] {
         let bucket = Bucket::full().await;
         let key = bucket.streams["orders"].key(3).clone();
@@ -192,7 +192,7 @@ async fn a_damaged_chunk_is_damaged_and_not_missing() {
 }
 
 #[tokio::test]
-async fn an_upload_that_is_not_committed_yet_is_extra() {
+async fn uncommitted_upload_is_extra() {
     let mut bucket = Bucket::full().await;
     let options = bucket.writer();
     bucket.ship("orders");
@@ -204,7 +204,7 @@ async fn an_upload_that_is_not_committed_yet_is_extra() {
 }
 
 #[tokio::test]
-async fn streams_that_the_writer_does_not_show_are_checked_by_themselves_or_deleted() {
+async fn unknown_streams_are_verified_alone_or_noted_as_deleted() {
     let bucket = Bucket::full().await;
     let orders = bucket.streams["orders"].id;
     let mut options = bucket.writer();
@@ -220,7 +220,7 @@ async fn streams_that_the_writer_does_not_show_are_checked_by_themselves_or_dele
     let note = Note { kind, object: None, stream: stream.clone(), offsets: span_from(0) };
     assert!(report.is_clean());
     assert_eq!(report.notes, [note]);
-    // Of a living one the key is missing.
+    // If the Writer still has the stream, its key is reported as missing.
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();
     let stream = Some(bucket.streams["orders"].label());
     let kind = Kind::MissingKey;
@@ -229,7 +229,7 @@ async fn streams_that_the_writer_does_not_show_are_checked_by_themselves_or_dele
 }
 
 #[tokio::test]
-async fn a_stream_of_which_nothing_is_shipped_misses_nothing() {
+async fn stream_without_shipped_records_is_clean() {
     let mut bucket = Bucket::full().await;
     bucket.add_stream("empty", 9);
     let mut options = bucket.writer();
@@ -238,7 +238,7 @@ async fn a_stream_of_which_nothing_is_shipped_misses_nothing() {
     let report = bucket.verify_with(&options).await.unwrap();
     assert!(report.is_clean());
     assert_eq!(counts(&report)["empty"], (0, 0, 0, 0));
-    // The control: one record shipped.
+    // As a control, one shipped record is reported as missing.
     let shipped = Expected { shipped_offset: Offset::new(1), ..empty };
     let id = bucket.streams["empty"].id;
     options.writer.as_mut().unwrap().streams.insert(id, shipped);
@@ -247,7 +247,7 @@ async fn a_stream_of_which_nothing_is_shipped_misses_nothing() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_the_writer_would_refer_to_with_another_hash_is_not_taken() {
+async fn chunk_with_a_different_head_hash_is_missing() {
     let bucket = Bucket::full().await;
     let orders = &bucket.streams["orders"];
     let mut options = bucket.writer();

@@ -1,4 +1,4 @@
-//! One thing changed in a bucket, and the exact finding.
+//! Each test corrupts a bucket and checks the exact findings.
 
 use bytes::Bytes;
 use pyramid_protocol::{Entropy, Offset};
@@ -17,7 +17,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_clean_bucket_has_totals_and_nothing_else() {
+async fn clean_bucket_reports_only_totals() {
     let bucket = Bucket::full().await;
     let report = bucket.verify().await;
     let objects = bucket.store.objects();
@@ -45,26 +45,27 @@ async fn a_clean_bucket_has_totals_and_nothing_else() {
     assert_eq!((report.finding_count, report.note_count), (0, 0));
 }
 
-/// Where the fields of a chunk begin that has one frame: those of the header, both bytes of its version,
-/// those of the frame's row, the MAC, and the ciphertext.
+/// The start positions of all fields in a one-frame chunk: the header (with both version bytes),
+/// the table row, the MAC and the ciphertext.
 const FIELDS: [usize; 35] = [
     0, 8, 9, 10, 12, 16, 32, 36, 40, 48, 56, 64, 68, 72, 80, 84, 85, 86, 88, 96, 104, 112, 120,
     160, 192, 224, 232, 240, 244, 248, 252, 256, 272, 304, 336,
 ];
 
-/// That each bit counts is tested where chunks are opened.
+/// The chunk tests cover every individual bit.
 #[tokio::test]
-async fn a_flipped_bit_in_any_field_of_a_chunk_is_one_damaged_object() {
+async fn flipped_bit_in_any_field_yields_one_finding() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key(1).clone();
     let good = bucket.bytes(&key);
     for at in FIELDS.into_iter().chain([good.len() - 1]) {
         bucket.flip(&key, at);
         let report = bucket.verify().await;
-        // Version, codec and cipher could as well be those of a later build.
+        // A changed version, codec or cipher could also come from a newer build.
         let is_version = (8..10).contains(&at) || at == 84 || at == 85;
         let kind = if is_version { Kind::UnknownVersion } else { Kind::Damaged };
-        // Whatever a head that is not authentic says: the next chunk is where this one ended.
+        // The damaged range ends at the next chunk, regardless of what the unauthenticated head
+        // claims.
         let expected = bucket.finding(kind, Some(&key), "orders", span(10, 20));
         assert_eq!(report.findings, [expected], "byte {at}");
         let counts = counts(&report);
@@ -76,7 +77,7 @@ async fn a_flipped_bit_in_any_field_of_a_chunk_is_one_damaged_object() {
 }
 
 #[tokio::test]
-async fn a_cut_an_empty_and_a_longer_object_are_damaged() {
+async fn truncated_or_extended_chunk_is_damaged() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key(1).clone();
     let good = bucket.bytes(&key);
@@ -93,7 +94,7 @@ async fn a_cut_an_empty_and_a_longer_object_are_damaged() {
 }
 
 #[tokio::test]
-async fn the_last_chunk_when_it_is_damaged_has_no_known_end_unless_its_head_is_authentic() {
+async fn end_of_damaged_last_chunk_needs_an_authentic_head() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key(3).clone();
     let good = bucket.bytes(&key);
@@ -106,7 +107,7 @@ async fn the_last_chunk_when_it_is_damaged_has_no_known_end_unless_its_head_is_a
 }
 
 #[tokio::test]
-async fn a_deleted_chunk_in_the_middle_is_a_missing_range() {
+async fn deleted_middle_chunk_is_a_missing_range() {
     let bucket = Bucket::full().await;
     bucket.delete(bucket.streams["orders"].key(1)).await;
     let report = bucket.verify().await;
@@ -118,7 +119,7 @@ async fn a_deleted_chunk_in_the_middle_is_a_missing_range() {
 }
 
 #[tokio::test]
-async fn missing_and_damaged_chunks_beside_each_other_are_told_apart() {
+async fn adjacent_missing_and_damaged_chunks_are_distinguished() {
     let bucket = Bucket::full().await;
     let (one, two) = (bucket.streams["orders"].key(1), bucket.streams["orders"].key(2));
     bucket.delete(one).await;
@@ -129,7 +130,7 @@ async fn missing_and_damaged_chunks_beside_each_other_are_told_apart() {
 }
 
 #[tokio::test]
-async fn a_missing_front_is_a_note_and_a_missing_end_is_not_seen() {
+async fn missing_start_is_a_note_and_missing_end_is_undetected() {
     let bucket = Bucket::full().await;
     bucket.delete(bucket.streams["orders"].key(0)).await;
     bucket.delete(bucket.streams["clicks"].key(1)).await;
@@ -141,7 +142,7 @@ async fn a_missing_front_is_a_note_and_a_missing_end_is_not_seen() {
 }
 
 #[tokio::test]
-async fn swapped_chunks_of_one_stream_are_both_misplaced() {
+async fn swapped_chunks_are_both_misplaced() {
     let bucket = Bucket::full().await;
     let (one, two) = (bucket.streams["orders"].key(1), bucket.streams["orders"].key(2));
     let (first, second) = (bucket.bytes(one), bucket.bytes(two));
@@ -155,7 +156,7 @@ async fn swapped_chunks_of_one_stream_are_both_misplaced() {
 }
 
 #[tokio::test]
-async fn a_chunk_of_another_stream_intent_or_cluster_does_not_stand_for_one_of_this() {
+async fn substituted_chunk_is_classified_by_its_origin() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key(1).clone();
     let other_stream = bucket.bytes(bucket.streams["clicks"].key(1));
@@ -189,7 +190,7 @@ async fn a_chunk_of_another_stream_intent_or_cluster_does_not_stand_for_one_of_t
 }
 
 #[tokio::test]
-async fn a_chunk_of_another_history_breaks_the_chain() {
+async fn chunk_from_another_history_breaks_the_chain() {
     let bucket = Bucket::full().await;
     let stream = &bucket.streams["orders"];
     let before = stream.chunks[1].digest_before();
@@ -215,14 +216,14 @@ async fn a_chunk_of_another_history_breaks_the_chain() {
         identity.epoch = EPOCH - 1;
     });
     bucket.delete(stream.key(1)).await;
-    // The control: resealed as it was.
+    // As a control, an identical resealed chunk is accepted.
     bucket.put(&good);
     assert!(bucket.verify().await.is_clean());
     bucket.delete(good.key()).await;
     let third = stream.key(2).clone();
     for (what, sealed, also_behind) in [
-        ("another digest before", other, true),
-        ("times that go back", late, true),
+        ("a different starting digest", other, true),
+        ("decreasing times", late, true),
         ("an older epoch", old_epoch, false),
     ] {
         bucket.put(&sealed);
@@ -230,7 +231,7 @@ async fn a_chunk_of_another_history_breaks_the_chain() {
         let mut expected =
             vec![bucket.finding(Kind::BrokenChain, Some(sealed.key()), "orders", span(10, 20))];
         if also_behind {
-            // Its digest is that of other content, so the next one does not follow it either.
+            // The chunk ends with a different digest, so the next chunk does not link up either.
             expected.push(bucket.finding(Kind::BrokenChain, Some(&third), "orders", span(20, 30)));
         }
         assert_eq!(report.findings, expected, "{what}");
@@ -239,7 +240,7 @@ async fn a_chunk_of_another_history_breaks_the_chain() {
 }
 
 #[tokio::test]
-async fn the_first_chunk_of_a_stream_begins_the_chain() {
+async fn first_chunk_must_start_with_the_initial_digest() {
     let mut bucket = Bucket::new().await;
     bucket.add_stream("orders", 77);
     let other = bucket.seal("orders", &batches(0, 10), |identity| {
@@ -253,7 +254,7 @@ async fn the_first_chunk_of_a_stream_begins_the_chain() {
 }
 
 #[tokio::test]
-async fn a_digest_that_is_not_that_of_the_records_is_damage_also_under_a_valid_mac() {
+async fn wrong_digest_under_a_valid_mac_is_damage() {
     let bucket = Bucket::full().await;
     let stream = &bucket.streams["orders"];
     let key = stream.key(3).clone();
@@ -268,14 +269,18 @@ async fn a_digest_that_is_not_that_of_the_records_is_damage_also_under_a_valid_m
         bytes.extend_from_slice(&good[HEADER_LEN + 80 + 32..]);
         Bytes::from(bytes)
     };
-    assert_eq!(Sha256::digest(reseal(|_| {})), Sha256::digest(&good), "the control");
+    assert_eq!(
+        Sha256::digest(reseal(|_| {})),
+        Sha256::digest(&good),
+        "the unmodified input must be accepted"
+    );
     bucket.store.tamper(&key, reseal(|header| header.digest_after = [9; 32]));
     let found = bucket.verify().await.findings;
     assert_eq!(found, [bucket.finding(Kind::Damaged, Some(&key), "orders", span(30, 40))]);
 }
 
 #[tokio::test]
-async fn objects_with_other_names_are_foreign() {
+async fn unrecognised_object_names_are_reported() {
     let bucket = Bucket::full().await;
     let root = bucket.names.root_prefix();
     let chunk = bucket.streams["orders"].key(1).to_string();
@@ -293,19 +298,19 @@ async fn objects_with_other_names_are_foreign() {
     }
     expected.sort_by(|a, b| a.object.cmp(&b.object));
     assert_eq!(bucket.verify().await.findings, expected);
-    // When one stream is meant, what lies among its chunks is named alone.
+    // With a stream filter, only objects among that stream's chunks are reported.
     let one = Options { streams: vec!["orders".to_owned()], ..Options::default() };
     let report = bucket.verify_with(&one).await.unwrap();
     expected.retain(|found| found.object.as_ref().is_some_and(|key| key.ends_with(".bak")));
     assert_eq!((report.findings.len(), &report.findings), (1, &expected));
     assert_eq!(counts(&report).keys().collect::<Vec<_>>(), ["orders"]);
-    // What lies beside the cluster is not looked at.
+    // Objects outside the cluster's prefix are ignored.
     bucket.store.tamper(&"dev/a/other".parse().unwrap(), Bytes::new());
     assert_eq!(bucket.verify().await.finding_count, 5);
 }
 
 #[tokio::test]
-async fn the_cluster_file_is_checked() {
+async fn cluster_file_is_verified() {
     let bucket = Bucket::full().await;
     let key = bucket.names.cluster_file();
     let good = String::from_utf8(bucket.bytes(&key).to_vec()).unwrap();
@@ -330,22 +335,19 @@ async fn the_cluster_file_is_checked() {
 }
 
 #[tokio::test]
-async fn a_cluster_of_which_nothing_is_there_is_an_error() {
+async fn cluster_without_objects_is_an_error() {
     let bucket = Bucket::full().await;
     let names = ObjectNames::new("dev/b", CLUSTER).unwrap();
     let other = Bucket { names, keks: keks("k1", 1), ..bucket };
     let error = other.verify_with(&Options::default()).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        format!(
-            "there is no object of the cluster below dev/b/{CLUSTER}/; look at prefix and cluster \
-             id"
-        )
+        format!("no objects found under dev/b/{CLUSTER}/; check the prefix and the cluster id")
     );
 }
 
 #[tokio::test]
-async fn a_bucket_of_random_bytes_is_damaged_and_no_more() {
+async fn random_bytes_are_reported_as_damage() {
     let bucket = Bucket::full().await;
     let mut count = 0;
     for (key, bytes) in bucket.store.objects() {
@@ -357,13 +359,13 @@ async fn a_bucket_of_random_bytes_is_damaged_and_no_more() {
         }
     }
     let report = bucket.verify().await;
-    // Without its key nothing is said of a stream's chunks.
+    // Chunks are not reported individually when their key object is damaged.
     assert_eq!(report.finding_count, count);
     assert!(report.findings.iter().all(|finding| finding.kind == Kind::Damaged));
 }
 
 #[tokio::test]
-async fn a_wrong_key_file_is_told_from_damage() {
+async fn wrong_key_file_is_distinguished_from_damage() {
     let bucket = Bucket::full().await;
     for (id, is_known) in [("k1", true), ("k2", false)] {
         let other = Bucket { keks: keks(id, 9), ..Bucket::full().await };
@@ -379,8 +381,8 @@ async fn a_wrong_key_file_is_told_from_damage() {
         };
         assert_eq!(report.findings, [wrong("clicks"), wrong("orders")]);
     }
-    // The same object that does not open under a key that opens others is damaged: the wrapped key
-    // is at 104.
+    // If the KEK opens other objects, a failure is reported as damage. The wrapped key is at byte
+    // 104.
     let key = bucket.streams["orders"].key_object.clone();
     for at in [0, 20, 104, 150, bucket.bytes(&key).len() - 1] {
         bucket.flip(&key, at);
@@ -388,7 +390,7 @@ async fn a_wrong_key_file_is_told_from_damage() {
         let [found] = &report.findings[..] else { panic!("{at}: {:?}", report.findings) };
         let kind = if at == 20 { Kind::Foreign } else { Kind::Damaged };
         assert_eq!((&found.kind, &found.object), (&kind, &Some(key.to_string())), "byte {at}");
-        // The other stream is as good as before.
+        // The other stream is unaffected.
         assert_eq!(report.streams.len(), 1);
         bucket.flip(&key, at);
     }
@@ -396,7 +398,7 @@ async fn a_wrong_key_file_is_told_from_damage() {
 }
 
 #[tokio::test]
-async fn an_older_key_of_the_key_file_opens_what_it_sealed() {
+async fn older_kek_still_opens_its_objects() {
     let bucket = Bucket::full().await;
     let line = |id: &str, seed| {
         let text = crate::keys::Keks::generate(id, &pyramid_protocol::SeededEntropy::new(seed));
@@ -408,7 +410,7 @@ async fn an_older_key_of_the_key_file_opens_what_it_sealed() {
 }
 
 #[tokio::test]
-async fn a_stream_without_key_object_is_named_once() {
+async fn missing_key_object_is_reported_once() {
     let bucket = Bucket::full().await;
     bucket.delete(&bucket.streams["orders"].key_object).await;
     let report = bucket.verify().await;
@@ -423,11 +425,11 @@ async fn a_stream_without_key_object_is_named_once() {
     assert_eq!(counts(&report).len(), 1);
     let unknown = Options { streams: vec!["orders".to_owned()], ..Options::default() };
     let error = bucket.verify_with(&unknown).await.unwrap_err();
-    assert!(error.to_string().ends_with("is that of a stream \"orders\""), "{error}");
+    assert!(error.to_string().ends_with("belongs to stream \"orders\""), "{error}");
 }
 
 #[tokio::test]
-async fn of_several_key_objects_one_that_opens_is_enough() {
+async fn one_valid_key_object_is_enough() {
     let bucket = Bucket::full().await;
     let orders = &bucket.streams["orders"];
     let second = bucket.put_key_object(orders.id, "orders", &orders.key);
@@ -443,18 +445,18 @@ async fn of_several_key_objects_one_that_opens_is_enough() {
         assert!(report.is_clean());
         bucket.flip(bad, 150);
     }
-    // One that opens and holds another key is tried, and does no harm.
+    // An additional valid key object with a different key is harmless.
     let wrong = bucket.put_key_object(orders.id, "orders", &StreamKey::random(&bucket.entropy));
     bucket.delete(&second).await;
     assert!(bucket.verify().await.is_clean());
     bucket.delete(&orders.key_object).await;
     let report = bucket.verify().await;
     assert!(report.findings.iter().all(|finding| finding.kind == Kind::Damaged));
-    assert_eq!(report.finding_count, 4, "{wrong}: nothing opens the chunks");
+    assert_eq!(report.finding_count, 4, "{wrong}: no key can open the chunks");
 }
 
 #[tokio::test]
-async fn a_key_object_stands_for_its_own_stream_only() {
+async fn substituted_or_newer_key_object_is_reported() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key_object.clone();
     let other = bucket.bytes(&bucket.streams["clicks"].key_object);
@@ -476,9 +478,9 @@ fn snapshot(bucket: &Bucket, cluster_id: ClusterId, len: usize) -> (ObjectKey, B
 }
 
 #[tokio::test]
-async fn snapshots_are_opened_from_their_first_byte_to_their_last() {
+async fn snapshots_are_verified_completely() {
     let bucket = Bucket::full().await;
-    // Of several pieces.
+    // The snapshot spans several pieces.
     let (key, good) = snapshot(&bucket, CLUSTER, 5 << 20);
     bucket.store.tamper(&key, good.clone());
     let report = bucket.verify().await;
@@ -491,11 +493,11 @@ async fn snapshots_are_opened_from_their_first_byte_to_their_last() {
     let other_cluster = snapshot(&bucket, ClusterId::new([0xc2; 16]), 100).1;
     let wrong = Kind::WrongKek { kek_id: "k1".to_owned(), is_known: true };
     for (what, bytes, kind) in [
-        ("the front", flipped(0), Kind::Damaged),
+        ("the magic bytes", flipped(0), Kind::Damaged),
         ("the wrapped key", flipped(110), wrong),
         ("the first frame", flipped(good.len() / 9), Kind::Damaged),
         ("the last byte", flipped(good.len() - 1), Kind::Damaged),
-        ("a cut", good.slice(..good.len() - 1), Kind::Damaged),
+        ("truncation", good.slice(..good.len() - 1), Kind::Damaged),
         ("nothing", Bytes::new(), Kind::Damaged),
         ("another cluster", other_cluster, Kind::Foreign),
         ("another kind", flipped(12), Kind::UnknownVersion),
@@ -505,7 +507,7 @@ async fn snapshots_are_opened_from_their_first_byte_to_their_last() {
         let expected = Finding { kind, object, stream: None, offsets: None };
         assert_eq!(bucket.verify().await.findings, [expected], "{what}");
     }
-    // Under the name of another place in the log.
+    // Store the snapshot under the key of another log index.
     let other: ObjectKey = key.as_str().replace("0500-", "0501-").parse().unwrap();
     bucket.delete(&key).await;
     bucket.store.tamper(&other, good);

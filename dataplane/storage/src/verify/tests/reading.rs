@@ -1,4 +1,4 @@
-//! Stores that fail, progress, memory and parallelism.
+//! Tests verification with failing stores, and its progress, memory and concurrency limits.
 
 use std::{
     ops::Range,
@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// Watches what is asked, and does not deliver some objects.
+/// A store wrapper that records statistics and fails reads of the objects in `lost`.
 #[derive(Debug)]
 struct Watched {
     store: Arc<MemoryStore>,
@@ -40,12 +40,12 @@ struct Watched {
     longest: AtomicU64,
     at_once: AtomicUsize,
     at_once_max: AtomicUsize,
-    /// What the line needs for each [`LINE_PART`] of a range. All calls share it.
+    /// The time to transfer [`LINK_UNIT`] bytes over the link that all calls share.
     part_takes: Duration,
     line: Mutex<()>,
 }
 
-/// Unit: bytes.
+/// The number of bytes that the simulated link transfers per step.
 const LINE_PART: u64 = 64 << 10;
 
 impl Watched {
@@ -67,7 +67,7 @@ impl Watched {
 #[async_trait]
 impl ObjectStore for Watched {
     async fn put(&self, _: &ObjectKey, _: Bytes, _: Condition) -> Result<Version, StoreError> {
-        panic!("a verification writes nothing")
+        panic!("verification must not write")
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, StoreError> {
@@ -75,7 +75,7 @@ impl ObjectStore for Watched {
         let at_once = self.at_once.fetch_add(1, Ordering::Relaxed) + 1;
         self.at_once_max.fetch_max(at_once, Ordering::Relaxed);
         self.longest.fetch_max(range.end - range.start, Ordering::Relaxed);
-        // Long enough that all that may run does.
+        // Sleep so that all permitted reads overlap.
         tokio::time::sleep(Duration::from_millis(5)).await;
         if !self.part_takes.is_zero() {
             for _ in 0..(range.end - range.start) / LINE_PART {
@@ -97,7 +97,7 @@ impl ObjectStore for Watched {
     }
 
     async fn delete(&self, _: &ObjectKey) -> Result<(), StoreError> {
-        panic!("a verification deletes nothing")
+        panic!("verification must not delete")
     }
 
     async fn locate(
@@ -106,7 +106,7 @@ impl ObjectStore for Watched {
         _: Range<u64>,
         _: Duration,
     ) -> Result<String, StoreError> {
-        panic!("a verification hands out nothing")
+        panic!("verification must not create URLs")
     }
 }
 
@@ -124,7 +124,7 @@ async fn verify_on(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_fails_for_a_while_is_waited_for() {
+async fn transient_store_failures_are_retried() {
     let bucket = Bucket::full().await;
     let clean = bucket.verify().await;
     for call in [Call::Get, Call::List] {
@@ -133,7 +133,7 @@ async fn a_store_that_fails_for_a_while_is_waited_for() {
                 bucket.store.fail_next(call, fault.clone());
             }
             let before = bucket.store.faults_met();
-            // One call at a time, so that all faults meet the same one.
+            // Read sequentially, so that all faults hit the same call.
             let options = Options { parallel: 1, ..Options::default() };
             assert_eq!(bucket.verify_with(&options).await.as_ref(), Ok(&clean), "{fault:?}");
             assert_eq!(bucket.store.faults_met() - before, u64::from(TRIES_MAX - 1));
@@ -142,9 +142,10 @@ async fn a_store_that_fails_for_a_while_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_line_delivers_all_objects() {
+async fn verification_succeeds_on_a_slow_link() {
     let bucket = Bucket::full().await;
-    // A piece alone takes a minute, or more than three. In the second case four at once take too long.
+    // One piece takes about one or three minutes. In the second case, four concurrent reads time
+    // out.
     for seconds in [1, 3] {
         let mut store = Watched::new(&bucket, Vec::new(), unavailable());
         Arc::get_mut(&mut store).unwrap().part_takes = Duration::from_secs(seconds);
@@ -154,10 +155,10 @@ async fn a_slow_line_delivers_all_objects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_were_changed_on_the_way_are_read_again() {
+async fn corruption_in_transit_triggers_a_second_read() {
     let bucket = Bucket::full().await;
     let options = Options { parallel: 1, ..Options::default() };
-    // cluster.json and two key objects are read before the first chunk.
+    // `cluster.json` and two key objects are read before the first chunk.
     for skipped in [3, 4, 8] {
         for _ in 0..skipped {
             bucket.store.fail_next(Call::Get, Fault::Delay(Duration::ZERO));
@@ -165,7 +166,7 @@ async fn bytes_that_were_changed_on_the_way_are_read_again() {
         bucket.store.fail_next(Call::Get, Fault::WrongBit { bit: 2_000 });
         assert!(bucket.verify_with(&options).await.unwrap().is_clean());
     }
-    // Twice is damage.
+    // Two corrupt reads in a row are reported as damage.
     for (count, fault) in [(3, Fault::Delay(Duration::ZERO)), (2, Fault::WrongBit { bit: 2_000 })] {
         for _ in 0..count {
             bucket.store.fail_next(Call::Get, fault.clone());
@@ -175,7 +176,7 @@ async fn bytes_that_were_changed_on_the_way_are_read_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn random_failures_and_delays_change_nothing() {
+async fn random_faults_do_not_change_the_report() {
     let bucket = Bucket::full().await;
     let clean = bucket.verify().await;
     let rates =
@@ -188,11 +189,14 @@ async fn random_failures_and_delays_change_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_that_is_not_delivered_is_unreadable_and_not_damaged() {
+async fn failed_read_is_unreadable_rather_than_damaged() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key(1).clone();
-    let refused =
-        StoreError::Refused { action: "get", key: "it".to_owned(), reason: "no right".to_owned() };
+    let refused = StoreError::Refused {
+        action: "get",
+        key: "it".to_owned(),
+        reason: "access denied".to_owned(),
+    };
     for (fault, tries) in [(unavailable(), TRIES_MAX), (refused, 1)] {
         let reason = fault.to_string();
         let store = Watched::new(&bucket, vec![key.clone()], fault);
@@ -206,7 +210,7 @@ async fn an_object_that_is_not_delivered_is_unreadable_and_not_damaged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_delivers_nothing_ends_the_run() {
+async fn too_many_unreadable_objects_abort_the_run() {
     let mut bucket = Bucket::full().await;
     for _ in 0..UNREADABLE_MAX {
         bucket.ship("orders");
@@ -230,7 +234,7 @@ async fn a_store_that_delivers_nothing_ends_the_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn as_many_objects_as_allowed_are_read_at_once_and_progress_is_told() {
+async fn concurrency_is_bounded_and_progress_is_reported() {
     let mut bucket = Bucket::full().await;
     for _ in 0..20 {
         bucket.ship("orders");
@@ -254,10 +258,10 @@ async fn as_many_objects_as_allowed_are_read_at_once_and_progress_is_told() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_is_longer_than_a_piece_is_read_in_pieces() {
+async fn large_chunk_is_read_in_pieces() {
     let mut bucket = Bucket::new().await;
     bucket.add_stream("large", 1);
-    // Random, so that it stays as long as it is.
+    // Random data does not compress.
     let batches: Vec<_> = (0..12)
         .map(|number| {
             let mut value = vec![0; 1_000_000];
@@ -272,7 +276,7 @@ async fn a_chunk_that_is_longer_than_a_piece_is_read_in_pieces() {
     assert!(report.is_clean());
     assert_eq!(counts(&report)["large"], (1, 12, 0, 12));
     assert_eq!(store.longest.load(Ordering::Relaxed), PIECE_LEN);
-    // cluster.json, the key, and three pieces of four frames.
+    // The reads are `cluster.json`, the key object and three pieces of four frames.
     assert_eq!(store.gets.load(Ordering::Relaxed), 5);
     let len = sealed.bytes().len();
     for at in [len / 2, len - 1] {
@@ -285,7 +289,7 @@ async fn a_chunk_that_is_longer_than_a_piece_is_read_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_directory_is_verified_as_memory_is() {
+async fn directory_and_memory_give_the_same_report() {
     let bucket = Bucket::full().await;
     let folder = tempfile::tempdir().unwrap();
     let store = DirectoryStore::open(folder.path()).await.unwrap();
@@ -306,13 +310,13 @@ async fn a_directory_is_verified_as_memory_is() {
 }
 
 #[tokio::test]
-async fn clusters_are_found_below_their_prefix() {
+async fn clusters_are_found_under_their_prefix() {
     let bucket = Bucket::full().await;
     let [second, lost] = [ClusterId::new([0x0a; 16]), ClusterId::new([0xff; 16])];
     let put = |key: String| bucket.store.tamper(&key.parse().unwrap(), Bytes::new());
     put(ObjectNames::new("dev/a", second).unwrap().cluster_file().to_string());
     put(format!("dev/a/{lost}/k/1.pyk"));
-    // Others' things before, between and behind.
+    // Add unrelated objects before, between and after the clusters.
     for name in ["0", "cc/deep/file", "zz", "c1-x/file", "c1c1/file"] {
         put(format!("dev/a/{name}"));
     }
