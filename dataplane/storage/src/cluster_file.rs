@@ -150,7 +150,7 @@ impl ClusterFile {
     }
 
     /// Returns whether `bytes` are a cluster file in a format that this build does not support.
-    pub(crate) fn is_of_another_format(bytes: &[u8]) -> bool {
+    pub(crate) fn has_unknown_format(bytes: &[u8]) -> bool {
         let json: Option<serde_json::Value> = serde_json::from_slice(bytes).ok();
         let format = json.as_ref().and_then(|json| json.get("format")?.as_u64());
         format.is_some_and(|format| format != u64::from(FORMAT))
@@ -222,17 +222,17 @@ mod tests {
     async fn json_matches_documented_format() {
         let (store, names) = (MemoryStore::new(), names());
         let version = create(&store, &names, &file(7)).await.unwrap();
-        let begin = "{\"cluster_id\":\"c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1\",\"epoch\":7,\
+        let prefix = "{\"cluster_id\":\"c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1\",\"epoch\":7,\
                      \"incarnation\":\"abababababababababababababababab\",";
         let place = "cd".repeat(32);
         let text = async || store.get(&names.cluster_file(), 0..4096).await.unwrap().bytes;
         let holder = format!("\"holder\":{{\"place\":\"{place}\",\"running\":true}},");
-        assert_eq!(text().await, format!("{begin}{holder}\"format\":2}}"));
+        assert_eq!(text().await, format!("{prefix}{holder}\"format\":2}}"));
 
         let challenged = ClusterFile { challenger: Some([0xef; 16]), ..file(7) };
         replace(&store, &names, &challenged, &version).await.unwrap();
         let challenger = format!("\"challenger\":\"{}\",", "ef".repeat(16));
-        assert_eq!(text().await, format!("{begin}{holder}{challenger}\"format\":2}}"));
+        assert_eq!(text().await, format!("{prefix}{holder}{challenger}\"format\":2}}"));
         assert_eq!(read(&store, &names).await.unwrap().0, challenged);
     }
 

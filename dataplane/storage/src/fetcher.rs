@@ -91,7 +91,7 @@ impl Fetcher {
         ca_pem: &str,
         allows_plain_http: bool,
     ) -> Result<Self, TrustError> {
-        let client = http::Client::believing(ca_pem, allows_plain_http)?;
+        let client = http::Client::with_ca_pem(ca_pem, allows_plain_http)?;
         Ok(Self { http: Some(Arc::new(client)), ..self })
     }
 
@@ -185,8 +185,8 @@ impl Body {
 impl fmt::Debug for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Kind::File(body) => write!(f, "{} bytes of {}", body.left(), body.name()),
-            Kind::Http(body) => write!(f, "{} bytes of {}", body.left(), body.name()),
+            Kind::File(body) => write!(f, "{} bytes of {}", body.left, body.name),
+            Kind::Http(body) => fmt::Debug::fmt(body, f),
             Kind::Stored { key, range, .. } => write!(f, "bytes {range:?} of {key}"),
         }
     }
@@ -208,7 +208,7 @@ async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<Fi
         } else if source.kind() == ErrorKind::PermissionDenied {
             refused(name, "permission denied")
         } else {
-            unavailable(name, source)
+            Error::unavailable(ACTION, name, source)
         }
     };
     // The directory may be a symlink, and a symlink inside it may point outside, so compare
@@ -244,26 +244,9 @@ impl FileBody {
             .take(len)
             .read_buf(&mut piece)
             .await
-            .map_err(|source| unavailable(&self.name, &source))?;
+            .map_err(|source| Error::unavailable(ACTION, &self.name, source))?;
         self.left -= length(&piece);
         Ok((!piece.is_empty()).then(|| piece.freeze()))
-    }
-
-    fn left(&self) -> u64 {
-        self.left
-    }
-
-    fn name(&self) -> &str {
-        &self.name
-    }
-}
-
-fn unavailable(name: &str, source: &io::Error) -> Error {
-    Error::Unavailable {
-        action: ACTION,
-        key: name.to_owned(),
-        reason: source.to_string(),
-        wait: None,
     }
 }
 
@@ -287,7 +270,7 @@ mod tests {
     }
 
     /// Creates `shared/` with one object, and secret files next to it.
-    fn folders() -> (tempfile::TempDir, PathBuf) {
+    fn dirs() -> (tempfile::TempDir, PathBuf) {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().canonicalize().unwrap();
         fs::create_dir_all(path.join("shared/c")).unwrap();
@@ -304,7 +287,7 @@ mod tests {
 
     #[tokio::test]
     async fn file_ranges_are_relative_to_the_url_fragment() {
-        let (_root, path) = folders();
+        let (_root, path) = dirs();
         let object = url(&path.join("shared/c/object"));
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
         for (fragment, range, expected) in [
@@ -335,7 +318,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_file_is_streamed_in_pieces() {
-        let (_root, path) = folders();
+        let (_root, path) = dirs();
         let content: Vec<u8> = (0..1_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
         fs::write(path.join("shared/long"), &content).unwrap();
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
@@ -345,7 +328,7 @@ mod tests {
 
     #[tokio::test]
     async fn paths_outside_the_directory_are_refused() {
-        let (_root, path) = folders();
+        let (_root, path) = dirs();
         let shared = path.join("shared");
         symlink(path.join("secret"), shared.join("link")).unwrap();
         symlink(&path, shared.join("up")).unwrap();
@@ -390,7 +373,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_regular_files_are_opened() {
-        let (_root, path) = folders();
+        let (_root, path) = dirs();
         let fifo = path.join("shared/fifo");
         let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();
         assert!(made.success(), "mkfifo failed");
@@ -403,7 +386,7 @@ mod tests {
 
     #[tokio::test]
     async fn unconfigured_schemes_are_refused() {
-        let (_root, path) = folders();
+        let (_root, path) = dirs();
         let file = url(&path.join("shared/c/object"));
         for url in
             [&file, "mem:a", "https://host/a?secret", "http://host/a", "ftp://a", "/etc/passwd", ""]

@@ -46,7 +46,7 @@ const NOT_COMPRESSED: u32 = 1;
 
 /// Verification failed. The error deliberately has no details that an attacker could learn from.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Bad;
+pub(crate) struct Corrupt;
 
 /// One row of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub(crate) struct Row {
 
 /// The plaintext and metadata of a frame.
 #[derive(Debug, Default)]
-pub(crate) struct Plain<'a> {
+pub(crate) struct PlainFrame<'a> {
     pub(crate) first_offset: u64,
     pub(crate) first_time_ms: u64,
     pub(crate) batch_count: u32,
@@ -72,7 +72,7 @@ pub(crate) struct Plain<'a> {
 
 /// The position and keys that a frame's tag is bound to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct FrameBinding<'a> {
     /// The zero-based index of the frame.
     pub(crate) number: u32,
     /// Identifies the object.
@@ -82,9 +82,9 @@ pub(crate) struct Place<'a> {
 
 impl Row {
     /// Decodes a row, and rejects frames larger than `plain_len_max` bytes.
-    pub(crate) fn decode(mut bytes: &[u8], plain_len_max: usize) -> Result<Self, Bad> {
+    pub(crate) fn decode(mut bytes: &[u8], plain_len_max: usize) -> Result<Self, Corrupt> {
         if bytes.len() != ROW_LEN {
-            return Err(Bad);
+            return Err(Corrupt);
         }
         let first_offset = bytes.get_u64_le();
         let first_time_ms = bytes.get_u64_le();
@@ -92,7 +92,7 @@ impl Row {
         let plain_len = bytes.get_u32_le();
         let packed_len = bytes.get_u32_le();
         let flags = bytes.get_u32_le();
-        let (iv, tag) = bytes.split_at_checked(IV_LEN).ok_or(Bad)?;
+        let (iv, tag) = bytes.split_at_checked(IV_LEN).ok_or(Corrupt)?;
         let row = Self {
             first_offset,
             first_time_ms,
@@ -100,18 +100,17 @@ impl Row {
             plain_len,
             packed_len,
             compressed: flags & NOT_COMPRESSED == 0,
-            iv: iv.try_into().map_err(|_| Bad)?,
-            tag: tag.try_into().map_err(|_| Bad)?,
+            iv: iv.try_into().map_err(|_| Corrupt)?,
+            tag: tag.try_into().map_err(|_| Corrupt)?,
         };
-        let packed_len_is_possible =
+        let packed_len_is_valid =
             if row.compressed { packed_len < plain_len } else { packed_len == plain_len };
-        let plain_len_is_possible =
-            usize::try_from(plain_len).is_ok_and(|len| len <= plain_len_max);
-        let row_is_possible = flags & !NOT_COMPRESSED == 0
+        let plain_len_is_valid = usize::try_from(plain_len).is_ok_and(|len| len <= plain_len_max);
+        let row_is_valid = flags & !NOT_COMPRESSED == 0
             && packed_len > 0
-            && packed_len_is_possible
-            && plain_len_is_possible;
-        if row_is_possible { Ok(row) } else { Err(Bad) }
+            && packed_len_is_valid
+            && plain_len_is_valid;
+        if row_is_valid { Ok(row) } else { Err(Corrupt) }
     }
 
     pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
@@ -142,8 +141,8 @@ impl Row {
 ///
 /// Panics if the frame exceeds 4 GiB. Callers enforce much lower limits.
 pub(crate) fn seal(
-    plain: &Plain<'_>,
-    place: &Place<'_>,
+    plain: &PlainFrame<'_>,
+    place: &FrameBinding<'_>,
     compressor: &mut Compressor,
     entropy: &dyn Entropy,
     object: &mut Vec<u8>,
@@ -167,7 +166,7 @@ pub(crate) fn seal(
 }
 
 /// Encrypts already compressed bytes and stores the tag in the row.
-fn seal_packed(mut row: Row, packed: &[u8], place: &Place<'_>, object: &mut Vec<u8>) -> Row {
+fn seal_packed(mut row: Row, packed: &[u8], place: &FrameBinding<'_>, object: &mut Vec<u8>) -> Row {
     let start = object.len();
     pyramid_cipher::encrypt(place.keys.encryption(), &row.iv, packed, object);
     let (_, ciphertext) = object.split_at(start);
@@ -178,19 +177,19 @@ fn seal_packed(mut row: Row, packed: &[u8], place: &Place<'_>, object: &mut Vec<
 /// Authenticates, decrypts and decompresses one frame.
 pub(crate) fn open(
     row: &Row,
-    place: &Place<'_>,
+    place: &FrameBinding<'_>,
     ciphertext: &[u8],
     decompressor: &mut Decompressor,
-) -> Result<Vec<u8>, Bad> {
+) -> Result<Vec<u8>, Corrupt> {
     if u64::try_from(ciphertext.len()) != Ok(row.cipher_len()) {
-        return Err(Bad);
+        return Err(Corrupt);
     }
     tag(row, place, ciphertext).verify(&row.tag)?;
     decompressor.with_buffer(ciphertext.len(), |buffer, decompressor| {
         let key = place.keys.encryption();
-        let packed = pyramid_cipher::decrypt(key, &row.iv, ciphertext, buffer).ok_or(Bad)?;
+        let packed = pyramid_cipher::decrypt(key, &row.iv, ciphertext, buffer).ok_or(Corrupt)?;
         if u32::try_from(packed.len()) != Ok(row.packed_len) {
-            return Err(Bad);
+            return Err(Corrupt);
         }
         if row.compressed {
             decompressor.decompress(packed, row.plain_len)
@@ -200,12 +199,12 @@ pub(crate) fn open(
     })
 }
 
-fn tag(row: &Row, place: &Place<'_>, ciphertext: &[u8]) -> Mac {
-    let mut described = Vec::with_capacity(ROW_LEN);
-    row.encode_without_tag_to(&mut described);
+fn tag(row: &Row, place: &FrameBinding<'_>, ciphertext: &[u8]) -> Mac {
+    let mut covered = Vec::with_capacity(ROW_LEN);
+    row.encode_without_tag_to(&mut covered);
     let mut mac = Mac::new(place.keys.mac());
     mac.update(ciphertext);
-    mac.update(&described);
+    mac.update(&covered);
     mac.update(&place.number.to_le_bytes());
     mac.update(place.context);
     mac.update(b"PYRF1");
@@ -245,19 +244,19 @@ pub(crate) fn head_len(header_len: usize, frame_count: u32) -> Option<usize> {
 impl Table {
     /// Decodes the table between the header and the MAC. The caller must have sized `head` from a
     /// bounded frame count.
-    pub(crate) fn decode(head: &[u8], header_len: usize, bounds: &Bounds) -> Result<Self, Bad> {
-        let table_end = head.len().checked_sub(TAG_LEN).ok_or(Bad)?;
-        let table = head.get(header_len..table_end).ok_or(Bad)?;
+    pub(crate) fn decode(head: &[u8], header_len: usize, bounds: &Bounds) -> Result<Self, Corrupt> {
+        let table_end = head.len().checked_sub(TAG_LEN).ok_or(Corrupt)?;
+        let table = head.get(header_len..table_end).ok_or(Corrupt)?;
         let rows = table
             .chunks(ROW_LEN)
             .map(|row| Row::decode(row, bounds.frame_len_max))
             .collect::<Result<Vec<_>, _>>()?;
-        let table = Self::new(head.len(), rows).ok_or(Bad)?;
+        let table = Self::new(head.len(), rows).ok_or(Corrupt)?;
         let plain_len: u64 = table.rows.iter().map(|row| u64::from(row.plain_len)).sum();
         if plain_len == bounds.plain_len && table.end() == bounds.total_len {
             Ok(table)
         } else {
-            Err(Bad)
+            Err(Corrupt)
         }
     }
 
@@ -322,15 +321,15 @@ pub(crate) fn seal_head(header: &[u8], rows: &[Row], keys: &FrameKeys) -> Vec<u8
 }
 
 /// Verifies the MAC at the end of `head` in constant time.
-pub(crate) fn verify_head(head: &[u8], keys: &FrameKeys) -> Result<(), Bad> {
-    let described_len = head.len().checked_sub(TAG_LEN).ok_or(Bad)?;
-    let (described, tag) = head.split_at_checked(described_len).ok_or(Bad)?;
-    head_mac(described, keys).verify(tag)
+pub(crate) fn verify_head(head: &[u8], keys: &FrameKeys) -> Result<(), Corrupt> {
+    let covered_len = head.len().checked_sub(TAG_LEN).ok_or(Corrupt)?;
+    let (covered, tag) = head.split_at_checked(covered_len).ok_or(Corrupt)?;
+    head_mac(covered, keys).verify(tag)
 }
 
-fn head_mac(described: &[u8], keys: &FrameKeys) -> Mac {
+fn head_mac(covered: &[u8], keys: &FrameKeys) -> Mac {
     let mut mac = Mac::new(keys.mac());
-    mac.update(described);
+    mac.update(covered);
     mac.update(HEAD_CONTEXT);
     mac
 }
@@ -360,9 +359,9 @@ impl Mac {
     }
 
     /// Compares `tag` with the tag of the input in constant time.
-    pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), Bad> {
+    pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), Corrupt> {
         // `blake3::Hash` compares in constant time, but its byte array does not.
-        if self.0.finalize() == *tag { Ok(()) } else { Err(Bad) }
+        if self.0.finalize() == *tag { Ok(()) } else { Err(Corrupt) }
     }
 }
 
@@ -445,26 +444,26 @@ impl Decompressor {
 
     /// Decompresses exactly one zstd frame that has no dictionary and exactly `plain_len` bytes of
     /// content. Never allocates more than that, regardless of what the frame claims.
-    pub(crate) fn decompress(&mut self, packed: &[u8], plain_len: u32) -> Result<Vec<u8>, Bad> {
-        let frame_is_ours = packed.starts_with(&MAGIC)
+    pub(crate) fn decompress(&mut self, packed: &[u8], plain_len: u32) -> Result<Vec<u8>, Corrupt> {
+        let is_valid = packed.starts_with(&MAGIC)
             && zstd_safe::get_dict_id_from_frame(packed).is_none()
             && zstd_safe::find_frame_compressed_size(packed) == Ok(packed.len())
             && zstd_safe::get_frame_content_size(packed)
                 .is_ok_and(|len| len == Some(u64::from(plain_len)));
-        if !frame_is_ours {
-            return Err(Bad);
+        if !is_valid {
+            return Err(Corrupt);
         }
-        let plain_len = usize::try_from(plain_len).map_err(|_| Bad)?;
+        let plain_len = usize::try_from(plain_len).map_err(|_| Corrupt)?;
         let mut plain = Vec::with_capacity(plain_len);
-        let written = self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| Bad)?;
-        if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(Bad) }
+        let written = self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| Corrupt)?;
+        if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(Corrupt) }
     }
 }
 
 /// A possibly malformed frame for tests and fuzzing.
 #[cfg(any(test, feature = "fuzz"))]
 #[derive(Clone, Debug)]
-pub(crate) struct Forged {
+pub(crate) struct ForgedFrame {
     pub(crate) first_offset: u64,
     pub(crate) first_time_ms: u64,
     pub(crate) batch_count: u32,
@@ -477,7 +476,11 @@ pub(crate) struct Forged {
 
 /// Encrypts and tags a forged frame, and appends it to `object`.
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) fn seal_forged(forged: &Forged, place: &Place<'_>, object: &mut Vec<u8>) -> Row {
+pub(crate) fn seal_forged(
+    forged: &ForgedFrame,
+    place: &FrameBinding<'_>,
+    object: &mut Vec<u8>,
+) -> Row {
     let len = u32::try_from(forged.packed.len()).expect("a frame is below 4 GiB");
     let row = Row {
         first_offset: forged.first_offset,
@@ -530,17 +533,17 @@ mod tests {
         mac.update(b"input");
         let mut tag = mac.clone().finish();
         assert_eq!(mac.verify(&tag), Ok(()));
-        assert_eq!(mac.verify(&tag[..31]), Err(Bad));
-        assert_eq!(mac.verify(&[]), Err(Bad));
+        assert_eq!(mac.verify(&tag[..31]), Err(Corrupt));
+        assert_eq!(mac.verify(&[]), Err(Corrupt));
         tag[31] ^= 1;
-        assert_eq!(mac.verify(&tag), Err(Bad));
+        assert_eq!(mac.verify(&tag), Err(Corrupt));
     }
 
     fn keys(seed: u64) -> FrameKeys {
         ChunkKey::random(&SeededEntropy::new(seed)).frame_keys("chunk")
     }
 
-    fn sealed(plain: &Plain<'_>, place: &Place<'_>) -> (Row, Vec<u8>) {
+    fn sealed(plain: &PlainFrame<'_>, place: &FrameBinding<'_>) -> (Row, Vec<u8>) {
         let mut ciphertext = Vec::new();
         let entropy = SeededEntropy::new(9);
         let row = seal(plain, place, &mut Compressor::new(), &entropy, &mut ciphertext);
@@ -550,14 +553,14 @@ mod tests {
     #[test]
     fn frames_round_trip_at_block_boundaries() {
         let keys = keys(1);
-        let place = Place { number: 0, context: b"here", keys: &keys };
+        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
         for len in (1..=65).chain([TARGET_LEN - 1, TARGET_LEN, TARGET_LEN + 1]) {
             for fill in [true, false] {
                 let mut bytes = vec![0; len];
                 if fill {
                     Entropy::fill(&SeededEntropy::new(2), &mut bytes);
                 }
-                let plain = Plain { bytes: &bytes, ..Plain::default() };
+                let plain = PlainFrame { bytes: &bytes, ..PlainFrame::default() };
                 let (row, ciphertext) = sealed(&plain, &place);
                 assert_eq!(u64::try_from(ciphertext.len()), Ok(row.cipher_len()), "length {len}");
                 let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
@@ -571,21 +574,21 @@ mod tests {
     fn frame_is_bound_to_its_position_and_keys() {
         let (keys, other) = (keys(1), keys(2));
         let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
-        let place = Place { number: 3, context: b"here", keys: &keys };
-        let plain = Plain { bytes: b"secret", ..Plain::default() };
+        let place = FrameBinding { number: 3, context: b"here", keys: &keys };
+        let plain = PlainFrame { bytes: b"secret", ..PlainFrame::default() };
         let (row, ciphertext) = sealed(&plain, &place);
         for elsewhere in [
-            Place { number: 2, ..place },
-            Place { number: 4, ..place },
-            Place { context: b"there", ..place },
-            Place { context: b"", ..place },
-            Place { keys: &other, ..place },
+            FrameBinding { number: 2, ..place },
+            FrameBinding { number: 4, ..place },
+            FrameBinding { context: b"there", ..place },
+            FrameBinding { context: b"", ..place },
+            FrameBinding { keys: &other, ..place },
         ] {
             let opened = open(&row, &elsewhere, &ciphertext, &mut Decompressor::default());
-            assert_eq!(opened, Err(Bad), "{elsewhere:?}");
+            assert_eq!(opened, Err(Corrupt), "{elsewhere:?}");
         }
         // A valid tag with the wrong encryption key does not reveal the plaintext.
-        let wrong = Place { keys: &mixed, ..place };
+        let wrong = FrameBinding { keys: &mixed, ..place };
         let opened = open(&row, &wrong, &ciphertext, &mut Decompressor::default());
         assert_ne!(opened, Ok(plain.bytes.to_vec()));
     }
@@ -594,8 +597,9 @@ mod tests {
     #[test]
     fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
-        let place = Place { number: 0, context: b"here", keys: &keys };
-        let plain = Plain { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
+        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let plain =
+            PlainFrame { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
         let (row, _) = sealed(&plain, &place);
         let encode = |row: &Row| {
             let mut bytes = Vec::new();
@@ -605,7 +609,7 @@ mod tests {
         let bytes = encode(&row);
         assert_eq!(bytes.len(), ROW_LEN);
         assert_eq!(Row::decode(&bytes, 1000), Ok(row.clone()));
-        assert_eq!(Row::decode(&bytes, 999), Err(Bad));
+        assert_eq!(Row::decode(&bytes, 999), Err(Corrupt));
         for impossible in [
             Row { plain_len: u32::MAX, ..row.clone() },
             Row { packed_len: u32::MAX, ..row.clone() },
@@ -614,17 +618,17 @@ mod tests {
             Row { compressed: false, ..row.clone() },
             Row { compressed: false, packed_len: 0, plain_len: 0, ..row.clone() },
         ] {
-            assert_eq!(Row::decode(&encode(&impossible), 1000), Err(Bad), "{impossible:?}");
+            assert_eq!(Row::decode(&encode(&impossible), 1000), Err(Corrupt), "{impossible:?}");
         }
         let mut unknown_flag = bytes.clone();
         unknown_flag[28] |= 2;
-        assert_eq!(Row::decode(&unknown_flag, 1000), Err(Bad));
-        assert_eq!(Row::decode(&bytes[1..], 1000), Err(Bad));
+        assert_eq!(Row::decode(&unknown_flag, 1000), Err(Corrupt));
+        assert_eq!(Row::decode(&bytes[1..], 1000), Err(Corrupt));
     }
 
     /// Encrypts blocks without adding padding and computes a valid tag, which requires the keys.
-    fn sealed_blocks(blocks: &[u8], packed_len: u32, place: &Place<'_>) -> (Row, Vec<u8>) {
-        let plain = Plain { bytes: &[0; 15], ..Plain::default() };
+    fn sealed_blocks(blocks: &[u8], packed_len: u32, place: &FrameBinding<'_>) -> (Row, Vec<u8>) {
+        let plain = PlainFrame { bytes: &[0; 15], ..PlainFrame::default() };
         let (mut row, _) = sealed(&plain, place);
         row.packed_len = packed_len;
         row.plain_len = packed_len;
@@ -642,7 +646,7 @@ mod tests {
     #[test]
     fn all_padding_errors_are_indistinguishable() {
         let keys = keys(1);
-        let place = Place { number: 0, context: b"here", keys: &keys };
+        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
         for (content_len, right) in [(15, 1), (11, 5), (0, 16), (16 + 3, 13)] {
             let blocks_len = (content_len / 16 + 1) * 16;
             for last in 0..=u8::MAX {
@@ -653,7 +657,8 @@ mod tests {
                 let packed_len = u32::try_from(content_len).unwrap();
                 let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &place);
                 let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
-                let expected = if last == right { Ok(vec![0xaa; content_len]) } else { Err(Bad) };
+                let expected =
+                    if last == right { Ok(vec![0xaa; content_len]) } else { Err(Corrupt) };
                 assert_eq!(opened, expected, "{content_len} bytes, last byte {last}");
             }
             // This padding is well-formed, but belongs to a different length.
@@ -663,7 +668,7 @@ mod tests {
                 let packed_len = u32::try_from(content_len).unwrap();
                 let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &place);
                 let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
-                assert_eq!(opened, Err(Bad), "{content_len} bytes, padding {other}");
+                assert_eq!(opened, Err(Corrupt), "{content_len} bytes, padding {other}");
             }
         }
     }
@@ -672,8 +677,8 @@ mod tests {
     #[test]
     fn modified_iv_or_ciphertext_is_rejected() {
         let keys = keys(1);
-        let place = Place { number: 0, context: b"here", keys: &keys };
-        let plain = Plain { bytes: &[b'x'; 64], ..Plain::default() };
+        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let plain = PlainFrame { bytes: &[b'x'; 64], ..PlainFrame::default() };
         let (row, ciphertext) = sealed(&plain, &place);
         let open = |row: &Row, ciphertext: &[u8]| {
             open(row, &place, ciphertext, &mut Decompressor::default())
@@ -682,12 +687,12 @@ mod tests {
         for at in 0..16 {
             let mut changed = row.clone();
             changed.iv[at] ^= 1;
-            assert_eq!(open(&changed, &ciphertext), Err(Bad), "IV {at}");
+            assert_eq!(open(&changed, &ciphertext), Err(Corrupt), "IV {at}");
         }
         for at in 0..ciphertext.len() {
             let mut changed = ciphertext.clone();
             changed[at] ^= 1;
-            assert_eq!(open(&row, &changed), Err(Bad), "ciphertext {at}");
+            assert_eq!(open(&row, &changed), Err(Corrupt), "ciphertext {at}");
         }
     }
 }

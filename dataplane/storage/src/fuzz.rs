@@ -56,7 +56,7 @@ fn sealed(bytes: &[u8]) {
     assert!(snapshot_object::open("s", bytes, CLUSTER, place, &keks).is_err());
     let name = Name { kind: Kind::StreamKey, cluster_id: CLUSTER, ident: [stream_id.get(), 0] };
     let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else { return };
-    assert_eq!(sealed_object::claims(&object), Some((name, "k1".to_owned())));
+    assert_eq!(sealed_object::peek_header(&object), Some((name, "k1".to_owned())));
     if let Ok(key) = open(&object)
         && key.name.len() < 1_000
     {
@@ -69,7 +69,7 @@ fn sealed(bytes: &[u8]) {
 fn objects(bytes: &[u8]) {
     if ClusterFile::decode(bytes).is_some() {
         assert!(
-            !ClusterFile::is_of_another_format(bytes),
+            !ClusterFile::has_unknown_format(bytes),
             "a decoded file must have the current format"
         );
     }

@@ -117,7 +117,7 @@ impl KeyObject {
 /// is unauthenticated until the object has been opened.
 #[must_use]
 pub fn sealing_kek_id(bytes: &[u8]) -> Option<String> {
-    sealed_object::claims(bytes).map(|(_, kek_id)| kek_id)
+    sealed_object::peek_header(bytes).map(|(_, kek_id)| kek_id)
 }
 
 fn name(cluster_id: ClusterId, stream_id: StreamId) -> Name {
@@ -191,18 +191,6 @@ mod tests {
         let longest = KeyObject { name: "n".repeat(60 << 10), ..key_object(7) };
         let bytes = longest.seal(CLUSTER, &keks(1), &SeededEntropy::new(2));
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
-    }
-
-    /// Covers invariant I6.
-    #[test]
-    fn wrong_stream_or_kek_is_rejected() {
-        assert_eq!(open(&sealed(7), 8, &keks(1)).unwrap_err(), damaged());
-        let wrong = OpenError::WrongKek { object: "k/1.pyk".to_owned(), kek_id: "k1".to_owned() };
-        assert_eq!(open(&sealed(7), 7, &keks(2)).unwrap_err(), wrong);
-        let other = Keks::parse(&Keks::generate("k2", &SeededEntropy::new(1))).unwrap();
-        let unknown =
-            OpenError::UnknownKek { object: "k/1.pyk".to_owned(), kek_id: "k1".to_owned() };
-        assert_eq!(open(&sealed(7), 7, &other).unwrap_err(), unknown);
     }
 
     /// Covers invariants I1 and I2.

@@ -79,8 +79,9 @@ impl StreamKey {
         unwrap(&self.0, wrapped).map(ChunkKey)
     }
 
-    pub(crate) fn digest_key(&self) -> DigestKey {
-        DigestKey(derive(&self.0, "pyramid digest v1"))
+    /// Derives the key of the stream's digest chain.
+    pub(crate) fn digest_key(&self) -> Secret {
+        derive(&self.0, "pyramid digest v1")
     }
 }
 
@@ -120,16 +121,6 @@ impl FrameKeys {
 
     pub(crate) fn mac(&self) -> &[u8; KEY_LEN] {
         self.mac.as_bytes()
-    }
-}
-
-/// The key of the digest chain of one stream.
-#[derive(Clone, Debug)]
-pub(crate) struct DigestKey(Secret);
-
-impl DigestKey {
-    pub(crate) fn as_bytes(&self) -> &[u8; KEY_LEN] {
-        self.0.as_bytes()
     }
 }
 
@@ -360,9 +351,9 @@ impl Keks {
         let key = Secret::random(entropy);
         let digits = Zeroizing::new(hex::encode(key.as_bytes()));
         Zeroizing::new(format!(
-            "# Key file of Pyramid: one line for each key, \"id = 64 hexadecimal digits\".\n\
-             # The last key wraps, all unwrap. Whoever has this file and the object store reads\n\
-             # everything; without this file nobody does. Keep a copy in a safe place.\n\
+            "# Pyramid key file. Each line has the form \"id = 64 hexadecimal digits\".\n\
+             # The last key wraps new keys. This file gives access to all data in the object\n\
+             # store, and the data is lost without it. Keep a copy in a safe place.\n\
              {id} = {}\n",
             *digits
         ))
@@ -690,8 +681,8 @@ mod tests {
 
     #[test]
     fn missing_key_file_error_suggests_a_fix() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("kek");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("kek");
         let error = Keks::load(&path).unwrap_err();
         assert!(matches!(error, LoadError::Unreadable { .. }));
         assert!(error.to_string().contains("specify a file with at least one line"), "{error}");
@@ -709,7 +700,7 @@ mod tests {
         assert_eq!(
             shown,
             "StreamKey([hidden]) ChunkKey([hidden]) FrameKeys { encryption: [hidden], mac: [hidden] } \
-             [\"k\"] DigestKey([hidden])"
+             [\"k\"] [hidden]"
         );
     }
 }

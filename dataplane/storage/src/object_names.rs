@@ -19,7 +19,7 @@ use pyramid_protocol::{Offset, StreamId, pb::stored::v1 as stored};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    cluster_id::{ClusterId, decode_hex},
+    cluster_id::ClusterId,
     object_store::{InvalidKey, ObjectKey},
 };
 
@@ -91,8 +91,8 @@ impl ObjectNames {
     #[must_use]
     pub fn chunk(&self, name: &ChunkName) -> ObjectKey {
         let ChunkName { stream_id, base_offset, intent, r } = name;
-        let folder = chunk_folder(*stream_id);
-        self.key(&format!("{folder}{:020}-{intent:020}-{r:016x}.pyc", base_offset.get()))
+        let dir = chunk_dir(*stream_id);
+        self.key(&format!("{dir}{:020}-{intent:020}-{r:016x}.pyc", base_offset.get()))
     }
 
     /// Returns the key of a chunk that the Writer's state references.
@@ -109,7 +109,7 @@ impl ObjectNames {
     /// Returns the common prefix of a stream's chunks.
     #[must_use]
     pub fn chunks_prefix(&self, stream_id: StreamId) -> String {
-        format!("{}/{}", self.root, chunk_folder(stream_id))
+        format!("{}/{}", self.root, chunk_dir(stream_id))
     }
 
     /// Returns the common prefix of the chunks of all streams.
@@ -129,7 +129,7 @@ impl ObjectNames {
             stream_id: StreamId::new(stream_id.parse().ok()?)?,
             base_offset: Offset::new(parts.next()?.parse().ok()?),
             intent: parts.next()?.parse().ok()?,
-            r: u64::from_be_bytes(decode_hex(parts.next()?)?),
+            r: u64::from_str_radix(parts.next()?, 16).ok()?,
         };
         // Accept only the canonical form.
         (self.chunk(&name) == *key).then_some(name)
@@ -166,7 +166,7 @@ impl ObjectNames {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/k/")?;
         let (stream_id, r) = name.strip_suffix(".pyk")?.split_once('-')?;
         let stream_id = StreamId::new(stream_id.parse().ok()?)?;
-        let r = u64::from_be_bytes(decode_hex(r)?);
+        let r = u64::from_str_radix(r, 16).ok()?;
         (self.key_object(stream_id, r) == *key).then_some((stream_id, r))
     }
 
@@ -191,7 +191,7 @@ impl ObjectNames {
             epoch: parts.next()?.parse().ok()?,
             index: parts.next()?.parse().ok()?,
             term: parts.next()?.parse().ok()?,
-            r: u64::from_be_bytes(decode_hex(parts.next()?)?),
+            r: u64::from_str_radix(parts.next()?, 16).ok()?,
         };
         let SnapshotName { epoch, index, term, r } = name;
         (self.snapshot(epoch, index, term, r) == *key).then_some(name)
@@ -208,7 +208,7 @@ impl ObjectNames {
     }
 }
 
-fn chunk_folder(stream_id: StreamId) -> String {
+fn chunk_dir(stream_id: StreamId) -> String {
     let hash = Sha256::digest(stream_id.get().to_le_bytes());
     let hh = hash.first().copied().unwrap_or(0);
     format!("c/{hh:02x}/{:016}/", stream_id.get())

@@ -166,10 +166,10 @@ mod tests {
 
     /// Runs 16 concurrent puts and returns the contents of those that succeeded.
     async fn race(store: &Arc<dyn ObjectStore>, condition: &Condition, first: u8) -> Vec<Bytes> {
-        let mut putters = JoinSet::new();
+        let mut tasks = JoinSet::new();
         for number in first..first + 16 {
             let (store, condition) = (Arc::clone(store), condition.clone());
-            putters.spawn(async move {
+            tasks.spawn(async move {
                 let content = Bytes::from(vec![number; 10_000]);
                 match store.put(&key("race/a"), content.clone(), condition).await {
                     Ok(_) => Some(content),
@@ -180,7 +180,7 @@ mod tests {
                 }
             });
         }
-        putters.join_all().await.into_iter().flatten().collect()
+        tasks.join_all().await.into_iter().flatten().collect()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -206,7 +206,7 @@ mod tests {
         loop {
             let after = listed.last().map(|last: &Listed| last.key.clone());
             let Listing { objects, more } = store.list(prefix, after.as_ref()).await.unwrap();
-            assert_eq!(objects.len() == LISTING_LEN_MAX, more || objects.len() == LISTING_LEN_MAX);
+
             assert!(!more || objects.len() == LISTING_LEN_MAX, "only the last page may be short");
             listed.extend(objects);
             if !more {
@@ -299,17 +299,17 @@ mod tests {
                 let (stores, _root) = stores().await;
                 // Skip keys that would be both a file and a directory, which only S3 and memory
                 // support.
-                let mut folders = BTreeMap::new();
+                let mut dirs = BTreeMap::new();
                 for (call, text, content) in calls {
                     let Ok(wanted) = text.parse::<ObjectKey>() else { continue };
                     let depth = text.matches('/').count();
-                    if *folders.entry(text[..3.min(text.len())].to_owned()).or_insert(depth) != depth {
+                    if *dirs.entry(text[..3.min(text.len())].to_owned()).or_insert(depth) != depth {
                         continue;
                     }
-                    let mut answers = Vec::new();
+                    let mut results = Vec::new();
                     for store in &stores {
                         let content = Bytes::from(vec![content; usize::from(content)]);
-                        answers.push(match call {
+                        results.push(match call {
                             0 | 1 => {
                                 let condition = if call == 0 { Condition::None } else { Condition::Absent };
                                 format!("{:?}", store.put(&wanted, content, condition).await.map(|_| ()))
@@ -319,7 +319,7 @@ mod tests {
                             _ => format!("{:?}", store.list(&text[..2], None).await),
                         });
                     }
-                    assert_eq!(answers[0], answers[1], "call {call} of {text}");
+                    assert_eq!(results[0], results[1], "call {call} of {text}");
                 }
             });
         }

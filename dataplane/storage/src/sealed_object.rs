@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Bad, Bounds, Compressor, Decompressor, Place, Plain, Table},
+    frame::{self, Bounds, Compressor, Corrupt, Decompressor, FrameBinding, PlainFrame, Table},
     keys::{ChunkKey, FrameKeys, KEK_ID_BYTES_MAX, Keks, UnwrapError, WRAPPED_KEY_LEN},
 };
 
@@ -97,8 +97,8 @@ pub(crate) enum OpenError {
     Damaged,
 }
 
-impl From<Bad> for OpenError {
-    fn from(Bad: Bad) -> Self {
+impl From<Corrupt> for OpenError {
+    fn from(Corrupt: Corrupt) -> Self {
         Self::Damaged
     }
 }
@@ -135,8 +135,8 @@ pub(crate) fn seal(
     let mut compressor = Compressor::new();
     let (mut rows, mut first_offset) = (Vec::with_capacity(frames.len()), 0);
     for (number, bytes) in (0..).zip(frames) {
-        let plain = Plain { first_offset, bytes, ..Plain::default() };
-        let place = Place { number, context: &context, keys: &keys };
+        let plain = PlainFrame { first_offset, bytes, ..PlainFrame::default() };
+        let place = FrameBinding { number, context: &context, keys: &keys };
         rows.push(frame::seal(&plain, &place, &mut compressor, entropy, &mut object));
         first_offset += TARGET_LEN;
     }
@@ -163,13 +163,14 @@ pub(crate) fn open(
     if u64::try_from(object.len()) != Ok(sealed.total_len()) {
         return Err(OpenError::Damaged);
     }
-    let mut content =
-        Zeroizing::new(Vec::with_capacity(usize::try_from(sealed.plain_bytes).map_err(|_| Bad)?));
+    let mut content = Zeroizing::new(Vec::with_capacity(
+        usize::try_from(sealed.plain_bytes).map_err(|_| Corrupt)?,
+    ));
     for frame in 0..sealed.frame_count() {
-        let range = sealed.frame_range(frame).ok_or(Bad)?;
-        let start = usize::try_from(range.start).map_err(|_| Bad)?;
-        let end = usize::try_from(range.end).map_err(|_| Bad)?;
-        let ciphertext = object.get(start..end).ok_or(Bad)?;
+        let range = sealed.frame_range(frame).ok_or(Corrupt)?;
+        let start = usize::try_from(range.start).map_err(|_| Corrupt)?;
+        let end = usize::try_from(range.end).map_err(|_| Corrupt)?;
+        let ciphertext = object.get(start..end).ok_or(Corrupt)?;
         content.extend_from_slice(&sealed.open_frame(frame, ciphertext)?);
     }
     Ok(content)
@@ -189,8 +190,8 @@ impl Sealed {
     /// Opens the head at the start of `bytes`, which must belong to the object `name`.
     pub(crate) fn open(name: &Name, bytes: &[u8], keks: &Keks) -> Result<Self, OpenError> {
         let header = Header::decode(bytes)?;
-        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Bad)?;
-        let head = bytes.get(..head_len).ok_or(Bad)?;
+        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Corrupt)?;
+        let head = bytes.get(..head_len).ok_or(Corrupt)?;
         if header.name != *name {
             return Err(OpenError::Damaged);
         }
@@ -238,29 +239,29 @@ impl Sealed {
         frame: usize,
         ciphertext: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-        let row = self.table.row(frame).ok_or(Bad)?;
-        let number = u32::try_from(frame).map_err(|_| Bad)?;
+        let row = self.table.row(frame).ok_or(Corrupt)?;
+        let number = u32::try_from(frame).map_err(|_| Corrupt)?;
         let is_last = frame.checked_add(1) == Some(self.frame_count());
         let is_next = row.first_offset == u64::from(number) * TARGET_LEN
             && (is_last || u64::from(row.plain_len) == TARGET_LEN);
         if !is_next || row.first_time_ms != 0 || row.batch_count != 0 {
             return Err(OpenError::Damaged);
         }
-        let place = Place { number, context: &self.context, keys: &self.keys };
+        let place = FrameBinding { number, context: &self.context, keys: &self.keys };
         Ok(Zeroizing::new(frame::open(row, &place, ciphertext, &mut Decompressor::default())?))
     }
 }
 
 /// Returns the unauthenticated name and KEK id from the header, to diagnose an object that fails to
 /// open.
-pub(crate) fn claims(bytes: &[u8]) -> Option<(Name, String)> {
+pub(crate) fn peek_header(bytes: &[u8]) -> Option<(Name, String)> {
     let Header { name, kek_id, .. } = Header::decode(bytes).ok()?;
     Some((name, kek_id))
 }
 
 /// Returns whether `bytes` look like a sealed object with a version or kind that this build does
 /// not support. The result is unauthenticated, so use it for diagnostics only.
-pub(crate) fn is_of_another_version(bytes: &[u8]) -> bool {
+pub(crate) fn has_unknown_version(bytes: &[u8]) -> bool {
     let Some(mut rest) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.get(..8)) else {
         return false;
     };
@@ -298,43 +299,43 @@ impl Header {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, Bad> {
-        let mut rest = bytes.get(..HEADER_LEN).ok_or(Bad)?;
+    fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut rest = bytes.get(..HEADER_LEN).ok_or(Corrupt)?;
         let known = rest.starts_with(MAGIC);
         rest.advance(MAGIC.len());
         if !known || rest.get_u16_le() != VERSION || usize::from(rest.get_u16_le()) != HEADER_LEN {
-            return Err(Bad);
+            return Err(Corrupt);
         }
         let number = rest.get_u32_le();
-        let kind = Kind::of(number).ok_or(Bad)?;
+        let kind = Kind::of(number).ok_or(Corrupt)?;
         let cluster_id =
-            ClusterId::from_slice(rest.get(..ClusterId::LEN).ok_or(Bad)?).ok_or(Bad)?;
+            ClusterId::from_slice(rest.get(..ClusterId::LEN).ok_or(Corrupt)?).ok_or(Corrupt)?;
         rest.advance(ClusterId::LEN);
         let ident = [rest.get_u64_le(), rest.get_u64_le()];
         let frame_count = rest.get_u32_le();
         let zero = rest.get_u32_le();
         let plain_bytes = rest.get_u64_le();
         let total_len = rest.get_u64_le();
-        let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(Bad)?;
-        let is_possible = zero == 0
+        let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(Corrupt)?;
+        let is_valid = zero == 0
             && (1..=kind.plain_bytes_max()).contains(&plain_bytes)
             && u64::from(frame_count) == plain_bytes.div_ceil(TARGET_LEN);
-        if !is_possible {
-            return Err(Bad);
+        if !is_valid {
+            return Err(Corrupt);
         }
         Ok(Self {
             name: Name { kind, cluster_id, ident },
             frame_count,
             plain_bytes,
             total_len,
-            kek_id: kek_id_of(kek_id).ok_or(Bad)?,
-            wrapped_key: wrapped_key.try_into().map_err(|_| Bad)?,
+            kek_id: decode_kek_id(kek_id).ok_or(Corrupt)?,
+            wrapped_key: wrapped_key.try_into().map_err(|_| Corrupt)?,
         })
     }
 }
 
 /// Decodes the zero-padded KEK id field.
-fn kek_id_of(field: &[u8]) -> Option<String> {
+fn decode_kek_id(field: &[u8]) -> Option<String> {
     let len = field.iter().position(|&byte| byte == 0).unwrap_or(field.len());
     let (id, zeros) = field.split_at_checked(len)?;
     if zeros.iter().any(|&byte| byte != 0) {
@@ -396,8 +397,8 @@ mod tests {
         for len in 0..object.len() {
             assert_eq!(open(&NAME, &object[..len], &keks), Err(OpenError::Damaged), "cut to {len}");
         }
-        for appendix in [&[0][..], &[16; 16], &object] {
-            let longer = [&object, appendix].concat();
+        for trailer in [&[0][..], &[16; 16], &object] {
+            let longer = [&object, trailer].concat();
             assert_eq!(open(&NAME, &longer, &keks), Err(OpenError::Damaged));
         }
     }

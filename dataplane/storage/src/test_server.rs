@@ -29,7 +29,7 @@ use tokio_rustls::TlsAcceptor;
 
 /// A request that the server has received.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct RecordedRequest {
     pub(crate) method: Method,
     /// The path and query.
     pub(crate) target: String,
@@ -37,7 +37,7 @@ pub(crate) struct Asked {
     pub(crate) body: Bytes,
 }
 
-impl Asked {
+impl RecordedRequest {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
@@ -45,7 +45,7 @@ impl Asked {
 
 /// How a response body ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum BodyEnd {
     Complete,
     Cut,
     Stall,
@@ -53,18 +53,18 @@ enum End {
 
 /// A canned HTTP response.
 #[derive(Clone, Debug)]
-pub(crate) struct Canned {
+pub(crate) struct Reply {
     status: u16,
     headers: Vec<(String, String)>,
     pieces: VecDeque<Bytes>,
-    end: End,
+    end: BodyEnd,
 }
 
-impl Canned {
+impl Reply {
     pub(crate) fn new(status: u16, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         let headers = vec![("content-length".to_owned(), body.len().to_string())];
-        Self { status, headers, pieces: [body].into(), end: End::Complete }
+        Self { status, headers, pieces: [body].into(), end: BodyEnd::Complete }
     }
 
     /// Builds an S3 error response.
@@ -97,15 +97,15 @@ impl Canned {
 
     /// Drops the connection after `len` bytes of the body.
     pub(crate) fn cut_after(self, len: usize) -> Self {
-        self.short(len, End::Cut)
+        self.short(len, BodyEnd::Cut)
     }
 
     /// Stops sending after `len` bytes of the body.
     pub(crate) fn stalled_after(self, len: usize) -> Self {
-        self.short(len, End::Stall)
+        self.short(len, BodyEnd::Stall)
     }
 
-    fn short(mut self, len: usize, end: End) -> Self {
+    fn short(mut self, len: usize, end: BodyEnd) -> Self {
         for piece in &mut self.pieces {
             piece.truncate(len);
         }
@@ -120,12 +120,12 @@ impl Canned {
     }
 }
 
-struct CannedBody {
+struct ReplyBody {
     pieces: VecDeque<Bytes>,
-    end: End,
+    end: BodyEnd,
 }
 
-impl Body for CannedBody {
+impl Body for ReplyBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -135,9 +135,9 @@ impl Body for CannedBody {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match (self.pieces.pop_front(), self.end) {
             (Some(piece), _) => Poll::Ready(Some(Ok(Frame::data(piece)))),
-            (None, End::Complete) => Poll::Ready(None),
-            (None, End::Cut) => Poll::Ready(Some(Err(io::Error::other("cut")))),
-            (None, End::Stall) => Poll::Pending,
+            (None, BodyEnd::Complete) => Poll::Ready(None),
+            (None, BodyEnd::Cut) => Poll::Ready(Some(Err(io::Error::other("cut")))),
+            (None, BodyEnd::Stall) => Poll::Pending,
         }
     }
 }
@@ -146,43 +146,45 @@ impl Body for CannedBody {
 pub(crate) struct Server {
     address: SocketAddr,
     scheme: &'static str,
-    asked: Arc<Mutex<Vec<Asked>>>,
+    received: Arc<Mutex<Vec<RecordedRequest>>>,
     _task: JoinSet<()>,
 }
 
 impl Server {
-    pub(crate) async fn start(answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static) -> Self {
-        Self::serve("http", None, answer).await
+    pub(crate) async fn start(
+        respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
+    ) -> Self {
+        Self::serve("http", None, respond).await
     }
 
     /// Starts a TLS server with the given certificate.
     pub(crate) async fn start_tls(
         certificate: &Certificate,
-        answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static,
+        respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
     ) -> Self {
-        Self::serve("https", Some(certificate.acceptor()), answer).await
+        Self::serve("https", Some(certificate.acceptor()), respond).await
     }
 
     async fn serve(
         scheme: &'static str,
         tls: Option<TlsAcceptor>,
-        answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static,
+        respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let (answer, log) = (Arc::new(answer), Arc::clone(&asked));
+        let received = Arc::new(Mutex::new(Vec::new()));
+        let (respond, log) = (Arc::new(respond), Arc::clone(&received));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
                 let (socket, _) = listener.accept().await.unwrap();
                 socket.set_nodelay(true).unwrap();
-                let (tls, answer, log) = (tls.clone(), Arc::clone(&answer), Arc::clone(&log));
-                connections.spawn(async move { connection(socket, tls, answer, log).await });
+                let (tls, respond, log) = (tls.clone(), Arc::clone(&respond), Arc::clone(&log));
+                connections.spawn(async move { connection(socket, tls, respond, log).await });
             }
         });
-        Self { address, scheme, asked, _task: task }
+        Self { address, scheme, received, _task: task }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -193,40 +195,41 @@ impl Server {
         self.address.port()
     }
 
-    pub(crate) fn asked(&self) -> Vec<Asked> {
-        self.asked.lock().unwrap().clone()
+    pub(crate) fn requests(&self) -> Vec<RecordedRequest> {
+        self.received.lock().unwrap().clone()
     }
 
     /// Asserts that exactly one request was received, and returns it.
-    pub(crate) fn one(&self) -> Asked {
-        let mut asked = self.asked();
-        assert_eq!(asked.len(), 1, "{asked:?}");
-        asked.remove(0)
+    pub(crate) fn one(&self) -> RecordedRequest {
+        let mut received = self.requests();
+        assert_eq!(received.len(), 1, "{received:?}");
+        received.remove(0)
     }
 }
 
 async fn connection<A>(
     socket: TcpStream,
     tls: Option<TlsAcceptor>,
-    answer: Arc<A>,
-    log: Arc<Mutex<Vec<Asked>>>,
+    respond: Arc<A>,
+    log: Arc<Mutex<Vec<RecordedRequest>>>,
 ) where
-    A: Fn(&Asked) -> Canned + Send + Sync + 'static,
+    A: Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
 {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (answer, log) = (Arc::clone(&answer), Arc::clone(&log));
+        let (respond, log) = (Arc::clone(&respond), Arc::clone(&log));
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
             let target = head.uri.path_and_query().unwrap().to_string();
-            let asked = Asked { method: head.method, target, headers: head.headers, body };
-            log.lock().unwrap().push(asked.clone());
-            let Canned { status, headers, pieces, end } = answer(&asked);
+            let received =
+                RecordedRequest { method: head.method, target, headers: head.headers, body };
+            log.lock().unwrap().push(received.clone());
+            let Reply { status, headers, pieces, end } = respond(&received);
             let mut response = Response::builder().status(status);
             for (name, value) in headers {
                 response = response.header(name, value);
             }
-            Ok::<_, hyper::Error>(response.body(CannedBody { pieces, end }).unwrap())
+            Ok::<_, hyper::Error>(response.body(ReplyBody { pieces, end }).unwrap())
         }
     });
     let http = hyper::server::conn::http1::Builder::new();
@@ -241,9 +244,9 @@ async fn connection<A>(
 }
 
 /// A self-signed test CA.
-pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl TestCa {
     pub(crate) fn new(name: &str) -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);

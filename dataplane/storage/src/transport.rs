@@ -13,8 +13,8 @@ use std::{
 
 use hyper_rustls::ConfigBuilderExt;
 use rustls::{
-    CertificateError, ClientConfig, RootCertStore,
-    crypto::{CryptoProvider, ring},
+    CertificateError, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier,
+    crypto::ring,
     pki_types::{CertificateDer, pem::PemObject},
 };
 
@@ -25,7 +25,7 @@ const TEXT_LEN_MAX: usize = 200;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// The DNS lookup failed.
-    NameUnknown,
+    DnsFailure,
     /// No server is listening on the port.
     ConnectRefused,
     /// There is no route to the host.
@@ -37,9 +37,9 @@ pub(crate) enum Cause {
     /// The server's certificate is signed by an untrusted CA.
     UntrustedIssuer,
     /// The server's certificate does not match the host name.
-    WrongName,
+    HostnameMismatch,
     /// The server's certificate has expired or is not yet valid.
-    NotValidNow,
+    OutsideValidity,
     /// The server does not speak TLS.
     NotTls,
     /// The server does not speak HTTP, or requires TLS.
@@ -51,15 +51,15 @@ pub(crate) enum Cause {
 
 impl Cause {
     /// Returns whether retries will keep failing until a setting, certificate or clock is changed.
-    pub(crate) fn is_lasting(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::UntrustedIssuer
-            | Self::WrongName
-            | Self::NotValidNow
+            | Self::HostnameMismatch
+            | Self::OutsideValidity
             | Self::NotTls
             | Self::NotHttp
             | Self::Tls(_) => true,
-            Self::NameUnknown
+            Self::DnsFailure
             | Self::ConnectRefused
             | Self::Unreachable
             | Self::Timeout
@@ -72,7 +72,7 @@ impl Cause {
     /// `server`.
     pub(crate) fn text(&self, server: &str, ca_setting: &str) -> String {
         match self {
-            Self::NameUnknown => format!("cannot resolve {server}; check the host name"),
+            Self::DnsFailure => format!("cannot resolve {server}; check the host name"),
             Self::ConnectRefused => {
                 format!(
                     "connection refused by {server}; check the address and that the server is \
@@ -88,11 +88,11 @@ impl Cause {
                 "the certificate of {server} is signed by an untrusted CA; set the correct CA \
                  with {ca_setting}"
             ),
-            Self::WrongName => format!(
+            Self::HostnameMismatch => format!(
                 "the certificate of {server} does not match the host name; use a name that the \
                  certificate lists, or reissue it for this one"
             ),
-            Self::NotValidNow => format!(
+            Self::OutsideValidity => format!(
                 "the certificate of {server} has expired or is not yet valid; renew it or \
                  correct the local clock"
             ),
@@ -108,26 +108,33 @@ impl Cause {
 
 /// Classifies a connection error by walking its source chain.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> Cause {
-    let mut current = Some(error);
     let mut fallback = None;
     let mut last = error;
-    while let Some(error) = current {
-        if let Some(cause) = of_tls(error) {
+    for error in sources(error) {
+        if let Some(cause) = tls_cause(error) {
             return cause;
         }
         // Prefer the innermost error that can be classified.
-        fallback = of_socket(error).or(fallback);
+        fallback = socket_cause(error).or(fallback);
         last = error;
-        let inside = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        current = match inside {
-            Some(inside) => Some(inside),
-            None => error.source(),
-        };
     }
-    fallback.unwrap_or_else(|| Cause::Other(shortened(&last.to_string())))
+    fallback.unwrap_or_else(|| Cause::Other(sanitize(&last.to_string())))
 }
 
-fn of_tls(error: &(dyn Error + 'static)) -> Option<Cause> {
+/// Iterates over an error and its sources. Unlike `Error::source`, it includes the error that an
+/// [`io::Error`] wraps.
+pub(crate) fn sources<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| {
+        match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            Some(inner) => Some(inner as &(dyn Error + 'static)),
+            None => error.source(),
+        }
+    })
+}
+
+fn tls_cause(error: &(dyn Error + 'static)) -> Option<Cause> {
     let error = error.downcast_ref::<rustls::Error>()?;
     if let rustls::Error::InvalidCertificate(error) = error {
         // A CA with the right name but a different key results in a bad signature.
@@ -138,7 +145,7 @@ fn of_tls(error: &(dyn Error + 'static)) -> Option<Cause> {
             error,
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
         ) {
-            return Some(Cause::WrongName);
+            return Some(Cause::HostnameMismatch);
         }
         if matches!(
             error,
@@ -147,16 +154,16 @@ fn of_tls(error: &(dyn Error + 'static)) -> Option<Cause> {
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. }
         ) {
-            return Some(Cause::NotValidNow);
+            return Some(Cause::OutsideValidity);
         }
     }
     if matches!(error, rustls::Error::InvalidMessage(_)) {
         return Some(Cause::NotTls);
     }
-    Some(Cause::Tls(shortened(&error.to_string())))
+    Some(Cause::Tls(sanitize(&error.to_string())))
 }
 
-fn of_socket(error: &(dyn Error + 'static)) -> Option<Cause> {
+fn socket_cause(error: &(dyn Error + 'static)) -> Option<Cause> {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         let kind = error.kind();
         if kind == ErrorKind::ConnectionRefused {
@@ -192,12 +199,12 @@ fn of_socket(error: &(dyn Error + 'static)) -> Option<Cause> {
         return None;
     }
     // The connector's error type is private, so match on its message.
-    error.to_string().starts_with("dns error").then_some(Cause::NameUnknown)
+    error.to_string().starts_with("dns error").then_some(Cause::DnsFailure)
 }
 
 /// Truncates remote text and puts it on one line.
-pub(crate) fn shortened(text: &str) -> String {
-    text.chars().map(|one| if one.is_control() { ' ' } else { one }).take(TEXT_LEN_MAX).collect()
+pub(crate) fn sanitize(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_LEN_MAX).collect()
 }
 
 /// The maximum size of a CA file in bytes. Debian's bundle is 220 kB.
@@ -244,36 +251,30 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-/// A client that believes the authorities of a PEM text that [`read_ca_file`] has seen, else those of the
-/// machine.
+/// Builds a TLS client configuration that trusts the CAs in `pem`, or the system's CAs if `pem` is
+/// `None`.
 pub(crate) fn client_config(pem: Option<&[u8]>) -> Result<ClientConfig, TrustError> {
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default TLS versions");
     let builder = match pem {
         Some(pem) => {
             let roots = roots(pem)
                 .map_err(|reason| TrustError::File { path: "the CA file".to_owned(), reason })?;
-            builder.with_root_certificates(roots)
+            builder().with_root_certificates(roots)
         }
-        None => builder.with_native_roots().map_err(|_| TrustError::NoNativeRoots)?,
+        None => builder().with_native_roots().map_err(|_| TrustError::NoNativeRoots)?,
     };
     Ok(builder.with_no_client_auth())
 }
 
 /// Builds a TLS client configuration that trusts no CA.
-pub(crate) fn trusting_nobody() -> ClientConfig {
-    ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default TLS versions")
-        .with_root_certificates(RootCertStore::empty())
-        .with_no_client_auth()
+pub(crate) fn empty_trust_config() -> ClientConfig {
+    builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
 }
 
-/// Returns the crypto provider. It is passed explicitly so that the process-wide default does not
-/// matter.
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+/// Selects the crypto provider explicitly, so that the process-wide default does not matter.
+fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default TLS versions")
 }
 
 /// The addresses of metadata services outside the link-local ranges.

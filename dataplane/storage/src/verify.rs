@@ -32,8 +32,8 @@ use pyramid_protocol::{Offset, StreamId};
 use tokio::task::JoinSet;
 
 use self::objects::{
-    Candidate, Context, KeyTable, Patient, ReadKeyObject, StreamKeys, check_chunk, check_snapshot,
-    unreadable,
+    Candidate, Context, FetchedKeyObject, KeyTable, StoreReader, StreamKeys, check_chunk,
+    check_snapshot, unreadable,
 };
 pub use self::{
     chain::{Expected, Head, WriterView},
@@ -115,87 +115,87 @@ pub async fn verify(
     options: &Options,
     progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<Report, Error> {
-    let store = Patient::new(store);
-    let mut record = Record::new(names.cluster_id(), progress);
-    let cluster_file_is_there = check_cluster_file(&store, names, &mut record).await?;
-    let keys = read_keys(&store, names, keks, options, &mut record).await?;
+    let store = StoreReader::new(store);
+    let mut recorder = Recorder::new(names.cluster_id(), progress);
+    let has_cluster_file = check_cluster_file(&store, names, &mut recorder).await?;
+    let keys = read_keys(&store, names, keks, options, &mut recorder).await?;
     let wanted = wanted(&keys, options)?;
     for (stream_id, stream) in keys.iter() {
         if wanted.as_ref().is_none_or(|wanted| wanted.contains(&stream_id)) {
-            record.keys_of(&keys.label(stream_id), stream);
+            recorder.add_key_objects(&keys.label(stream_id), stream);
         }
     }
     let context = Arc::new(Context { store, names: names.clone(), keys });
-    let mut run = Run {
+    let mut run = Verifier {
         context,
         keks: keks.clone(),
         options,
-        record,
+        recorder,
         tasks: JoinSet::new(),
         open: BTreeMap::new(),
         done: BTreeSet::new(),
     };
     match &wanted {
-        None => run.all_objects().await?,
+        None => run.verify_prefix(&names.root_prefix()).await?,
         Some(wanted) => {
             for stream_id in wanted {
-                run.objects_below(&names.chunks_prefix(*stream_id)).await?;
+                run.verify_prefix(&names.chunks_prefix(*stream_id)).await?;
             }
         }
     }
-    run.finish(wanted.as_ref(), cluster_file_is_there).await
+    run.finish(wanted.as_ref(), has_cluster_file).await
 }
 
 /// Verifies `cluster.json` and returns whether it exists.
 async fn check_cluster_file(
-    store: &Patient,
+    store: &StoreReader,
     names: &ObjectNames,
-    record: &mut Record<'_>,
+    recorder: &mut Recorder<'_>,
 ) -> Result<bool, Error> {
     let key = names.cluster_file();
     let bytes = match store.get(&key, 0..cluster_file::BYTES_MAX).await {
         Ok(Some((bytes, total_len))) => {
-            record.looked_at(total_len);
+            recorder.count_object(total_len);
             bytes
         }
         Ok(None) => {
-            record.find_object(&key, Kind::MissingClusterFile);
+            recorder.add_object_finding(&key, Kind::MissingClusterFile);
             return Ok(false);
         }
         Err(error) => {
             let problem = unreadable(&error);
-            record.count_unreadable(Some(&problem))?;
-            record.find_object(&key, problem);
+            recorder.count_unreadable(Some(&problem))?;
+            recorder.add_object_finding(&key, problem);
             return Ok(true);
         }
     };
     match ClusterFile::decode(&bytes) {
         Some(file) if file.cluster_id == names.cluster_id() => {
-            record.report.epoch = Some(file.epoch);
+            recorder.report.epoch = Some(file.epoch);
         }
-        Some(_) => record.find_object(&key, Kind::Foreign),
-        None if ClusterFile::is_of_another_format(&bytes) => {
-            record.find_object(&key, Kind::UnknownVersion);
+        Some(_) => recorder.add_object_finding(&key, Kind::Foreign),
+        None if ClusterFile::has_unknown_format(&bytes) => {
+            recorder.add_object_finding(&key, Kind::UnknownVersion);
         }
-        None => record.find_object(&key, Kind::Damaged),
+        None => recorder.add_object_finding(&key, Kind::Damaged),
     }
     Ok(true)
 }
 
 /// Downloads all key objects concurrently and opens them.
 async fn read_keys(
-    store: &Patient,
+    store: &StoreReader,
     names: &ObjectNames,
     keks: &Keks,
     options: &Options,
-    record: &mut Record<'_>,
+    recorder: &mut Recorder<'_>,
 ) -> Result<KeyTable, Error> {
     let mut objects = Vec::new();
-    let mut tasks: JoinSet<Option<(ReadKeyObject, u64)>> = JoinSet::new();
-    let mut take = |read: Option<(ReadKeyObject, u64)>, record: &mut Record<'_>| {
+    let mut tasks: JoinSet<Option<(FetchedKeyObject, u64)>> = JoinSet::new();
+    let mut take = |read: Option<(FetchedKeyObject, u64)>, recorder: &mut Recorder<'_>| {
         let Some((object, len)) = read else { return Ok(()) };
-        record.looked_at(len);
-        record.count_unreadable(object.bytes.as_ref().err())?;
+        recorder.count_object(len);
+        recorder.count_unreadable(object.bytes.as_ref().err())?;
         objects.push(object);
         Ok(())
     };
@@ -206,7 +206,7 @@ async fn read_keys(
         if tasks.len() >= options.parallel.max(1)
             && let Some(read) = tasks.join_next().await
         {
-            take(read.ok().flatten(), record)?;
+            take(read.ok().flatten(), recorder)?;
         }
         let store = store.clone();
         tasks.spawn(async move {
@@ -216,11 +216,11 @@ async fn read_keys(
                 Ok(None) => return None,
                 Err(error) => Err(unreadable(&error)),
             };
-            Some((ReadKeyObject { key, stream_id, bytes }, len))
+            Some((FetchedKeyObject { key, stream_id, bytes }, len))
         });
     }
     while let Some(read) = tasks.join_next().await {
-        take(read.ok().flatten(), record)?;
+        take(read.ok().flatten(), recorder)?;
     }
     objects.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(KeyTable::open(objects, names, keks))
@@ -258,7 +258,7 @@ impl Pages {
         Self { prefix, page: VecDeque::new(), after: None, more: true }
     }
 
-    async fn next(&mut self, store: &Patient) -> Result<Option<Listed>, Error> {
+    async fn next(&mut self, store: &StoreReader) -> Result<Option<Listed>, Error> {
         while self.page.is_empty() && self.more {
             let listing = store.list(&self.prefix, self.after.as_ref()).await;
             let listing = listing.map_err(Error::Store)?;
@@ -271,38 +271,33 @@ impl Pages {
 }
 
 /// The result of one verification task.
-enum Checked {
+enum TaskResult {
     Chunk(StreamId, Option<Box<Candidate>>),
     Snapshot(ObjectKey, Option<Kind>),
 }
 
 /// A stream whose chunks are being read.
 #[derive(Default)]
-struct Open {
+struct PendingStream {
     candidates: Vec<Candidate>,
     outstanding: u64,
     /// Whether all chunks of the stream have been listed.
     is_listed: bool,
 }
 
-struct Run<'a, 'p> {
+struct Verifier<'a, 'p> {
     context: Arc<Context>,
     keks: Keks,
     options: &'a Options,
-    record: Record<'p>,
-    tasks: JoinSet<(Checked, u64)>,
-    open: BTreeMap<StreamId, Open>,
+    recorder: Recorder<'p>,
+    tasks: JoinSet<(TaskResult, u64)>,
+    open: BTreeMap<StreamId, PendingStream>,
     /// The streams whose chains have been checked.
     done: BTreeSet<StreamId>,
 }
 
-impl Run<'_, '_> {
-    async fn all_objects(&mut self) -> Result<(), Error> {
-        let prefix = self.context.names.root_prefix();
-        self.objects_below(&prefix).await
-    }
-
-    async fn objects_below(&mut self, prefix: &str) -> Result<(), Error> {
+impl Verifier<'_, '_> {
+    async fn verify_prefix(&mut self, prefix: &str) -> Result<(), Error> {
         let mut pages = Pages::new(prefix.to_owned());
         let mut current = None;
         while let Some(listed) = pages.next(&self.context.store).await? {
@@ -318,8 +313,8 @@ impl Run<'_, '_> {
             } else if names.parse_key_object(&listed.key).is_none()
                 && listed.key != names.cluster_file()
             {
-                self.record.looked_at(listed.len);
-                self.record.find_object(&listed.key, Kind::Foreign);
+                self.recorder.count_object(listed.len);
+                self.recorder.add_object_finding(&listed.key, Kind::Foreign);
             }
         }
         self.listed(current);
@@ -331,69 +326,64 @@ impl Run<'_, '_> {
         let stream_id = name.stream_id;
         if self.context.keys.of(stream_id).is_empty() {
             // The chunk cannot be opened without a key. This is reported once per stream.
-            self.record.looked_at(len);
-            let lost = Candidate {
-                key,
-                name,
-                facts: None,
-                problem: Some(Kind::MissingKey),
-                claimed_next: None,
-            };
+            self.recorder.count_object(len);
+            let problem = Some(Kind::MissingKey);
+            let lost = Candidate { key, name, info: None, problem, claimed_next: None };
             let open = self.open.entry(stream_id).or_default();
             if open.candidates.is_empty() {
                 open.candidates.push(lost);
             }
             return Ok(());
         }
-        self.make_room().await?;
+        self.wait_for_slot().await?;
         self.open.entry(stream_id).or_default().outstanding += 1;
         let context = Arc::clone(&self.context);
         self.tasks.spawn(async move {
             let candidate = check_chunk(&context, key, name).await.map(Box::new);
-            (Checked::Chunk(stream_id, candidate), len)
+            (TaskResult::Chunk(stream_id, candidate), len)
         });
         Ok(())
     }
 
     async fn snapshot(&mut self, listed: Listed, place: (u64, u64)) -> Result<(), Error> {
         let Listed { key, len } = listed;
-        self.make_room().await?;
+        self.wait_for_slot().await?;
         let (context, keks) = (Arc::clone(&self.context), self.keks.clone());
         self.tasks.spawn(async move {
             let Context { store, names, .. } = &*context;
             let problem = check_snapshot(store, names, &keks, &key, place).await;
-            (Checked::Snapshot(key, problem), len)
+            (TaskResult::Snapshot(key, problem), len)
         });
         Ok(())
     }
 
     /// Waits until the concurrency limit allows another task.
-    async fn make_room(&mut self) -> Result<(), Error> {
+    async fn wait_for_slot(&mut self) -> Result<(), Error> {
         while self.tasks.len() >= self.options.parallel.max(1) {
-            self.take_next().await?;
+            self.join_next_task().await?;
         }
         Ok(())
     }
 
-    async fn take_next(&mut self) -> Result<(), Error> {
+    async fn join_next_task(&mut self) -> Result<(), Error> {
         let Some(checked) = self.tasks.join_next().await else { return Ok(()) };
         // A task fails only if it panics or the runtime shuts down.
         let (checked, len) = checked.map_err(|lost| Error::GaveUp { reason: lost.to_string() })?;
-        self.record.looked_at(len);
+        self.recorder.count_object(len);
         match checked {
-            Checked::Snapshot(key, problem) => {
-                self.record.count_unreadable(problem.as_ref())?;
+            TaskResult::Snapshot(key, problem) => {
+                self.recorder.count_unreadable(problem.as_ref())?;
                 if let Some(problem) = problem {
-                    self.record.find_object(&key, problem);
+                    self.recorder.add_object_finding(&key, problem);
                 }
             }
-            Checked::Chunk(stream_id, candidate) => {
+            TaskResult::Chunk(stream_id, candidate) => {
                 let problem = candidate.as_ref().and_then(|found| found.problem.as_ref());
-                self.record.count_unreadable(problem)?;
+                self.recorder.count_unreadable(problem)?;
                 let open = self.open.entry(stream_id).or_default();
                 open.outstanding -= 1;
                 open.candidates.extend(candidate.map(|candidate| *candidate));
-                self.judge_if_read(stream_id);
+                self.check_chain_if_complete(stream_id);
             }
         }
         Ok(())
@@ -402,18 +392,18 @@ impl Run<'_, '_> {
     fn listed(&mut self, stream_id: Option<StreamId>) {
         let Some(stream_id) = stream_id else { return };
         self.open.entry(stream_id).or_default().is_listed = true;
-        self.judge_if_read(stream_id);
+        self.check_chain_if_complete(stream_id);
     }
 
-    fn judge_if_read(&mut self, stream_id: StreamId) {
+    fn check_chain_if_complete(&mut self, stream_id: StreamId) {
         let is_read =
             self.open.get(&stream_id).is_some_and(|open| open.is_listed && open.outstanding == 0);
         if is_read && let Some(open) = self.open.remove(&stream_id) {
-            self.judge(stream_id, open.candidates);
+            self.check_chain(stream_id, open.candidates);
         }
     }
 
-    fn judge(&mut self, stream_id: StreamId, candidates: Vec<Candidate>) {
+    fn check_chain(&mut self, stream_id: StreamId, candidates: Vec<Candidate>) {
         self.done.insert(stream_id);
         let expected = self.expected(stream_id).cloned();
         let mut label = self.context.keys.label(stream_id);
@@ -421,13 +411,13 @@ impl Run<'_, '_> {
             label.name = expected.as_ref().map(|expected| expected.name.clone());
         }
         if self.context.keys.of(stream_id).is_empty() && !candidates.is_empty() {
-            self.without_key(&label, &candidates, expected.as_ref());
+            self.report_missing_key(&label, &candidates, expected.as_ref());
             return;
         }
         let outcome = chain::chain(&label, candidates, expected.as_ref());
-        outcome.findings.into_iter().for_each(|finding| self.record.find(finding));
-        outcome.notes.into_iter().for_each(|note| self.record.note(note));
-        self.record.report.streams.push(outcome.total);
+        outcome.findings.into_iter().for_each(|finding| self.recorder.add_finding(finding));
+        outcome.notes.into_iter().for_each(|note| self.recorder.note(note));
+        self.recorder.report.streams.push(outcome.total);
     }
 
     fn expected(&self, stream_id: StreamId) -> Option<&Expected> {
@@ -435,7 +425,7 @@ impl Run<'_, '_> {
     }
 
     /// Reports a stream that has chunks but no usable key.
-    fn without_key(
+    fn report_missing_key(
         &mut self,
         label: &StreamLabel,
         candidates: &[Candidate],
@@ -450,19 +440,19 @@ impl Run<'_, '_> {
         let object = None;
         if self.options.writer.is_some() && expected.is_none() {
             let kind = NoteKind::DeletedStream;
-            self.record.note(Note { kind, object, stream, offsets });
+            self.recorder.note(Note { kind, object, stream, offsets });
         } else {
-            self.record.find(Finding { kind: Kind::MissingKey, object, stream, offsets });
+            self.recorder.add_finding(Finding { kind: Kind::MissingKey, object, stream, offsets });
         }
     }
 
     async fn finish(
         mut self,
         wanted: Option<&BTreeSet<StreamId>>,
-        cluster_file_is_there: bool,
+        has_cluster_file: bool,
     ) -> Result<Report, Error> {
         while !self.tasks.is_empty() {
-            self.take_next().await?;
+            self.join_next_task().await?;
         }
         // Streams without any chunk must be checked too, because all their chunks could be missing.
         let known: BTreeSet<StreamId> = self.context.keys.iter().map(|(id, _)| id).collect();
@@ -478,11 +468,11 @@ impl Run<'_, '_> {
                 .expected(stream_id)
                 .is_some_and(|expected| expected.first_offset < expected.shipped_offset);
             if known.contains(&stream_id) || has_shipped {
-                self.judge(stream_id, Vec::new());
+                self.check_chain(stream_id, Vec::new());
             }
         }
-        let Record { mut report, .. } = self.record;
-        if report.objects == 0 && !cluster_file_is_there {
+        let Recorder { mut report, .. } = self.recorder;
+        if report.objects == 0 && !has_cluster_file {
             let prefix = self.context.names.root_prefix();
             return Err(Error::NothingThere { prefix });
         }
@@ -492,14 +482,14 @@ impl Run<'_, '_> {
 }
 
 /// Accumulates a report and counts store failures.
-struct Record<'p> {
+struct Recorder<'p> {
     report: Report,
     /// The number of objects that could not be read.
     unreadable: u64,
     progress: &'p mut (dyn FnMut(Progress) + Send),
 }
 
-impl<'p> Record<'p> {
+impl<'p> Recorder<'p> {
     fn new(cluster_id: ClusterId, progress: &'p mut (dyn FnMut(Progress) + Send)) -> Self {
         let report = Report {
             cluster_id,
@@ -515,7 +505,7 @@ impl<'p> Record<'p> {
         Self { report, unreadable: 0, progress }
     }
 
-    fn looked_at(&mut self, len: u64) {
+    fn count_object(&mut self, len: u64) {
         let report = &mut self.report;
         report.objects += 1;
         report.bytes = report.bytes.saturating_add(len);
@@ -534,15 +524,20 @@ impl<'p> Record<'p> {
         Ok(())
     }
 
-    fn find(&mut self, finding: Finding) {
+    fn add_finding(&mut self, finding: Finding) {
         self.report.finding_count += 1;
         if self.report.findings.len() < LISTED_MAX {
             self.report.findings.push(finding);
         }
     }
 
-    fn find_object(&mut self, key: &ObjectKey, kind: Kind) {
-        self.find(Finding { kind, object: Some(key.to_string()), stream: None, offsets: None });
+    fn add_object_finding(&mut self, key: &ObjectKey, kind: Kind) {
+        self.add_finding(Finding {
+            kind,
+            object: Some(key.to_string()),
+            stream: None,
+            offsets: None,
+        });
     }
 
     fn note(&mut self, note: Note) {
@@ -553,7 +548,7 @@ impl<'p> Record<'p> {
     }
 
     /// Records the findings and notes for the key objects of one stream.
-    fn keys_of(&mut self, label: &StreamLabel, keys: &StreamKeys) {
+    fn add_key_objects(&mut self, label: &StreamLabel, keys: &StreamKeys) {
         let note = |object: &ObjectKey, kind| Note {
             kind,
             object: Some(object.to_string()),
@@ -565,12 +560,8 @@ impl<'p> Record<'p> {
             if keys.opens() {
                 self.note(note(key, NoteKind::BadExtra { problem: problem.clone() }));
             } else {
-                self.find(Finding {
-                    kind: problem.clone(),
-                    object: Some(key.to_string()),
-                    stream: Some(label.clone()),
-                    offsets: None,
-                });
+                let (object, stream) = (Some(key.to_string()), Some(label.clone()));
+                self.add_finding(Finding { kind: problem.clone(), object, stream, offsets: None });
             }
         }
         for key in &keys.extra {
@@ -590,14 +581,14 @@ fn sort(report: &mut Report) {
     });
 }
 
-type Place<'a> = (Option<StreamId>, Option<Offset>, Option<&'a str>);
+type SortKey<'a> = (Option<StreamId>, Option<Offset>, Option<&'a str>);
 
 /// Returns the sort key of a finding or note.
 fn place<'a>(
     stream: &Option<StreamLabel>,
     offsets: Option<Span>,
     object: &'a Option<String>,
-) -> Place<'a> {
+) -> SortKey<'a> {
     (stream.as_ref().map(|stream| stream.id), offsets.map(|span| span.from), object.as_deref())
 }
 
@@ -618,32 +609,32 @@ pub struct Cluster {
 ///
 /// Returns [`Error::Store`] if a request fails.
 pub async fn clusters(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Cluster>, Error> {
-    let store = Patient::new(store);
-    let folder = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    let store = StoreReader::new(store);
+    let dir = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
     let mut found = Vec::new();
     let mut after: Option<ObjectKey> = None;
     while found.len() < CLUSTERS_MAX {
-        let listing = store.list(&folder, after.as_ref()).await.map_err(Error::Store)?;
+        let listing = store.list(&dir, after.as_ref()).await.map_err(Error::Store)?;
         let Some(first) = listing.objects.first() else { break };
-        let (segment, is_folder) = first_segment(&folder, &first.key);
-        if is_folder && let Ok(id) = segment.parse() {
+        let (segment, is_dir) = first_segment(&dir, &first.key);
+        if is_dir && let Ok(id) = segment.parse() {
             let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
             found.push(Cluster { id, has_cluster_file });
         }
         // Skip the rest of this directory: '0' sorts right after '/'.
-        let behind = if is_folder { format!("{folder}{segment}0").parse().ok() } else { None };
-        after = Some(behind.unwrap_or_else(|| first.key.clone()));
+        let skip_to = if is_dir { format!("{dir}{segment}0").parse().ok() } else { None };
+        after = Some(skip_to.unwrap_or_else(|| first.key.clone()));
     }
     Ok(found)
 }
 
 /// Returns the first segment after the prefix, and whether more segments follow.
-fn first_segment<'k>(folder: &str, key: &'k ObjectKey) -> (&'k str, bool) {
-    let rest = key.as_str().strip_prefix(folder).unwrap_or_default();
+fn first_segment<'k>(dir: &str, key: &'k ObjectKey) -> (&'k str, bool) {
+    let rest = key.as_str().strip_prefix(dir).unwrap_or_default();
     rest.split_once('/').map_or((rest, false), |(segment, _)| (segment, true))
 }
 
-async fn has_cluster_file(store: &Patient, prefix: &str, id: ClusterId) -> Result<bool, Error> {
+async fn has_cluster_file(store: &StoreReader, prefix: &str, id: ClusterId) -> Result<bool, Error> {
     let Ok(names) = ObjectNames::new(prefix, id) else { return Ok(false) };
     let found = store.get(&names.cluster_file(), 0..1).await.map_err(Error::Store)?;
     Ok(found.is_some())

@@ -2,12 +2,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A thread or a startup phase is considered hung after this long without progress.
@@ -75,30 +76,30 @@ impl Pulse {
 
 /// Measures how long a progress counter has remained unchanged.
 #[derive(Debug)]
-pub struct Monitor(Mutex<Seen>);
+pub struct Monitor(Mutex<LastChange>);
 
 /// The latest counter value and the time at which it was first observed.
 #[derive(Debug)]
-struct Seen {
-    number: u64,
+struct LastChange {
+    counter: u64,
     at: Instant,
 }
 
 impl Monitor {
     /// Starts monitoring at the current counter value.
     #[must_use]
-    pub fn new(number: u64) -> Self {
-        Self(Mutex::new(Seen { number, at: Instant::now() }))
+    pub fn new(counter: u64) -> Self {
+        Self(Mutex::new(LastChange { counter, at: Instant::now() }))
     }
 
     /// Records the current counter value and returns the time since it last changed. A change is
     /// dated when it is observed, so infrequent calls can only underestimate a stall.
-    pub fn still_for(&self, number: u64) -> Duration {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.number != number {
-            *seen = Seen { number, at: Instant::now() };
+    pub fn still_for(&self, counter: u64) -> Duration {
+        let mut last = self.0.lock();
+        if last.counter != counter {
+            *last = LastChange { counter, at: Instant::now() };
         }
-        seen.at.elapsed()
+        last.at.elapsed()
     }
 }
 
@@ -123,7 +124,7 @@ impl LastTrue {
     /// Records the current state and returns how long the condition has been false. Returns zero
     /// while it holds, and `None` if it never has.
     pub fn lost_for(&self, is_true: bool) -> Option<Duration> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if is_true {
             *last = Some(Instant::now());
             return Some(Duration::ZERO);

@@ -4,7 +4,7 @@
 //! `message` and the event's own fields. JSON lines omit spans, so each event must carry the fields
 //! that it needs.
 
-use std::{backtrace::Backtrace, io, panic::PanicHookInfo};
+use std::{backtrace::Backtrace, io};
 
 use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::{
@@ -47,7 +47,7 @@ pub enum Error {
     Filter { filter: String, source: ParseError },
     /// A global subscriber is already installed.
     #[error("logging is already initialised")]
-    Twice,
+    AlreadyInitialised,
 }
 
 /// Sets up logging to standard error and calls [`abort_on_panic`].
@@ -69,11 +69,11 @@ pub fn start(args: &Args) -> Result<(), Error> {
 /// Fails if the filter is invalid or logging is already set up.
 pub fn init(filter: &str, format: LogFormat) -> Result<(), Error> {
     let lines = subscriber(filter, format, io::stderr)?;
-    tracing::subscriber::set_global_default(lines).map_err(|_already| Error::Twice)
+    tracing::subscriber::set_global_default(lines).map_err(|_already| Error::AlreadyInitialised)
 }
 
 /// Libraries that log whole requests below `warn`, including signatures, tokens and presigned URLs.
-const TELL_REQUESTS: [&str; 9] = [
+const REQUEST_LOGGERS: [&str; 9] = [
     "aws_config",
     "aws_runtime",
     "aws_sdk_s3",
@@ -105,48 +105,43 @@ pub fn subscriber(
             lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
         }
     };
-    let filter = filter.and(filter_fn(is_told));
+    let filter = filter.and(filter_fn(is_safe_to_log));
     Ok(Box::new(tracing_subscriber::registry().with(lines.with_filter(filter))))
 }
 
 /// Returns whether an event is free of request dumps. This check applies regardless of the user's
 /// filter.
-fn is_told(event: &Metadata<'_>) -> bool {
+fn is_safe_to_log(event: &Metadata<'_>) -> bool {
     let library = event.target().split("::").next().unwrap_or_default();
-    *event.level() <= Level::WARN || !TELL_REQUESTS.contains(&library)
+    *event.level() <= Level::WARN || !REQUEST_LOGGERS.contains(&library)
 }
 
 /// Installs a hook that logs panics without aborting. It is for programs that catch panics in
 /// request handlers and supervise all other tasks.
 pub fn tell_panics() {
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        if tracing::enabled!(Level::ERROR) {
-            tell(panic);
-        } else {
-            print(panic);
-        }
-    }));
+    set_panic_hook(false);
 }
 
 /// Installs a hook that logs a panic and aborts. A restart is safe and fast, whereas the remaining
 /// tasks would keep running in a degraded state.
 pub fn abort_on_panic() {
+    set_panic_hook(true);
+}
+
+fn set_panic_hook(abort: bool) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if tracing::enabled!(Level::ERROR) {
-            tell(panic);
+            let message = panic.payload_as_str().unwrap_or("no message");
+            let location = panic.location().map(ToString::to_string);
+            tracing::error!(location, backtrace = %Backtrace::capture(), "panicked: {message}");
         } else {
             print(panic);
         }
-        std::process::abort();
+        if abort {
+            std::process::abort();
+        }
     }));
-}
-
-fn tell(panic: &PanicHookInfo<'_>) {
-    let message = panic.payload_as_str().unwrap_or("no message");
-    let location = panic.location().map(ToString::to_string);
-    tracing::error!(location, backtrace = %Backtrace::capture(), "panicked: {message}");
 }
 
 #[cfg(test)]

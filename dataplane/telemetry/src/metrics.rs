@@ -24,7 +24,9 @@ pub use prometheus_client::{
 };
 
 pub use self::{
-    families::{Counters, Gauges, Held, Histogram, Histograms, Key, LATENCY_BOUNDS_US, Label},
+    families::{
+        Counters, Family, Gauges, Held, Histogram, Histograms, Key, LATENCY_BOUNDS_US, Label,
+    },
     reference::reference,
 };
 
@@ -172,15 +174,15 @@ impl Scrape<'_> {
     }
 }
 
-struct Registered<C>(C);
+struct CollectorAdapter<C>(C);
 
-impl<C> fmt::Debug for Registered<C> {
+impl<C> fmt::Debug for CollectorAdapter<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Collector")
     }
 }
 
-impl<C: Collector> collector::Collector for Registered<C> {
+impl<C: Collector> collector::Collector for CollectorAdapter<C> {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         self.0.collect(&mut Scrape(encoder))
     }
@@ -188,7 +190,7 @@ impl<C: Collector> collector::Collector for Registered<C> {
 
 /// Registers a collector that runs on every scrape.
 pub fn register(registry: &mut Registry, collector: impl Collector) {
-    registry.register_collector(Box::new(Registered(collector)));
+    registry.register_collector(Box::new(CollectorAdapter(collector)));
 }
 
 /// The state of a program's TLS certificate.
@@ -207,12 +209,12 @@ pub type WatchCertificate = Arc<dyn Fn() -> Option<Certificate> + Send + Sync>;
 
 /// Registers the certificate metrics, which are the same in every program.
 pub fn register_certificate(registry: &mut Registry, watch: WatchCertificate) {
-    register(registry, Watched(watch));
+    register(registry, CertificateCollector(watch));
 }
 
-struct Watched(WatchCertificate);
+struct CertificateCollector(WatchCertificate);
 
-impl Collector for Watched {
+impl Collector for CertificateCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let certificate = (self.0)();
         let Certificate { not_after_ms, reloads, reload_failures } =
@@ -312,9 +314,9 @@ mod tests {
         assert!(text.contains("took_seconds_bucket{le=\"1.0\",kind=\"live\"} 1\n"), "{text}");
     }
 
-    struct Looks;
+    struct TestCollector;
 
-    impl Collector for Looks {
+    impl Collector for TestCollector {
         fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
             scrape.gauge("open", None, "Open reads", 3_u64)?;
             scrape.gauge_if("age", Some(Unit::Seconds), "Age of the oldest", None::<f64>)?;
@@ -328,7 +330,7 @@ mod tests {
     #[test]
     fn collector_output_is_encoded() {
         let mut registry = Registry::with_prefix("p");
-        register(&mut registry, Looks);
+        register(&mut registry, TestCollector);
         let text = text(&registry);
         let series: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
         let expected = [

@@ -5,11 +5,7 @@
 //! connection evicts the oldest one from the address with the most connections, so idle clients
 //! cannot block probes. Metrics are collected at most once per [`METRICS_AGE_MAX`].
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -21,6 +17,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use pyramid_protocol::{
     fair_limit::{FairLimit, Permit},
     net::{Accept, Accepted},
@@ -51,14 +48,14 @@ pub const METRICS_AGE_MAX: Duration = Duration::from_millis(100);
 /// The maximum number of request headers.
 const HEADERS_MAX: usize = 64;
 /// How long in-flight responses may take to finish during shutdown.
-const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-const PATHS: &str = "/healthz  whether the process works\n\
-                     /readyz   whether it should get requests\n\
-                     /startupz whether its start goes on or is over\n\
-                     /metrics  OpenMetrics text\n";
+const PATHS: &str = "/healthz  liveness probe\n\
+                     /readyz   readiness probe\n\
+                     /startupz startup probe\n\
+                     /metrics  metrics in OpenMetrics format\n";
 
 struct Ops {
     health: Arc<dyn Health>,
@@ -85,7 +82,7 @@ pub async fn serve(
             accepted = accept.accept() => match accepted {
                 Ok(connection) => {
                     let permit = limit.grant(connection.peer().source(), 1);
-                    connections.spawn(answer_one(Arc::clone(&ops), connection, permit));
+                    connections.spawn(serve_connection(Arc::clone(&ops), connection, permit));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept a connection on the metrics port");
@@ -95,15 +92,15 @@ pub async fn serve(
         }
     }
     let drained = async { while connections.join_next().await.is_some() {} };
-    if timeout(LAST_ANSWERS_TIMEOUT, drained).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         connections.shutdown().await;
     }
 }
 
-async fn answer_one(ops: Arc<Ops>, connection: Accepted, mut permit: Permit) {
+async fn serve_connection(ops: Arc<Ops>, connection: Accepted, mut permit: Permit) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let answer = ops.answer(request.method(), request.uri().path());
-        async move { Ok::<_, Infallible>(answer) }
+        let response = ops.handle(request.method(), request.uri().path());
+        async move { Ok::<_, Infallible>(response) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -126,21 +123,21 @@ async fn answer_one(ops: Arc<Ops>, connection: Accepted, mut permit: Permit) {
 }
 
 impl Ops {
-    fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if *method != Method::GET && *method != Method::HEAD {
-            let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n");
-            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return answer;
+            let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n");
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return response;
         }
         match path {
-            "/healthz" => verdict(self.health.alive()),
-            "/readyz" => verdict(self.health.ready()),
-            "/startupz" => verdict(self.health.started()),
+            "/healthz" => probe_response(self.health.alive()),
+            "/readyz" => probe_response(self.health.ready()),
+            "/startupz" => probe_response(self.health.started()),
             "/metrics" => {
-                let mut answer = Response::new(Full::new(self.metrics()));
+                let mut response = Response::new(Full::new(self.metrics()));
                 let kind = HeaderValue::from_static(metrics::CONTENT_TYPE);
-                answer.headers_mut().insert(CONTENT_TYPE, kind);
-                answer
+                response.headers_mut().insert(CONTENT_TYPE, kind);
+                response
             }
             _ => text(StatusCode::NOT_FOUND, PATHS),
         }
@@ -149,7 +146,7 @@ impl Ops {
     /// Returns the cached metrics. They are collected under the lock, so concurrent scrapes share
     /// the work.
     fn metrics(&self) -> Bytes {
-        let mut collected = self.collected.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut collected = self.collected.lock();
         match &*collected {
             Some((at, text)) if at.elapsed() < METRICS_AGE_MAX => text.clone(),
             Some(_) | None => {
@@ -161,18 +158,18 @@ impl Ops {
     }
 }
 
-fn verdict(answer: Answer) -> Response<Full<Bytes>> {
-    match answer {
+fn probe_response(result: Answer) -> Response<Full<Bytes>> {
+    match result {
         Ok(()) => text(StatusCode::OK, "ok\n"),
         Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, format!("no: {why}\n")),
     }
 }
 
 fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut answer = Response::new(Full::new(text.into()));
-    *answer.status_mut() = status;
-    let headers = answer.headers_mut();
+    let mut response = Response::new(Full::new(text.into()));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    answer
+    response
 }

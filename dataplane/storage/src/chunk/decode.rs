@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use super::format::{Damaged, Frame, HEADER_LEN, Header, KIND, decode_batches, table_frames};
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Bad, Decompressor, Place, Row, Table},
+    frame::{self, Corrupt, Decompressor, FrameBinding, Row, Table},
     keys::{FrameKeys, StreamKey},
     object_names::ObjectNames,
 };
@@ -27,7 +27,7 @@ pub struct Chunk {
 }
 
 /// The values from a location or reference that the chunk's head must match.
-struct Expected<'a> {
+struct ExpectedHead<'a> {
     cluster_id: ClusterId,
     stream_id: u64,
     base_offset: u64,
@@ -47,16 +47,16 @@ impl Chunk {
     /// Fails if the head does not match the location.
     pub fn open_location(location: &pb::ChunkLocation, head: &[u8]) -> Result<Self, Damaged> {
         let object = object_of(&location.url);
-        Self::checked_location(object, location, head).map_err(Damaged::because(object))
+        Self::try_open_location(object, location, head).map_err(Damaged::for_object(object))
     }
 
-    fn checked_location(
+    fn try_open_location(
         object: &str,
         location: &pb::ChunkLocation,
         head: &[u8],
-    ) -> Result<Self, Bad> {
-        let expected = Expected {
-            cluster_id: ClusterId::from_slice(&location.cluster_id).ok_or(Bad)?,
+    ) -> Result<Self, Corrupt> {
+        let expected = ExpectedHead {
+            cluster_id: ClusterId::from_slice(&location.cluster_id).ok_or(Corrupt)?,
             stream_id: location.stream_id,
             base_offset: location.base_offset,
             next_offset: location.next_offset,
@@ -65,11 +65,11 @@ impl Chunk {
             head_len: location.head_len,
             head_sha256: &location.head_sha256,
         };
-        let head = expected.hashed(head)?;
-        let header = expected.named(Header::decode(head)?)?;
+        let head = expected.check_hash(head)?;
+        let header = expected.check_header(Header::decode(head)?)?;
         let keys =
-            FrameKeys::from_slices(&location.encryption_key, &location.mac_key).ok_or(Bad)?;
-        Self::authenticated(object, header, head, keys)
+            FrameKeys::from_slices(&location.encryption_key, &location.mac_key).ok_or(Corrupt)?;
+        Self::authenticate(object, header, head, keys)
     }
 
     /// Opens the head of a chunk that the Writer's state references. `head` must hold at least the
@@ -87,7 +87,7 @@ impl Chunk {
     ) -> Result<Self, Damaged> {
         let object = names.chunk_of(stream_id, chunk);
         let open = || {
-            let expected = Expected {
+            let expected = ExpectedHead {
                 cluster_id: names.cluster_id(),
                 stream_id: stream_id.get(),
                 base_offset: chunk.base_offset,
@@ -97,21 +97,21 @@ impl Chunk {
                 head_len: chunk.head_len,
                 head_sha256: &chunk.head_sha256,
             };
-            let head = expected.hashed(head)?;
-            let header = expected.named(Header::decode(head)?)?;
-            let is_named = header.epoch == chunk.epoch
+            let head = expected.check_hash(head)?;
+            let header = expected.check_header(Header::decode(head)?)?;
+            let matches_name = header.epoch == chunk.epoch
                 && header.intent == chunk.intent
                 && header.first_time_ms == chunk.first_time_ms
                 && header.last_time_ms == chunk.last_time_ms
                 && header.plain_bytes == chunk.plain_bytes
                 && chunk.wrapped_key == header.wrapped_key.as_slice();
-            if !is_named {
-                return Err(Bad);
+            if !matches_name {
+                return Err(Corrupt);
             }
-            let keys = stream_key.unwrap(&chunk.wrapped_key).ok_or(Bad)?.frame_keys(KIND);
-            Self::authenticated(object.as_str(), header, head, keys)
+            let keys = stream_key.unwrap(&chunk.wrapped_key).ok_or(Corrupt)?.frame_keys(KIND);
+            Self::authenticate(object.as_str(), header, head, keys)
         };
-        open().map_err(Damaged::because(object.as_str()))
+        open().map_err(Damaged::for_object(object.as_str()))
     }
 
     /// Opens the head at the start of `bytes` without a reference. This is for `chunk inspect` and
@@ -123,27 +123,27 @@ impl Chunk {
     pub fn open(object: &str, stream_key: &StreamKey, bytes: &[u8]) -> Result<Self, Damaged> {
         let open = || {
             let header = Header::decode(bytes)?;
-            let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Bad)?;
-            let head = bytes.get(..head_len).ok_or(Bad)?;
-            let keys = stream_key.unwrap(&header.wrapped_key).ok_or(Bad)?.frame_keys(KIND);
-            Self::authenticated(object, header, head, keys)
+            let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Corrupt)?;
+            let head = bytes.get(..head_len).ok_or(Corrupt)?;
+            let keys = stream_key.unwrap(&header.wrapped_key).ok_or(Corrupt)?.frame_keys(KIND);
+            Self::authenticate(object, header, head, keys)
         };
-        open().map_err(Damaged::because(object))
+        open().map_err(Damaged::for_object(object))
     }
 
-    fn authenticated(
+    fn authenticate(
         object: &str,
         header: Header,
         head: &[u8],
         keys: FrameKeys,
-    ) -> Result<Self, Bad> {
+    ) -> Result<Self, Corrupt> {
         if Some(head.len()) != frame::head_len(HEADER_LEN, header.frame_count) {
-            return Err(Bad);
+            return Err(Corrupt);
         }
         frame::verify_head(head, &keys)?;
         let table = header.table(head)?;
         if !rows_agree(&header, table.rows()) {
-            return Err(Bad);
+            return Err(Corrupt);
         }
         let context = header.frame_context();
         Ok(Self { object: object.to_owned(), header, table, keys, context })
@@ -184,8 +184,8 @@ impl Chunk {
         if offset < self.header.base_offset || offset >= self.header.next_offset {
             return None;
         }
-        let behind = self.table.rows().partition_point(|row| row.first_offset <= offset.get());
-        behind.checked_sub(1)
+        let after = self.table.rows().partition_point(|row| row.first_offset <= offset.get());
+        after.checked_sub(1)
     }
 
     /// Returns the frame at which to start searching for the first batch at or after `time_ms`, or
@@ -195,8 +195,8 @@ impl Chunk {
         if time_ms > self.header.last_time_ms {
             return None;
         }
-        let behind = self.table.rows().partition_point(|row| row.first_time_ms < time_ms);
-        Some(behind.saturating_sub(1))
+        let after = self.table.rows().partition_point(|row| row.first_time_ms < time_ms);
+        Some(after.saturating_sub(1))
     }
 
     /// Authenticates, decrypts and decompresses one frame, and returns its consecutive, checksummed
@@ -206,8 +206,8 @@ impl Chunk {
     ///
     /// Fails if the frame does not match the head.
     pub fn open_frame(&self, frame: usize, ciphertext: &[u8]) -> Result<Vec<Batch>, Damaged> {
-        self.checked_frame(frame, ciphertext, &mut Decompressor::default())
-            .map_err(Damaged::because(&self.object))
+        self.try_open_frame(frame, ciphertext, &mut Decompressor::default())
+            .map_err(Damaged::for_object(&self.object))
     }
 
     /// Returns all batches. `bytes` must be exactly the whole chunk.
@@ -230,39 +230,39 @@ impl Chunk {
     ) -> Result<(), Damaged> {
         let mut open = || {
             if u64::try_from(bytes.len()) != Ok(self.header.total_len) {
-                return Err(Bad);
+                return Err(Corrupt);
             }
             let mut decompressor = Decompressor::default();
             for frame in 0..self.frame_count() {
-                let range = self.table.range(frame).ok_or(Bad)?;
-                let start = usize::try_from(range.start).map_err(|_| Bad)?;
-                let end = usize::try_from(range.end).map_err(|_| Bad)?;
-                let ciphertext = bytes.get(start..end).ok_or(Bad)?;
-                take(self.checked_frame(frame, ciphertext, &mut decompressor)?);
+                let range = self.table.range(frame).ok_or(Corrupt)?;
+                let start = usize::try_from(range.start).map_err(|_| Corrupt)?;
+                let end = usize::try_from(range.end).map_err(|_| Corrupt)?;
+                let ciphertext = bytes.get(start..end).ok_or(Corrupt)?;
+                take(self.try_open_frame(frame, ciphertext, &mut decompressor)?);
             }
             Ok(())
         };
-        open().map_err(Damaged::because(&self.object))
+        open().map_err(Damaged::for_object(&self.object))
     }
 
-    fn checked_frame(
+    fn try_open_frame(
         &self,
         frame: usize,
         ciphertext: &[u8],
         decompressor: &mut Decompressor,
-    ) -> Result<Vec<Batch>, Bad> {
-        let row = self.table.row(frame).ok_or(Bad)?;
-        let number = u32::try_from(frame).map_err(|_| Bad)?;
-        let place = Place { number, context: &self.context, keys: &self.keys };
+    ) -> Result<Vec<Batch>, Corrupt> {
+        let row = self.table.row(frame).ok_or(Corrupt)?;
+        let number = u32::try_from(frame).map_err(|_| Corrupt)?;
+        let place = FrameBinding { number, context: &self.context, keys: &self.keys };
         let plain = frame::open(row, &place, ciphertext, decompressor)?;
         let batches = decode_batches(plain.into())?;
-        if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(Bad) }
+        if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(Corrupt) }
     }
 
     /// Returns whether the batches of a frame are consistent with its row and the next row.
     fn batches_agree(&self, frame: usize, row: &Row, batches: &[Batch]) -> bool {
         let next_row = frame.checked_add(1).and_then(|next| self.table.row(next));
-        let (next_offset, last_time_is_possible) = match next_row {
+        let (next_offset, last_time_is_valid) = match next_row {
             Some(next) => (
                 next.first_offset,
                 batches.last().is_some_and(|last| last.append_time_ms <= next.first_time_ms),
@@ -280,28 +280,29 @@ impl Chunk {
         });
         contiguous
             && expected.get() == next_offset
-            && last_time_is_possible
+            && last_time_is_valid
             && u32::try_from(batches.len()) == Ok(row.batch_count)
             && batches.first().is_some_and(|first| first.append_time_ms == row.first_time_ms)
             && batches.is_sorted_by_key(|batch| batch.append_time_ms)
     }
 }
 
-impl Expected<'_> {
+impl ExpectedHead<'_> {
     /// Returns the head at the start of `bytes` if its SHA-256 matches.
-    fn hashed<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], Bad> {
-        let head = bytes.get(..usize::try_from(self.head_len).map_err(|_| Bad)?).ok_or(Bad)?;
-        if Sha256::digest(head).as_slice() == self.head_sha256 { Ok(head) } else { Err(Bad) }
+    fn check_hash<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], Corrupt> {
+        let head =
+            bytes.get(..usize::try_from(self.head_len).map_err(|_| Corrupt)?).ok_or(Corrupt)?;
+        if Sha256::digest(head).as_slice() == self.head_sha256 { Ok(head) } else { Err(Corrupt) }
     }
 
-    fn named(&self, header: Header) -> Result<Header, Bad> {
-        let is_named = header.cluster_id == self.cluster_id
+    fn check_header(&self, header: Header) -> Result<Header, Corrupt> {
+        let matches_name = header.cluster_id == self.cluster_id
             && header.stream_id.get() == self.stream_id
             && header.base_offset.get() == self.base_offset
             && header.next_offset.get() == self.next_offset
             && header.generation == self.generation
             && header.total_len == self.total_len;
-        if is_named { Ok(header) } else { Err(Bad) }
+        if matches_name { Ok(header) } else { Err(Corrupt) }
     }
 }
 

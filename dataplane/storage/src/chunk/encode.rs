@@ -14,7 +14,7 @@ use super::{
     },
 };
 use crate::{
-    frame::{self, Compressor, Place},
+    frame::{self, Compressor, FrameBinding},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
     object_names::ObjectNames,
     object_store::ObjectKey,
@@ -93,7 +93,7 @@ pub fn seal(
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, SealError> {
-    let header = describe(identity, batches)?;
+    let header = partial_header(identity, batches)?;
     let plain_len = usize::try_from(header.plain_bytes).map_err(|_| SealError::TooLarge)?;
     let frames: Vec<&[Batch]> = frames(batches).collect();
     let frame_count = u32::try_from(frames.len()).map_err(|_| SealError::TooLarge)?;
@@ -110,7 +110,7 @@ pub fn seal(
     let mut object = frame::reserve(head_len, frames.len(), plain_len);
     for (number, batches) in (0..).zip(frames) {
         let plain = encode_frame(batches, &mut buffer)?;
-        let place = Place { number, context: &context, keys: &keys };
+        let place = FrameBinding { number, context: &context, keys: &keys };
         rows.push(frame::seal(&plain, &place, &mut compressor, entropy, &mut object));
     }
 
@@ -134,15 +134,15 @@ pub fn seal(
 }
 
 /// Builds the header fields that are known without reading any record. The others are zero.
-fn describe(identity: &Identity<'_>, batches: &[Batch]) -> Result<Header, SealError> {
+fn partial_header(identity: &Identity<'_>, batches: &[Batch]) -> Result<Header, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
     let (mut next_offset, mut last_time_ms) = (first.base_offset, first.append_time_ms);
     let mut plain_bytes = 0;
     for batch in batches {
         let base_offset = batch.base_offset;
         let end = base_offset.advance(u64::from(batch.record_count));
-        let is_possible = batch.record_count > 0 && batch.encoded_len() <= BATCH_LEN_MAX;
-        let Some(end) = end.filter(|_| is_possible) else {
+        let is_valid = batch.record_count > 0 && batch.encoded_len() <= BATCH_LEN_MAX;
+        let Some(end) = end.filter(|_| is_valid) else {
             return Err(SealError::DamagedBatch { base_offset });
         };
         if base_offset != next_offset {
@@ -182,11 +182,11 @@ fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
     let mut len = 0;
     batches.chunk_by(move |batch, next| {
         len += field_len(batch);
-        let has_room = len + field_len(next) <= frame::TARGET_LEN;
-        if !has_room {
+        let fits = len + field_len(next) <= frame::TARGET_LEN;
+        if !fits {
             len = 0;
         }
-        has_room
+        fits
     })
 }
 
@@ -195,7 +195,7 @@ fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
 fn encode_frame<'a>(
     batches: &[Batch],
     buffer: &'a mut Vec<u8>,
-) -> Result<frame::Plain<'a>, SealError> {
+) -> Result<frame::PlainFrame<'a>, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
     buffer.clear();
     for batch in batches {
@@ -203,7 +203,7 @@ fn encode_frame<'a>(
         batch.verify().map_err(|_| SealError::DamagedBatch { base_offset })?;
         encode_batch(batch, buffer);
     }
-    Ok(frame::Plain {
+    Ok(frame::PlainFrame {
         first_offset: first.base_offset.get(),
         first_time_ms: first.append_time_ms,
         batch_count: u32::try_from(batches.len()).map_err(|_| SealError::TooLarge)?,

@@ -7,7 +7,7 @@ use pyramid_protocol::{Batch, Offset, StreamId, batch::FIXED_LEN, limits::APPEND
 
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Bad, Bounds, Mac, Table},
+    frame::{self, Bounds, Corrupt, Mac, Table},
     keys::{StreamKey, WRAPPED_KEY_LEN},
 };
 
@@ -106,19 +106,19 @@ impl Header {
     }
 
     /// Decodes the first 224 bytes. The result is range-checked, but not yet authenticated.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Bad> {
-        let mut rest = bytes.get(..HEADER_LEN).ok_or(Bad)?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut rest = bytes.get(..HEADER_LEN).ok_or(Corrupt)?;
         let known = take::<8>(&mut rest)? == *MAGIC
             && rest.get_u16_le() == VERSION
             && usize::from(rest.get_u16_le()) == HEADER_LEN
             && rest.get_u32_le() == 0;
         if !known {
-            return Err(Bad);
+            return Err(Corrupt);
         }
         let cluster_id = ClusterId::new(take(&mut rest)?);
         let epoch = rest.get_u32_le();
         let stream_key_id = rest.get_u32_le();
-        let stream_id = StreamId::new(rest.get_u64_le()).ok_or(Bad)?;
+        let stream_id = StreamId::new(rest.get_u64_le()).ok_or(Corrupt)?;
         let base_offset = Offset::new(rest.get_u64_le());
         let next_offset = Offset::new(rest.get_u64_le());
         let batch_count = rest.get_u32_le();
@@ -150,12 +150,12 @@ impl Header {
             && codec == CODEC_ZSTD
             && cipher == CIPHER_AES_256_CBC_BLAKE3
             && zero == 0;
-        if known && header.is_possible() { Ok(header) } else { Err(Bad) }
+        if known && header.is_valid() { Ok(header) } else { Err(Corrupt) }
     }
 
     /// Returns whether `bytes` look like a chunk with a version, codec or cipher that this build
     /// does not support. The result is unauthenticated, so use it for diagnostics only.
-    pub(crate) fn is_of_another_version(bytes: &[u8]) -> bool {
+    pub(crate) fn has_unknown_version(bytes: &[u8]) -> bool {
         let field = |at: usize, value: &[u8]| {
             bytes
                 .get(at..)
@@ -167,7 +167,7 @@ impl Header {
                 || field(85, &[CIPHER_AES_256_CBC_BLAKE3]))
     }
 
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.base_offset < self.next_offset
             && (1..=FRAMES_MAX).contains(&self.frame_count)
             && self.frame_count <= self.batch_count
@@ -177,7 +177,7 @@ impl Header {
     }
 
     /// Decodes the frame table that follows this header in `head`.
-    pub(super) fn table(&self, head: &[u8]) -> Result<Table, Bad> {
+    pub(super) fn table(&self, head: &[u8]) -> Result<Table, Corrupt> {
         let bounds = Bounds {
             frame_len_max: FRAME_LEN_MAX,
             plain_len: self.plain_bytes,
@@ -197,9 +197,9 @@ impl Header {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Bad> {
-    let (taken, behind) = rest.split_first_chunk::<N>().ok_or(Bad)?;
-    *rest = behind;
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Corrupt> {
+    let (taken, after) = rest.split_first_chunk::<N>().ok_or(Corrupt)?;
+    *rest = after;
     Ok(*taken)
 }
 
@@ -218,8 +218,8 @@ impl Damaged {
         Self { object: object.to_owned() }
     }
 
-    pub(super) fn because(object: &str) -> impl Fn(Bad) -> Self + '_ {
-        |Bad| Self::new(object)
+    pub(super) fn for_object(object: &str) -> impl Fn(Corrupt) -> Self + '_ {
+        |Corrupt| Self::new(object)
     }
 }
 
@@ -235,6 +235,7 @@ pub(super) const BATCH_LEN_MAX: usize = APPEND_BYTES_MAX + FIXED_LEN;
 /// The maximum size of a frame in bytes. It is reached by a single batch of the maximum size.
 pub(super) const FRAME_LEN_MAX: usize = BATCH_LEN_MAX + 1 + LEN_BYTES_MAX;
 
+const _: () = assert!((FRAME_LEN_MAX as u64) < PLAIN_BYTES_MAX, "a frame must fit in a chunk");
 const _: () = assert!(
     frame::TARGET_LEN <= FRAME_LEN_MAX,
     "the target frame size must not exceed the maximum"
@@ -255,18 +256,18 @@ pub(super) fn encode_batch(batch: &Batch, content: &mut Vec<u8>) {
 }
 
 /// Decodes the batches of a frame. Verifies their checksums, but not their offsets.
-pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, Bad> {
+pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, Corrupt> {
     let mut batches = Vec::new();
     while content.has_remaining() {
         if content.get_u8() != BATCHES_TAG {
-            return Err(Bad);
+            return Err(Corrupt);
         }
-        let len = prost::decode_length_delimiter(&mut content).map_err(|_| Bad)?;
+        let len = prost::decode_length_delimiter(&mut content).map_err(|_| Corrupt)?;
         if len > content.remaining() {
-            return Err(Bad);
+            return Err(Corrupt);
         }
-        let batch = Batch::decode(content.split_to(len)).map_err(|_| Bad)?;
-        batch.verify().map_err(|_| Bad)?;
+        let batch = Batch::decode(content.split_to(len)).map_err(|_| Corrupt)?;
+        batch.verify().map_err(|_| Corrupt)?;
         batches.push(batch);
     }
     Ok(batches)
@@ -346,11 +347,11 @@ pub struct Frame {
 pub fn outline(object: &str, bytes: &[u8]) -> Result<Outline, Damaged> {
     let read = || {
         let header = Header::decode(bytes)?;
-        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Bad)?;
-        let table = header.table(bytes.get(..head_len).ok_or(Bad)?)?;
+        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Corrupt)?;
+        let table = header.table(bytes.get(..head_len).ok_or(Corrupt)?)?;
         Ok(Outline { header, head_len, frames: table_frames(&table).collect() })
     };
-    read().map_err(Damaged::because(object))
+    read().map_err(Damaged::for_object(object))
 }
 
 pub(super) fn table_frames(table: &Table) -> impl Iterator<Item = Frame> {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Compressor, Forged, Place},
+    frame::{self, Compressor, ForgedFrame, FrameBinding},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
 };
 
@@ -32,20 +32,20 @@ pub(crate) fn chunk(bytes: &[u8]) {
     let object = forge_chunk(header, &frames, &stream_key, &entropy, |_| {});
     let Ok(chunk) = Chunk::open("chunk", &stream_key, &object) else { return };
     let Ok(batches) = chunk.open_all(&object) else { return };
-    agree(&chunk, &batches);
+    assert_consistent(&chunk, &batches);
 }
 
 /// Decodes a chunk location followed by a chunk head. The hash is made to match, so that the checks
 /// after it are reached.
 pub(crate) fn location(mut bytes: &[u8]) {
-    let Ok(told) = pb::ChunkLocation::decode_length_delimited(&mut bytes) else { return };
+    let Ok(decoded) = pb::ChunkLocation::decode_length_delimited(&mut bytes) else { return };
     let head_len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let head_sha256 = Sha256::digest(bytes).to_vec().into();
-    let location = pb::ChunkLocation { head_len, head_sha256, ..told };
+    let location = pb::ChunkLocation { head_len, head_sha256, ..decoded };
     assert!(Chunk::open_location(&location, bytes).is_err(), "the fuzzer cannot forge a MAC");
 }
 
-fn agree(chunk: &Chunk, batches: &[Batch]) {
+fn assert_consistent(chunk: &Chunk, batches: &[Batch]) {
     let header = chunk.header();
     let mut next = header.base_offset;
     for batch in batches {
@@ -69,7 +69,7 @@ fn agree(chunk: &Chunk, batches: &[Batch]) {
 /// base 8, next 8, first time 8, last time 8, batches 4
 /// frames: first offset 8, first time 8, batches 4, form 1, length 2, bytes
 /// ```
-fn read(mut rest: &[u8]) -> Option<(Header, Vec<Forged>)> {
+fn read(mut rest: &[u8]) -> Option<(Header, Vec<ForgedFrame>)> {
     let rest = &mut rest;
     let header = Header {
         cluster_id: ClusterId::new([0xc1; 16]),
@@ -98,22 +98,22 @@ fn read(mut rest: &[u8]) -> Option<(Header, Vec<Forged>)> {
 
 /// Decodes one frame. Form 0 is uncompressed and form 1 is compressed here. Any other form marks
 /// the bytes as already compressed, and is used as the claimed compression ratio.
-fn frame(rest: &mut &[u8]) -> Option<Forged> {
+fn frame(rest: &mut &[u8]) -> Option<ForgedFrame> {
     let first_offset = rest.try_get_u64_le().ok()?;
     let first_time_ms = rest.try_get_u64_le().ok()?;
     let batch_count = rest.try_get_u32_le().ok()?;
     let form = rest.try_get_u8().ok()?;
     let len = usize::from(rest.try_get_u16_le().ok()?).min(rest.len());
-    let (bytes, behind) = rest.split_at_checked(len)?;
-    *rest = behind;
-    let honest_len = u32::try_from(bytes.len()).ok()?;
+    let (bytes, after) = rest.split_at_checked(len)?;
+    *rest = after;
+    let actual_len = u32::try_from(bytes.len()).ok()?;
     let (compressed, packed, plain_len) = match form {
-        0 => (false, bytes.to_vec(), honest_len),
-        1 => (true, Compressor::new().compress(bytes)?.to_vec(), honest_len),
-        more => (true, bytes.to_vec(), honest_len.saturating_mul(more.into())),
+        0 => (false, bytes.to_vec(), actual_len),
+        1 => (true, Compressor::new().compress(bytes)?.to_vec(), actual_len),
+        more => (true, bytes.to_vec(), actual_len.saturating_mul(more.into())),
     };
     let packed_len = None;
-    Some(Forged {
+    Some(ForgedFrame {
         first_offset,
         first_time_ms,
         batch_count,
@@ -129,7 +129,7 @@ fn frame(rest: &mut &[u8]) -> Option<Forged> {
 /// applied.
 pub(super) fn forge_chunk(
     mut header: Header,
-    frames: &[Forged],
+    frames: &[ForgedFrame],
     stream_key: &StreamKey,
     entropy: &dyn Entropy,
     change: impl FnOnce(&mut Header),
@@ -141,7 +141,7 @@ pub(super) fn forge_chunk(
     let rows: Vec<_> = (0..)
         .zip(frames)
         .map(|(number, frame)| {
-            let place = Place { number, context: &context, keys: &keys };
+            let place = FrameBinding { number, context: &context, keys: &keys };
             frame::seal_forged(frame, &place, &mut ciphertext)
         })
         .collect();

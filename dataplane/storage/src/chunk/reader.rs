@@ -55,14 +55,14 @@ pub enum ReadError {
     Store(#[source] object_store::Error),
 }
 
-type Opened = Result<Vec<Batch>, ReadError>;
+type FrameResult = Result<Vec<Batch>, ReadError>;
 
 /// Reads the batches of one chunk in order. Dropping the reader cancels its background work.
 #[derive(Debug)]
 pub struct ChunkReader {
-    frames: mpsc::Receiver<Result<JoinHandle<Opened>, ReadError>>,
+    frames: mpsc::Receiver<Result<JoinHandle<FrameResult>, ReadError>>,
     /// The frame that `next` is waiting for. Storing it here makes `next` cancel safe.
-    current: Option<JoinHandle<Opened>>,
+    current: Option<JoinHandle<FrameResult>>,
     start: Start,
     object: String,
     /// The download task, which is aborted when the reader is dropped.
@@ -118,7 +118,7 @@ impl ChunkReader {
         task.spawn(async move {
             if let Err(error) = read(&source, start, &sender).await {
                 // The send fails only if the reader was dropped.
-                let _gone = sender.send(Err(error)).await;
+                let _ignored = sender.send(Err(error)).await;
             }
         });
         Self { frames, current: None, start, object, _task: task }
@@ -162,7 +162,7 @@ impl ChunkReader {
 async fn read(
     source: &Source,
     start: Start,
-    frames: &mpsc::Sender<Result<JoinHandle<Opened>, ReadError>>,
+    frames: &mpsc::Sender<Result<JoinHandle<FrameResult>, ReadError>>,
 ) -> Result<(), ReadError> {
     let head_len = source.head_len()?;
     let mut body = Buffered::new(source.body(0..source.total_len()).await?);
@@ -176,11 +176,11 @@ async fn read(
     };
     let Some(first) = first else { return Ok(()) };
     let position = chunk.frame_range(first).ok_or_else(|| source.damaged())?.start;
-    let behind_head = position - head_len;
-    if behind_head > SKIP_LEN_MAX {
+    let skip_len = position - head_len;
+    if skip_len > SKIP_LEN_MAX {
         body = Buffered::new(source.body(position..source.total_len()).await?);
     } else {
-        body.take(behind_head).await?.ok_or_else(|| source.damaged())?;
+        body.take(skip_len).await?.ok_or_else(|| source.damaged())?;
     }
 
     for frame in first..chunk.frame_count() {
@@ -205,8 +205,8 @@ impl Source {
             Self::Stored { chunk, .. } => chunk.head_len,
         };
         let len_max = frame::head_len(HEADER_LEN, FRAMES_MAX);
-        let is_possible = usize::try_from(head_len).is_ok_and(|len| Some(len) <= len_max);
-        if is_possible { Ok(u64::from(head_len)) } else { Err(self.damaged()) }
+        let is_valid = usize::try_from(head_len).is_ok_and(|len| Some(len) <= len_max);
+        if is_valid { Ok(u64::from(head_len)) } else { Err(self.damaged()) }
     }
 
     fn threads(&self) -> Threads {

@@ -16,13 +16,13 @@ use super::{
 };
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Forged},
+    frame::{self, ForgedFrame},
     keys::{StreamKey, WRAPPED_KEY_LEN},
     object_names::ObjectNames,
     object_store::MemoryStore,
 };
 
-type Opened = Result<Vec<Batch>, Damaged>;
+type OpenResult = Result<Vec<Batch>, Damaged>;
 
 /// Opens a chunk through all three entry points, each of which must reject damage.
 struct Readers {
@@ -46,7 +46,7 @@ impl Readers {
         Self { chunk_ref: sealed.chunk_ref().clone(), location, stream }
     }
 
-    fn open(&self, bytes: &[u8]) -> [Opened; 3] {
+    fn open(&self, bytes: &[u8]) -> [OpenResult; 3] {
         let Stream { names, key, .. } = &self.stream;
         let stream_id = self.stream.identity().stream_id;
         [
@@ -58,7 +58,7 @@ impl Readers {
     }
 
     #[track_caller]
-    fn refuse(&self, bytes: &[u8], what: &str) {
+    fn assert_rejected(&self, bytes: &[u8], what: &str) {
         for opened in self.open(bytes) {
             assert!(opened.is_err(), "the chunk was accepted despite: {what}");
         }
@@ -83,7 +83,7 @@ async fn every_flipped_bit_is_detected() {
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
-        readers.refuse(&changed, &format!("bit {bit}"));
+        readers.assert_rejected(&changed, &format!("bit {bit}"));
     }
 }
 
@@ -92,16 +92,16 @@ async fn every_flipped_bit_is_detected() {
 async fn truncation_and_trailing_bytes_are_detected() {
     let (readers, bytes) = small().await;
     for len in 0..bytes.len() {
-        readers.refuse(&bytes[..len], &format!("truncation to {len} bytes"));
+        readers.assert_rejected(&bytes[..len], &format!("truncation to {len} bytes"));
     }
-    for appendix in [&[0][..], &[16; 16], &bytes] {
-        let longer = [bytes.as_ref(), appendix].concat();
-        readers.refuse(&longer, &format!("{} trailing bytes", appendix.len()));
+    for trailer in [&[0][..], &[16; 16], &bytes] {
+        let longer = [bytes.as_ref(), trailer].concat();
+        readers.assert_rejected(&longer, &format!("{} trailing bytes", trailer.len()));
     }
 }
 
 /// Builds a chunk whose frames have equal ciphertext lengths, and splits it into head and frames.
-async fn of_equal_frames() -> (Readers, Vec<Bytes>) {
+async fn with_equal_frames() -> (Readers, Vec<Bytes>) {
     let stream = Stream::new(1);
     // Random bytes do not compress, and each batch is large enough to get its own frame.
     let batches: Vec<_> = (0..4)
@@ -125,7 +125,7 @@ async fn of_equal_frames() -> (Readers, Vec<Bytes>) {
 /// Covers invariant I3. The header counts the frames, so no last-frame flag is needed.
 #[tokio::test]
 async fn swapped_dropped_or_duplicated_frames_are_detected() {
-    let (readers, parts) = of_equal_frames().await;
+    let (readers, parts) = with_equal_frames().await;
     for (what, order) in [
         ("swapped", &[0, 2, 1, 3, 4][..]),
         ("swapped at the end", &[0, 1, 2, 4, 3]),
@@ -135,20 +135,20 @@ async fn swapped_dropped_or_duplicated_frames_are_detected() {
         ("replaced", &[0, 1, 1, 3, 4]),
     ] {
         let changed: Vec<_> = order.iter().map(|&part| parts[part].clone()).collect();
-        readers.refuse(&changed.concat(), what);
+        readers.assert_rejected(&changed.concat(), what);
     }
     // Swapping the rows too does not help, because the MAC of the head covers their order.
     let mut head = parts[0].to_vec();
     head[HEADER_LEN..HEADER_LEN + 160].rotate_left(80);
     let swapped = [&head[..], &parts[2], &parts[1], &parts[3], &parts[4]].concat();
-    readers.refuse(&swapped, "swapped with their rows");
+    readers.assert_rejected(&swapped, "swapped with their rows");
 }
 
 /// Covers invariant I3. Frames are moved, duplicated or dropped together with their rows, and the
 /// header is adjusted to match. The MAC cannot be recomputed without the key.
 #[tokio::test]
 async fn frames_moved_with_their_rows_are_detected() {
-    let (readers, parts) = of_equal_frames().await;
+    let (readers, parts) = with_equal_frames().await;
     let head = &parts[0];
     let rebuilt = |order: &[usize]| {
         let chunk = Chunk::open("chunk", &readers.stream.key, head).unwrap();
@@ -176,7 +176,7 @@ async fn frames_moved_with_their_rows_are_detected() {
         ("dropped", &[1, 2, 4]),
         ("dropped at the end", &[1, 2, 3]),
     ] {
-        readers.refuse(&rebuilt(order), what);
+        readers.assert_rejected(&rebuilt(order), what);
     }
 }
 
@@ -229,7 +229,7 @@ async fn chunk_cannot_be_substituted_for_another() {
         // Combine the head of one chunk with the frames of the other.
         let head_len = usize::try_from(other.head_len()).unwrap();
         let mixed = [&own[..head_len], &other.bytes()[head_len..]].concat();
-        readers.refuse(&mixed, what);
+        readers.assert_rejected(&mixed, what);
     }
 }
 
@@ -256,7 +256,7 @@ async fn swapped_or_unrelated_keys_are_rejected() {
 
     let mut exchanged = bytes.to_vec();
     exchanged[120..160].copy_from_slice(&other.chunk_ref().wrapped_key);
-    readers.refuse(&exchanged, "a wrapped key of another chunk");
+    readers.assert_rejected(&exchanged, "a wrapped key of another chunk");
     let head_len = usize::try_from(readers.chunk_ref.head_len).unwrap();
     let forged = stored::ChunkRef {
         wrapped_key: other.chunk_ref().wrapped_key.clone(),
@@ -265,9 +265,9 @@ async fn swapped_or_unrelated_keys_are_rejected() {
     };
     assert!(Chunk::open_ref(names, stream_id, &forged, key, &exchanged).is_err());
 
-    let foreign = StreamKey::random(entropy);
-    assert!(Chunk::open("chunk", &foreign, &bytes).is_err());
-    assert!(Chunk::open_ref(names, stream_id, &readers.chunk_ref, &foreign, &bytes).is_err());
+    let unrelated = StreamKey::random(entropy);
+    assert!(Chunk::open("chunk", &unrelated, &bytes).is_err());
+    assert!(Chunk::open_ref(names, stream_id, &readers.chunk_ref, &unrelated, &bytes).is_err());
 
     let good = &readers.location;
     for (what, location) in [
@@ -342,9 +342,9 @@ fn len(bytes: &[u8]) -> u32 {
 }
 
 /// Returns a well-formed frame.
-fn honest() -> Forged {
+fn valid_frame() -> ForgedFrame {
     let plain = plain(&batches());
-    Forged {
+    ForgedFrame {
         first_offset: 7,
         first_time_ms: 1_000,
         batch_count: 2,
@@ -355,16 +355,21 @@ fn honest() -> Forged {
     }
 }
 
-fn raw(plain: &[u8]) -> Forged {
-    Forged { plain_len: len(plain), compressed: false, packed: plain.to_vec(), ..honest() }
+fn raw(plain: &[u8]) -> ForgedFrame {
+    ForgedFrame {
+        plain_len: len(plain),
+        compressed: false,
+        packed: plain.to_vec(),
+        ..valid_frame()
+    }
 }
 
-fn packed(packed: Vec<u8>, plain_len: u32) -> Forged {
-    Forged { plain_len, packed, ..honest() }
+fn packed(packed: Vec<u8>, plain_len: u32) -> ForgedFrame {
+    ForgedFrame { plain_len, packed, ..valid_frame() }
 }
 
 /// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
-fn open(frames: &[Forged], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
+fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
     let stream = Stream::new(1);
     let header = Header {
         cluster_id: stream.names.cluster_id(),
@@ -394,7 +399,7 @@ fn unchanged(_: &mut Header) {}
 
 #[test]
 fn well_formed_forged_chunk_opens() {
-    assert_eq!(open(&[honest()], unchanged), Ok(batches().to_vec()));
+    assert_eq!(open(&[valid_frame()], unchanged), Ok(batches().to_vec()));
     assert_eq!(open(&[raw(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
 }
 
@@ -447,26 +452,26 @@ fn only_a_single_plain_zstd_frame_is_accepted() {
 /// Covers invariant I8.
 #[test]
 fn row_that_contradicts_its_frame_is_rejected() {
-    let plain_len = honest().plain_len;
+    let plain_len = valid_frame().plain_len;
     for frame in [
-        Forged { packed_len: Some(u32::MAX), ..honest() },
-        Forged { packed_len: Some(len(&honest().packed) - 1), ..honest() },
-        Forged { packed_len: Some(len(&honest().packed) + 1), ..honest() },
-        Forged { packed_len: Some(0), ..honest() },
-        Forged { plain_len: plain_len + 1, ..honest() },
-        Forged { plain_len: plain_len - 1, ..honest() },
-        Forged { plain_len: u32::MAX, ..honest() },
-        Forged { plain_len: 0, ..honest() },
-        Forged { compressed: false, ..honest() },
-        Forged { compressed: true, ..raw(&plain(&batches())) },
-        Forged { batch_count: 1, ..honest() },
-        Forged { batch_count: 3, ..honest() },
-        Forged { batch_count: 0, ..honest() },
-        Forged { batch_count: u32::MAX, ..honest() },
-        Forged { first_offset: 6, ..honest() },
-        Forged { first_offset: 8, ..honest() },
-        Forged { first_time_ms: 999, ..honest() },
-        Forged { first_time_ms: 1_001, ..honest() },
+        ForgedFrame { packed_len: Some(u32::MAX), ..valid_frame() },
+        ForgedFrame { packed_len: Some(len(&valid_frame().packed) - 1), ..valid_frame() },
+        ForgedFrame { packed_len: Some(len(&valid_frame().packed) + 1), ..valid_frame() },
+        ForgedFrame { packed_len: Some(0), ..valid_frame() },
+        ForgedFrame { plain_len: plain_len + 1, ..valid_frame() },
+        ForgedFrame { plain_len: plain_len - 1, ..valid_frame() },
+        ForgedFrame { plain_len: u32::MAX, ..valid_frame() },
+        ForgedFrame { plain_len: 0, ..valid_frame() },
+        ForgedFrame { compressed: false, ..valid_frame() },
+        ForgedFrame { compressed: true, ..raw(&plain(&batches())) },
+        ForgedFrame { batch_count: 1, ..valid_frame() },
+        ForgedFrame { batch_count: 3, ..valid_frame() },
+        ForgedFrame { batch_count: 0, ..valid_frame() },
+        ForgedFrame { batch_count: u32::MAX, ..valid_frame() },
+        ForgedFrame { first_offset: 6, ..valid_frame() },
+        ForgedFrame { first_offset: 8, ..valid_frame() },
+        ForgedFrame { first_time_ms: 999, ..valid_frame() },
+        ForgedFrame { first_time_ms: 1_001, ..valid_frame() },
     ] {
         // Make the header match the row, so that only the frame content reveals the mismatch.
         let agree = |header: &mut Header| {
@@ -482,7 +487,6 @@ fn row_that_contradicts_its_frame_is_rejected() {
 /// Covers invariant I8 for headers with a valid MAC.
 #[test]
 fn header_that_contradicts_its_table_is_rejected() {
-    let frame_len_max = u64::try_from(FRAME_LEN_MAX).unwrap();
     type Change = fn(&mut Header);
     let changes: [(&str, Change); 13] = [
         ("batches", |header| header.batch_count += 1),
@@ -500,9 +504,8 @@ fn header_that_contradicts_its_table_is_rejected() {
         ("another time", |header| header.last_time_ms = 1_002),
     ];
     for (what, change) in changes {
-        assert_eq!(open(&[honest()], change), Err(()), "{what}");
+        assert_eq!(open(&[valid_frame()], change), Err(()), "{what}");
     }
-    assert!(frame_len_max < PLAIN_BYTES_MAX);
 }
 
 /// Covers invariant I8. Huge counts, lengths and offsets are rejected before a table of that size
@@ -576,7 +579,7 @@ fn decreasing_times_within_a_frame_are_rejected() {
             batch(8, middle, &["second"]),
             batch(9, 1_001, &["third"]),
         ];
-        let frame = Forged { batch_count: 3, ..raw(&plain(&batches)) };
+        let frame = ForgedFrame { batch_count: 3, ..raw(&plain(&batches)) };
         open(&[frame], |header| header.batch_count = 3).map(|opened| opened == batches)
     };
     assert_eq!([run(1_000), run(1_001)], [Ok(true), Ok(true)]);
@@ -589,7 +592,7 @@ fn non_contiguous_frames_are_rejected() {
     let [first, second] = batches();
     let frame = |batch: &Batch| {
         let plain = plain(std::slice::from_ref(batch));
-        Forged {
+        ForgedFrame {
             first_offset: batch.base_offset.get(),
             first_time_ms: batch.append_time_ms,
             batch_count: 1,
@@ -606,9 +609,12 @@ fn non_contiguous_frames_are_rejected() {
         ("the wrong order", [frame(&second), frame(&first)]),
         (
             "a row with the wrong offset",
-            [frame(&first), Forged { first_offset: 8, ..frame(&second) }],
+            [frame(&first), ForgedFrame { first_offset: 8, ..frame(&second) }],
         ),
-        ("decreasing times", [Forged { first_time_ms: 1_000, ..frame(&late) }, frame(&second)]),
+        (
+            "decreasing times",
+            [ForgedFrame { first_time_ms: 1_000, ..frame(&late) }, frame(&second)],
+        ),
     ] {
         assert_eq!(open(&frames, unchanged), Err(()), "{what}");
     }

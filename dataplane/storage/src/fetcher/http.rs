@@ -14,7 +14,6 @@ use std::{
     ops::Range,
     path::PathBuf,
     pin::Pin,
-    sync::Mutex,
     task::{Context, Poll},
     time::{Duration, SystemTime},
     vec,
@@ -35,6 +34,7 @@ use hyper_util::{
     },
     rt::{TokioExecutor, TokioTimer},
 };
+use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
 use tower::Service;
@@ -42,8 +42,8 @@ use tower::Service;
 use crate::{
     object_store::Error,
     transport::{
-        Cause, ContentRange, TrustError, cause, client_config, is_allowed_address, read_ca_file,
-        trusting_nobody,
+        Cause, ContentRange, TrustError, cause, client_config, empty_trust_config,
+        is_allowed_address, read_ca_file, sources,
     },
 };
 
@@ -59,7 +59,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum number of bytes to read from an error response.
-const REFUSAL_LEN_MAX: usize = 16 << 10;
+const ERROR_BODY_LEN_MAX: usize = 16 << 10;
 
 /// The flag that error messages suggest for the object store's CA.
 const CA_SETTING: &str = "--object-store-ca";
@@ -75,22 +75,72 @@ pub struct HttpSettings {
     pub allows_plain_http: bool,
 }
 
-/// An HTTP client with a connection pool.
-#[derive(Debug)]
+/// An HTTP client whose connection pool is rebuilt when the CA file changes.
 pub(super) struct Client {
     allows_plain_http: bool,
-    connections: Connections,
+    ca_file: Option<PathBuf>,
+    state: Mutex<Pool>,
+}
+
+struct Pool {
+    client: HttpClient,
+    ca_stamp: Option<FileStamp>,
+    checked_at: Instant,
+}
+
+/// The modification time and length of a file, used to detect changes.
+type FileStamp = (SystemTime, u64);
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("ca_file", &self.ca_file).finish_non_exhaustive()
+    }
 }
 
 impl Client {
     pub(super) fn new(settings: HttpSettings) -> Result<Self, TrustError> {
         let HttpSettings { ca_file, allows_plain_http } = settings;
-        Ok(Self { allows_plain_http, connections: Connections::new(ca_file)? })
+        let ca_stamp = ca_file.as_ref().and_then(stamp);
+        let client = client_from_file(ca_file.as_ref())?;
+        let state = Pool { client, ca_stamp, checked_at: Instant::now() };
+        Ok(Self { allows_plain_http, ca_file, state: Mutex::new(state) })
     }
 
     /// Trusts only the CAs in `ca_pem`, which are never reloaded.
-    pub(super) fn believing(ca_pem: &str, allows_plain_http: bool) -> Result<Self, TrustError> {
-        Ok(Self { allows_plain_http, connections: Connections::believing(ca_pem)? })
+    pub(super) fn with_ca_pem(ca_pem: &str, allows_plain_http: bool) -> Result<Self, TrustError> {
+        let client = client(Some(ca_pem.as_bytes()))?;
+        let state = Pool { client, ca_stamp: None, checked_at: Instant::now() };
+        Ok(Self { allows_plain_http, ca_file: None, state: Mutex::new(state) })
+    }
+
+    /// Returns the client for the next request, reloading the CA file if it has changed. An invalid
+    /// file leaves the previous client in place. The file is small and local, so it is read
+    /// synchronously.
+    fn client(&self) -> HttpClient {
+        let mut state = self.state.lock();
+        let Some(file) = &self.ca_file else { return state.client.clone() };
+        if state.checked_at.elapsed() < CA_CHECK_INTERVAL {
+            return state.client.clone();
+        }
+        state.checked_at = Instant::now();
+        let now = stamp(file);
+        if now.is_some() && now != state.ca_stamp {
+            match client_from_file(Some(file)) {
+                Ok(client) => {
+                    tracing::info!(file = %file.display(), "reloaded the object store CA file");
+                    state.client = client;
+                    state.ca_stamp = now;
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        error = &error as &dyn StdError,
+                        "failed to reload the object store CA file; keeping the previous \
+                         certificates"
+                    );
+                }
+            }
+        }
+        state.client.clone()
     }
 
     /// Requests `range` of `url`. `name` is `url` without its query and fragment.
@@ -115,39 +165,33 @@ impl Client {
             .ok_or_else(|| refused(name, "invalid URL"))?;
         let server = server(&uri).ok_or_else(|| refused(name, "the URL has no valid host"))?;
         if range.start >= range.end {
-            return Ok(HttpBody::empty(name, &server));
+            return Ok(HttpBody::new(None, 0, name, server));
         }
         let request = request(uri, &range).ok_or_else(|| refused(name, "invalid URL"))?;
 
-        let client = self.connections.client();
+        let client = self.client();
         let response = match timeout(HEADER_TIMEOUT, client.request(request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => {
-                if let Some(refusal) = Refusing::of(&error) {
-                    return Err(refused(name, &refusal.to_string()));
+                if let Some(blocked) = BlockedAddress::find(&error) {
+                    return Err(refused(name, &blocked.to_string()));
                 }
-                return Err(failed(name, &server, &cause(&error)));
+                return Err(transport_error(name, &server, &cause(&error)));
             }
-            Err(_elapsed) => return Err(failed(name, &server, &Cause::Timeout)),
+            Err(_elapsed) => return Err(transport_error(name, &server, &Cause::Timeout)),
         };
         let (head, body) = response.into_parts();
-        match of_head(&head, &range) {
-            Answered::Body { len } => Ok(HttpBody {
-                body: Some(body),
-                rest: Bytes::new(),
-                left: len,
-                name: name.to_owned(),
-                server,
-            }),
-            Answered::Nothing => Ok(HttpBody::empty(name, &server)),
-            Answered::Refusal => {
-                let text = timeout(STALL_TIMEOUT, Limited::new(body, REFUSAL_LEN_MAX).collect());
+        match classify_head(&head, &range) {
+            RangeResponse::Body { len } => Ok(HttpBody::new(Some(body), len, name, server)),
+            RangeResponse::EmptyBody => Ok(HttpBody::new(None, 0, name, server)),
+            RangeResponse::Unusable => {
+                let text = timeout(STALL_TIMEOUT, Limited::new(body, ERROR_BODY_LEN_MAX).collect());
                 let text = match text.await {
                     Ok(Ok(text)) => text.to_bytes(),
                     // Fall back to reporting only the status.
                     Ok(Err(_)) | Err(_) => Bytes::new(),
                 };
-                Err(of_refusal(&head, &text, name, &server))
+                Err(response_error(&head, &text, name, &server))
             }
         }
     }
@@ -176,12 +220,12 @@ fn request(uri: Uri, range: &Range<u64>) -> Option<Request<Empty<Bytes>>> {
         .ok()
 }
 
-fn failed(name: &str, server: &str, cause: &Cause) -> Error {
+fn transport_error(name: &str, server: &str, cause: &Cause) -> Error {
     let reason = cause.text(server, CA_SETTING);
-    if cause.is_lasting() {
+    if cause.is_permanent() {
         refused(name, &reason)
     } else {
-        Error::Unavailable { action: ACTION, key: name.to_owned(), reason, wait: None }
+        Error::unavailable(ACTION, name, reason)
     }
 }
 
@@ -196,23 +240,15 @@ pub(super) struct HttpBody {
     server: String,
 }
 
+impl fmt::Debug for HttpBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes of {}", self.left + length(&self.rest), self.name)
+    }
+}
+
 impl HttpBody {
-    fn empty(name: &str, server: &str) -> Self {
-        Self {
-            body: None,
-            rest: Bytes::new(),
-            left: 0,
-            name: name.to_owned(),
-            server: server.to_owned(),
-        }
-    }
-
-    pub(super) fn left(&self) -> u64 {
-        self.left + length(&self.rest)
-    }
-
-    pub(super) fn name(&self) -> &str {
-        &self.name
+    fn new(body: Option<Incoming>, len: u64, name: &str, server: String) -> Self {
+        Self { body, rest: Bytes::new(), left: len, name: name.to_owned(), server }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
@@ -241,18 +277,17 @@ impl HttpBody {
             };
             self.body = None;
             // The connection worked until now, so the failure is treated as transient.
-            return Err(Error::Unavailable {
-                action: ACTION,
-                key: self.name.clone(),
-                reason: cause.text(&self.server, CA_SETTING),
-                wait: None,
-            });
+            return Err(Error::unavailable(
+                ACTION,
+                &self.name,
+                cause.text(&self.server, CA_SETTING),
+            ));
         }
     }
 }
 
 pub(super) fn refused(name: &str, reason: &str) -> Error {
-    Error::Refused { action: ACTION, key: name.to_owned(), reason: reason.to_owned() }
+    Error::refused(ACTION, name, reason)
 }
 
 pub(super) fn length(bytes: &[u8]) -> u64 {
@@ -264,20 +299,20 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
 /// The kind of body that follows the headers of a range response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answered {
+enum RangeResponse {
     /// The body is the requested range.
     Body {
         /// The body length, which is never 0.
         len: u64,
     },
     /// The range starts after the end of the object.
-    Nothing,
+    EmptyBody,
     /// The response is an error or contains the wrong range.
-    Refusal,
+    Unusable,
 }
 
 /// Classifies the response to a request for the non-empty range `requested`.
-fn of_head(head: &Parts, asked: &Range<u64>) -> Answered {
+fn classify_head(head: &Parts, requested: &Range<u64>) -> RangeResponse {
     let body_len =
         header_text(head, &header::CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
     match head.status {
@@ -285,35 +320,35 @@ fn of_head(head: &Parts, asked: &Range<u64>) -> Answered {
             let Some(ContentRange { range, total_len }) =
                 header_text(head, &header::CONTENT_RANGE).and_then(|text| text.parse().ok())
             else {
-                return Answered::Refusal;
+                return RangeResponse::Unusable;
             };
             let len = range.end - range.start;
-            let expected = asked.start..asked.end.min(total_len);
+            let expected = requested.start..requested.end.min(total_len);
             if range == expected && body_len.is_none_or(|body_len| body_len == len) {
-                Answered::Body { len }
+                RangeResponse::Body { len }
             } else {
-                Answered::Refusal
+                RangeResponse::Unusable
             }
         }
         // A whole object is acceptable if it fits in the requested range.
         StatusCode::OK => match body_len {
-            Some(0) => Answered::Nothing,
-            Some(len) if asked.start == 0 && len <= asked.end => Answered::Body { len },
-            Some(_) | None => Answered::Refusal,
+            Some(0) => RangeResponse::EmptyBody,
+            Some(len) if requested.start == 0 && len <= requested.end => {
+                RangeResponse::Body { len }
+            }
+            Some(_) | None => RangeResponse::Unusable,
         },
-        StatusCode::RANGE_NOT_SATISFIABLE => Answered::Nothing,
-        _ => Answered::Refusal,
+        StatusCode::RANGE_NOT_SATISFIABLE => RangeResponse::EmptyBody,
+        _ => RangeResponse::Unusable,
     }
 }
 
 /// Converts an unusable response into an error. `body` is the start of the response body.
-fn of_refusal(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
+fn response_error(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
     let status = head.status;
     let code = code(body);
-    let said = match code {
-        Some(code) => format!("{} {code}", status.as_u16()),
-        None => status.as_u16().to_string(),
-    };
+    let suffix = code.map_or_else(String::new, |code| format!(" {code}"));
+    let reason = format!("{server} returned {}{suffix}", status.as_u16());
     let unavailable = |reason| {
         let wait =
             header_text(head, &header::RETRY_AFTER).and_then(|text| text.trim().parse().ok());
@@ -323,25 +358,15 @@ fn of_refusal(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
     // The store no longer accepts the token or key that signed the URL.
     let has_expired =
         matches!(code, Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired"));
-    match status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            Error::Expired { key: name.to_owned(), reason: format!("{server} returned {said}") }
-        }
-        StatusCode::BAD_REQUEST if has_expired => {
-            Error::Expired { key: name.to_owned(), reason: format!("{server} returned {said}") }
-        }
-        StatusCode::NOT_FOUND => Error::NotFound { key: name.to_owned() },
-        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS | StatusCode::TOO_EARLY => {
-            unavailable(format!("{server} returned {said}"))
-        }
-        _ if status.is_server_error() => unavailable(format!("{server} returned {said}")),
-        _ if status.is_redirection() => {
-            refused(name, &format!("{server} returned {said}, but readers do not follow redirects"))
-        }
-        StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
-            unavailable(format!("{server} returned a different range than requested"))
-        }
-        _ => refused(name, &format!("{server} returned {said}")),
+    let expired = |reason| Error::Expired { key: name.to_owned(), reason };
+    match status.as_u16() {
+        401 | 403 => expired(reason),
+        400 if has_expired => expired(reason),
+        404 => Error::NotFound { key: name.to_owned() },
+        408 | 425 | 429 | 500..=599 => unavailable(reason),
+        300..=399 => refused(name, &format!("{reason}, but readers do not follow redirects")),
+        200 | 206 => unavailable(format!("{server} returned a different range than requested")),
+        _ => refused(name, &reason),
     }
 }
 
@@ -363,7 +388,7 @@ fn code(body: &[u8]) -> Option<&str> {
 /// Fuzzes response handling. The input is a status line, header lines, an empty line and the body.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz_response(bytes: &[u8]) {
-    const ASKED: Range<u64> = 3..9;
+    const REQUESTED: Range<u64> = 3..9;
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let status = lines.next().and_then(|status| StatusCode::from_bytes(status).ok());
     let mut response = http::Response::new(());
@@ -377,12 +402,12 @@ pub(crate) fn fuzz_response(bytes: &[u8]) {
         }
     }
     let (head, ()) = response.into_parts();
-    if let Answered::Body { len } = of_head(&head, &ASKED) {
-        assert!((1..=ASKED.end).contains(&len), "{len} bytes exceed the requested range");
+    if let RangeResponse::Body { len } = classify_head(&head, &REQUESTED) {
+        assert!((1..=REQUESTED.end).contains(&len), "{len} bytes exceed the requested range");
     }
     let body = lines.next().unwrap_or_default();
-    let said = of_refusal(&head, body, "name", "server").to_string();
-    assert!(said.len() < 400, "the error quotes the response body: {said}");
+    let message = response_error(&head, body, "name", "server").to_string();
+    assert!(message.len() < 400, "the error quotes the response body: {message}");
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -397,80 +422,14 @@ const READ_LEN_MAX: usize = 256 << 10;
 /// How often the CA file is checked for changes.
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-type HttpClient = LegacyClient<Guard, Empty<Bytes>>;
+type HttpClient = LegacyClient<GuardedConnector, Empty<Bytes>>;
 
-/// The connection pool. It is rebuilt when the CA file changes.
-struct Connections {
-    ca_file: Option<PathBuf>,
-    state: Mutex<State>,
-}
-
-struct State {
-    client: HttpClient,
-    seen: Option<Stamp>,
-    looked_at: Instant,
-}
-
-/// The modification time and length of a file, used to detect changes.
-type Stamp = (SystemTime, u64);
-
-impl fmt::Debug for Connections {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connections").field("ca_file", &self.ca_file).finish_non_exhaustive()
-    }
-}
-
-impl Connections {
-    fn new(ca_file: Option<PathBuf>) -> Result<Self, TrustError> {
-        let seen = ca_file.as_ref().and_then(stamp);
-        let client = client_of(ca_file.as_ref())?;
-        Ok(Self { ca_file, state: Mutex::new(State { client, seen, looked_at: Instant::now() }) })
-    }
-
-    /// Trusts only the CAs in `ca_pem`, which are never reloaded.
-    fn believing(ca_pem: &str) -> Result<Self, TrustError> {
-        let client = client(Some(ca_pem.as_bytes()))?;
-        let state = State { client, seen: None, looked_at: Instant::now() };
-        Ok(Self { ca_file: None, state: Mutex::new(state) })
-    }
-
-    /// Returns the client for the next request, reloading the CA file if it has changed. An invalid
-    /// file leaves the previous client in place. The file is small and local, so it is read
-    /// synchronously.
-    fn client(&self) -> HttpClient {
-        let mut state = self.state.lock().expect("no code panics while it holds this lock");
-        let Some(file) = &self.ca_file else { return state.client.clone() };
-        if state.looked_at.elapsed() < CA_CHECK_INTERVAL {
-            return state.client.clone();
-        }
-        state.looked_at = Instant::now();
-        let now = stamp(file);
-        if now.is_some() && now != state.seen {
-            match client_of(Some(file)) {
-                Ok(client) => {
-                    tracing::info!(file = %file.display(), "reloaded the object store CA file");
-                    state.client = client;
-                    state.seen = now;
-                }
-                Err(error) => {
-                    tracing::warn!(
-                        error = &error as &dyn StdError,
-                        "failed to reload the object store CA file; keeping the previous \
-                         certificates"
-                    );
-                }
-            }
-        }
-        state.client.clone()
-    }
-}
-
-fn stamp(file: &PathBuf) -> Option<Stamp> {
+fn stamp(file: &PathBuf) -> Option<FileStamp> {
     let metadata = std::fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-fn client_of(ca_file: Option<&PathBuf>) -> Result<HttpClient, TrustError> {
+fn client_from_file(ca_file: Option<&PathBuf>) -> Result<HttpClient, TrustError> {
     let pem = ca_file.map(|file| read_ca_file(file)).transpose()?;
     client(pem.as_deref())
 }
@@ -479,7 +438,7 @@ fn client(ca_pem: Option<&[u8]>) -> Result<HttpClient, TrustError> {
     let tls = match client_config(ca_pem) {
         Ok(tls) => tls,
         // Plain HTTP needs no CAs. HTTPS requests will fail at the handshake.
-        Err(TrustError::NoNativeRoots) => trusting_nobody(),
+        Err(TrustError::NoNativeRoots) => empty_trust_config(),
         Err(error @ TrustError::File { .. }) => return Err(error),
     };
     let mut tcp = HttpConnector::new_with_resolver(GuardedResolver(GaiResolver::new()));
@@ -496,29 +455,18 @@ fn client(ca_pem: Option<&[u8]>) -> Result<HttpClient, TrustError> {
         .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_max_idle_per_host(IDLE_MAX)
         .http1_max_buf_size(READ_LEN_MAX)
-        .build(Guard(inner)))
+        .build(GuardedConnector(inner)))
 }
 
 /// A URL resolves to a blocked address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the address {0} is blocked because it is reserved or may be a cloud metadata service")]
-struct Refusing(IpAddr);
+struct BlockedAddress(IpAddr);
 
-impl Refusing {
+impl BlockedAddress {
     /// Searches the source chain of `error` for this error.
-    fn of(error: &(dyn StdError + 'static)) -> Option<Self> {
-        let mut current = Some(error);
-        while let Some(error) = current {
-            if let Some(found) = error.downcast_ref::<Self>() {
-                return Some(*found);
-            }
-            let inside = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-            current = match inside {
-                Some(inside) => Some(inside),
-                None => error.source(),
-            };
-        }
-        None
+    fn find(error: &(dyn StdError + 'static)) -> Option<Self> {
+        sources(error).find_map(|error| error.downcast_ref::<Self>()).copied()
     }
 }
 
@@ -526,9 +474,9 @@ type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
 /// Checks literal IP addresses in URLs, which bypass the resolver.
 #[derive(Clone)]
-struct Guard(HttpsConnector<HttpConnector<GuardedResolver>>);
+struct GuardedConnector(HttpsConnector<HttpConnector<GuardedResolver>>);
 
-impl Service<Uri> for Guard {
+impl Service<Uri> for GuardedConnector {
     type Response = <HttpsConnector<HttpConnector<GuardedResolver>> as Service<Uri>>::Response;
     type Error = Box<dyn StdError + Send + Sync>;
     type Future = Connecting<Self::Response, Self::Error>;
@@ -543,7 +491,7 @@ impl Service<Uri> for Guard {
         if let Ok(address) = literal
             && !is_allowed_address(address)
         {
-            return Box::pin(async move { Err(Refusing(address).into()) });
+            return Box::pin(async move { Err(BlockedAddress(address).into()) });
         }
         self.0.call(uri)
     }
@@ -568,7 +516,7 @@ impl Service<Name> for GuardedResolver {
             let addresses: Vec<_> = resolving.await?.collect();
             match addresses.iter().find(|address| !is_allowed_address(address.ip())) {
                 // A single blocked address suggests an attack, so the whole name is refused.
-                Some(address) => Err(io::Error::other(Refusing(address.ip()))),
+                Some(address) => Err(io::Error::other(BlockedAddress(address.ip()))),
                 None => Ok(addresses.into_iter()),
             }
         })

@@ -108,17 +108,20 @@ pub enum Error {
 }
 
 impl Error {
+    /// Creates a transient error without a retry delay.
+    pub(crate) fn unavailable(action: &'static str, key: &str, reason: impl fmt::Display) -> Self {
+        Self::Unavailable { action, key: key.to_owned(), reason: reason.to_string(), wait: None }
+    }
+
+    /// Creates a permanent error.
+    pub(crate) fn refused(action: &'static str, key: &str, reason: impl fmt::Display) -> Self {
+        Self::Refused { action, key: key.to_owned(), reason: reason.to_string() }
+    }
+
     /// Returns the retry delay that the store requested, if any.
     #[must_use]
     pub fn wait(&self) -> Option<Duration> {
-        match self {
-            Self::Unavailable { wait, .. } => *wait,
-            Self::NotFound { .. }
-            | Self::ConditionFailed { .. }
-            | Self::NoRoom { .. }
-            | Self::Expired { .. }
-            | Self::Refused { .. } => None,
-        }
+        if let Self::Unavailable { wait, .. } = self { *wait } else { None }
     }
 }
 

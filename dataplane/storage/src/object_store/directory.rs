@@ -40,7 +40,7 @@ use crate::file_url;
 /// The maximum number of concurrent file system calls. A call that hangs, for example on an
 /// unreachable network mount, occupies its thread. The limit keeps most of the runtime's 512
 /// blocking threads available.
-const CALLS_AT_ONCE: usize = 64;
+const CONCURRENT_CALLS_MAX: usize = 64;
 
 /// An object store that keeps each object in a file under one directory.
 #[derive(Clone, Debug)]
@@ -76,14 +76,14 @@ impl DirectoryStore {
     }
 
     fn new(root: Root) -> Self {
-        Self { root: Arc::new(root), calls: Arc::new(Semaphore::new(CALLS_AT_ONCE)) }
+        Self { root: Arc::new(root), calls: Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX)) }
     }
 
     /// Returns the canonical path of the directory. A [`crate::Fetcher`] needs it to read this
     /// store's URLs.
     #[must_use]
     pub fn root(&self) -> &Path {
-        self.root.path()
+        &self.root.path
     }
 
     async fn call<T: Send + 'static>(
@@ -111,14 +111,9 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     // The task is cancelled only when the runtime shuts down.
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|lost| {
-        Err(Error::Unavailable {
-            action,
-            key: key.to_owned(),
-            reason: lost.to_string(),
-            wait: None,
-        })
-    })
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| Err(Error::unavailable(action, key, error)))
 }
 
 #[async_trait]
@@ -160,7 +155,7 @@ impl ObjectStore for DirectoryStore {
 
 /// The store's metadata directory. Key segments never start with a dot, so it cannot collide with
 /// an object. `pyramid dev` may keep its data next to it under a different name.
-const OWN_FOLDER: &str = ".pyramid-store";
+const METADATA_DIR: &str = ".pyramid-store";
 
 /// The root directory of a store. All methods block.
 #[derive(Debug)]
@@ -173,19 +168,16 @@ struct Root {
     _users: Option<File>,
     /// Whether [`METADATA_DIR`] existed when the store was opened. A copy of a bucket does not have
     /// it.
-    has_own_folder: bool,
+    has_metadata_dir: bool,
 }
 
 impl Root {
     fn open(path: &Path) -> Result<Self, Error> {
-        let failed = |source: io::Error| Error::Refused {
-            action: "open",
-            key: path.display().to_string(),
-            reason: source.to_string(),
-        };
+        let failed =
+            |source: io::Error| Error::refused("open", &path.display().to_string(), source);
         create_directory(path, 0o777).map_err(failed)?;
         let path = path.canonicalize().map_err(failed)?;
-        let own = path.join(OWN_FOLDER);
+        let own = path.join(METADATA_DIR);
         let new = own.join("new");
         fs::create_dir_all(&new).map_err(failed)?;
         let lock_file =
@@ -198,27 +190,20 @@ impl Root {
             users.unlock().map_err(failed)?;
         }
         users.lock_shared().map_err(failed)?;
-        for folder in [&new, &own, &path] {
-            sync_directory(folder).map_err(failed)?;
+        for dir in [&new, &own, &path] {
+            sync_directory(dir).map_err(failed)?;
         }
         let next_file = AtomicU64::new(0);
-        Ok(Self { path, next_file, _users: Some(users), has_own_folder: true })
+        Ok(Self { path, next_file, _users: Some(users), has_metadata_dir: true })
     }
 
     fn open_to_read(path: &Path) -> Result<Self, Error> {
-        let failed = |source: io::Error| Error::Refused {
-            action: "open",
-            key: path.display().to_string(),
-            reason: source.to_string(),
-        };
+        let failed =
+            |source: io::Error| Error::refused("open", &path.display().to_string(), source);
         let path = path.canonicalize().map_err(failed)?;
         drop(fs::read_dir(&path).map_err(failed)?);
-        let has_own_folder = path.join(OWN_FOLDER).is_dir();
-        Ok(Self { path, next_file: AtomicU64::new(0), _users: None, has_own_folder })
-    }
-
-    fn path(&self) -> &Path {
-        &self.path
+        let has_metadata_dir = path.join(METADATA_DIR).is_dir();
+        Ok(Self { path, next_file: AtomicU64::new(0), _users: None, has_metadata_dir })
     }
 
     /// Returns the path of an object's file.
@@ -228,30 +213,30 @@ impl Root {
 
     fn put(&self, key: &ObjectKey, bytes: &[u8], condition: &Condition) -> Result<Version, Error> {
         self.check_mounted("put", key.as_str())?;
-        let failed = |source| self.failed("put", key, &source);
+        let failed = |source| io_error("put", key.as_str(), &source);
         let (written, mut file) = self.new_file().map_err(failed)?;
         let moved = file
             .write_all(bytes)
             .and_then(|()| file.sync_all())
             .map_err(failed)
-            .and_then(|()| self.move_to_its_name(&written, key, condition));
+            .and_then(|()| self.move_into_place(&written, key, condition));
         if moved.is_err() {
             // If this fails, the next `open` removes the file.
-            let _stays = fs::remove_file(&written);
+            let _ignored = fs::remove_file(&written);
         }
         moved.map(|()| version(bytes))
     }
 
-    fn move_to_its_name(
+    fn move_into_place(
         &self,
         written: &Path,
         key: &ObjectKey,
         condition: &Condition,
     ) -> Result<(), Error> {
-        let failed = |source| self.failed("put", key, &source);
+        let failed = |source| io_error("put", key.as_str(), &source);
         let path = self.file(key);
-        let folder = path.parent().unwrap_or(&self.path);
-        fs::create_dir_all(folder).map_err(failed)?;
+        let dir = path.parent().unwrap_or(&self.path);
+        fs::create_dir_all(dir).map_err(failed)?;
         match condition {
             Condition::None => fs::rename(written, &path).map_err(failed)?,
             Condition::Absent => {
@@ -266,7 +251,7 @@ impl Root {
                 fs::remove_file(written).map_err(failed)?;
             }
             Condition::Unchanged(expected) => {
-                let lock = File::create(self.path.join(OWN_FOLDER).join("compare"));
+                let lock = File::create(self.path.join(METADATA_DIR).join("compare"));
                 let lock = lock.map_err(failed)?;
                 lock.lock().map_err(failed)?;
                 let found = match fs::read(&path) {
@@ -282,8 +267,8 @@ impl Root {
         }
         // Sync up to the root, because a concurrent put may have created a directory without
         // syncing it yet.
-        for folder in folder.ancestors().take_while(|folder| folder.starts_with(&self.path)) {
-            sync_directory(folder).map_err(failed)?;
+        for dir in dir.ancestors().take_while(|dir| dir.starts_with(&self.path)) {
+            sync_directory(dir).map_err(failed)?;
         }
         Ok(())
     }
@@ -295,9 +280,9 @@ impl Root {
                 self.check_mounted("get", key.as_str())?;
                 return Err(Error::NotFound { key: key.to_string() });
             }
-            Err(source) => return Err(self.failed("get", key, &source)),
+            Err(source) => return Err(io_error("get", key.as_str(), &source)),
         };
-        let failed = |source| self.failed("get", key, &source);
+        let failed = |source| io_error("get", key.as_str(), &source);
         let metadata = file.metadata().map_err(failed)?;
         if !metadata.is_file() {
             return Err(Error::NotFound { key: key.to_string() });
@@ -317,22 +302,31 @@ impl Root {
         })
     }
 
+    fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
+        self.check_mounted("list", prefix)?;
+        let filter = KeyFilter { prefix, after: after.map(ObjectKey::as_str) };
+        let mut listing = Listing::default();
+        collect(&self.path, "", &filter, &mut listing)
+            .map_err(|source| io_error("list", prefix, &source))?;
+        Ok(listing)
+    }
+
     fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
         let path = self.file(key);
         match fs::remove_file(&path) {
             Ok(()) => {
-                let folder = path.parent().unwrap_or(&self.path);
-                sync_directory(folder).map_err(|source| self.failed("delete", key, &source))
+                let dir = path.parent().unwrap_or(&self.path);
+                sync_directory(dir).map_err(|source| io_error("delete", key.as_str(), &source))
             }
             Err(source) if is_absent(&source) => self.check_mounted("delete", key.as_str()),
-            Err(source) => Err(self.failed("delete", key, &source)),
+            Err(source) => Err(io_error("delete", key.as_str(), &source)),
         }
     }
 
     /// Fails if the volume has been unmounted. An empty mount point must not be mistaken for an
     /// empty store.
     fn check_mounted(&self, action: &'static str, key: &str) -> Result<(), Error> {
-        if !self.has_own_folder || self.path.join(OWN_FOLDER).is_dir() {
+        if !self.has_metadata_dir || self.path.join(METADATA_DIR).is_dir() {
             return Ok(());
         }
         Err(Error::Refused {
@@ -346,16 +340,12 @@ impl Root {
         })
     }
 
-    fn failed(&self, action: &'static str, key: &ObjectKey, source: &io::Error) -> Error {
-        failed(action, key.as_str(), source)
-    }
-
     /// Creates a temporary file with a unique name.
     fn new_file(&self) -> io::Result<(PathBuf, File)> {
         loop {
             let number = self.next_file.fetch_add(1, Ordering::Relaxed);
             let name = format!("{}-{number}", process::id());
-            let path = self.path.join(OWN_FOLDER).join("new").join(name);
+            let path = self.path.join(METADATA_DIR).join("new").join(name);
             match OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(file) => return Ok((path, file)),
                 // The name belongs to another store in this process, or to an earlier process with
@@ -368,12 +358,12 @@ impl Root {
 }
 
 /// Classifies an I/O error as an object store error.
-fn failed(action: &'static str, key: &str, source: &io::Error) -> Error {
+fn io_error(action: &'static str, key: &str, source: &io::Error) -> Error {
     let (key, reason) = (key.to_owned(), source.to_string());
     if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
         return Error::NoRoom { action, key };
     }
-    let lasts = matches!(
+    let is_permanent = matches!(
         source.kind(),
         ErrorKind::PermissionDenied
             | ErrorKind::ReadOnlyFilesystem
@@ -381,7 +371,7 @@ fn failed(action: &'static str, key: &str, source: &io::Error) -> Error {
             | ErrorKind::IsADirectory
             | ErrorKind::InvalidFilename
     );
-    if lasts {
+    if is_permanent {
         Error::Refused { action, key, reason }
     } else {
         Error::Unavailable { action, key, reason, wait: None }
@@ -400,31 +390,20 @@ fn version(bytes: &[u8]) -> Version {
 }
 
 /// Selects the keys of a listing.
-struct Wanted<'a> {
+struct KeyFilter<'a> {
     prefix: &'a str,
     after: Option<&'a str>,
 }
 
-impl Wanted<'_> {
-    fn holds(&self, key: &str) -> bool {
+impl KeyFilter<'_> {
+    fn matches(&self, key: &str) -> bool {
         key.starts_with(self.prefix) && self.after.is_none_or(|after| key > after)
     }
 
     /// Returns whether any key under `dir`, which ends with a slash, can match.
-    fn may_hold(&self, folder: &str) -> bool {
-        let by_prefix = folder.starts_with(self.prefix) || self.prefix.starts_with(folder);
-        by_prefix && self.after.is_none_or(|after| folder > after || after.starts_with(folder))
-    }
-}
-
-impl Root {
-    fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.check_mounted("list", prefix)?;
-        let wanted = Wanted { prefix, after: after.map(ObjectKey::as_str) };
-        let mut listing = Listing::default();
-        collect(self.path(), "", &wanted, &mut listing)
-            .map_err(|source| failed("list", prefix, &source))?;
-        Ok(listing)
+    fn may_match(&self, dir: &str) -> bool {
+        let by_prefix = dir.starts_with(self.prefix) || self.prefix.starts_with(dir);
+        by_prefix && self.after.is_none_or(|after| dir > after || after.starts_with(dir))
     }
 }
 
@@ -432,8 +411,8 @@ impl Root {
 /// slash.
 fn collect(
     path: &Path,
-    folder: &str,
-    wanted: &Wanted<'_>,
+    dir: &str,
+    filter: &KeyFilter<'_>,
     listing: &mut Listing,
 ) -> io::Result<()> {
     let mut entries = Vec::new();
@@ -447,18 +426,18 @@ fn collect(
         let entry = entry?;
         // A name that is not UTF-8 cannot be an object key.
         let Ok(name) = entry.file_name().into_string() else { continue };
-        let is_folder = entry.file_type()?.is_dir();
+        let is_dir = entry.file_type()?.is_dir();
         // The trailing slash makes a directory sort like its keys: "a-b" comes before "a/b".
-        entries.push(if is_folder { name + "/" } else { name });
+        entries.push(if is_dir { name + "/" } else { name });
     }
     entries.sort_unstable();
     for name in entries {
-        let key = format!("{folder}{name}");
+        let key = format!("{dir}{name}");
         if key.ends_with('/') {
-            if !name.starts_with('.') && wanted.may_hold(&key) {
-                collect(&path.join(&name), &key, wanted, listing)?;
+            if !name.starts_with('.') && filter.may_match(&key) {
+                collect(&path.join(&name), &key, filter, listing)?;
             }
-        } else if wanted.holds(&key)
+        } else if filter.matches(&key)
             && let Ok(parsed) = key.parse()
         {
             if listing.objects.len() == LISTING_LEN_MAX {
@@ -499,7 +478,7 @@ mod tests {
     const CONTENT: Bytes = Bytes::from_static(b"content");
 
     /// Lists the store's temporary files.
-    fn unfinished(root: &Path) -> Vec<PathBuf> {
+    fn temporary_files(root: &Path) -> Vec<PathBuf> {
         let new = fs::read_dir(root.join(".pyramid-store/new")).unwrap();
         new.map(|entry| entry.unwrap().path()).collect()
     }
@@ -507,7 +486,7 @@ mod tests {
     #[test]
     fn full_volume_is_reported_as_storage_full() {
         for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
-            let error = failed("put", "a", &kind.into());
+            let error = io_error("put", "a", &kind.into());
             assert_eq!(error, Error::NoRoom { action: "put", key: "a".to_owned() });
         }
     }
@@ -519,7 +498,7 @@ mod tests {
         store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap();
         store.put(&key("a/c"), CONTENT, Condition::None).await.unwrap();
         store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap_err();
-        assert_eq!(unfinished(store.root()), Vec::<PathBuf>::new());
+        assert_eq!(temporary_files(store.root()), Vec::<PathBuf>::new());
         assert_eq!(fs::read(store.root().join("a/b")).unwrap(), CONTENT);
     }
 
@@ -534,10 +513,10 @@ mod tests {
 
         // The file may belong to the store that is still open, so it is kept.
         let second = DirectoryStore::open(root.path()).await.unwrap();
-        assert_eq!(unfinished(root.path()), std::slice::from_ref(&torn));
+        assert_eq!(temporary_files(root.path()), std::slice::from_ref(&torn));
         drop((store, second));
         let _third = DirectoryStore::open(root.path()).await.unwrap();
-        assert_eq!(unfinished(root.path()), Vec::<PathBuf>::new());
+        assert_eq!(temporary_files(root.path()), Vec::<PathBuf>::new());
     }
 
     #[tokio::test]
@@ -605,13 +584,13 @@ mod tests {
         assert!(matches!(error, Error::Refused { .. } | Error::Unavailable { .. }), "{error}");
         let error = store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap_err();
         assert!(!matches!(error, Error::ConditionFailed { .. }), "{error}");
-        assert_eq!(unfinished(root.path()), Vec::<PathBuf>::new());
+        assert_eq!(temporary_files(root.path()), Vec::<PathBuf>::new());
     }
 
     #[test]
     fn hung_calls_do_not_exhaust_blocking_threads() {
         let root = tempfile::tempdir().unwrap();
-        let threads = CALLS_AT_ONCE + 1;
+        let threads = CONCURRENT_CALLS_MAX + 1;
         let runtime =
             Builder::new_current_thread().enable_time().max_blocking_threads(threads).build();
         let runtime = runtime.unwrap();

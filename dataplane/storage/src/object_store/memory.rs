@@ -3,12 +3,12 @@
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     ops::{Bound, Range},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pyramid_protocol::{Entropy, SeededEntropy};
 use tokio::time::Instant;
 
@@ -43,87 +43,82 @@ impl MemoryStore {
 
     /// Injects `fault` into the next call of this kind. Faults are queued in order.
     pub fn fail_next(&self, call: Call, fault: Fault) {
-        self.faults().add(call, fault);
+        self.faults.lock().next.entry(call).or_default().push_back(fault);
     }
 
     /// Injects random faults at the given rates. The same seed and call sequence produce the same
     /// faults.
     pub fn fail_at_random(&self, rates: FaultRates, seed: u64) {
-        self.faults().set_rates(rates, seed);
+        self.faults.lock().random = Some((rates, SeededEntropy::new(seed)));
     }
 
     /// Silently loses every object with this key suffix after acknowledging its put.
-    pub fn lose_puts(&self, ending: &'static str) {
-        self.faults().set_lost_ending(ending);
+    pub fn lose_puts(&self, suffix: &'static str) {
+        self.faults.lock().lost_suffix = Some(suffix);
     }
 
     /// Refuses every delete of this object, as an S3 object lock would.
     pub fn lock(&self, key: &ObjectKey) {
-        self.faults().set_locked(key);
+        self.faults.lock().locked = Some(key.clone());
     }
 
     /// Simulates a slow link: each put with this key suffix takes `time`, and overlapping puts time
     /// out.
-    pub fn slow_down_puts(&self, ending: &'static str, time: Duration) {
-        self.faults().set_slow_puts(ending, time);
+    pub fn slow_down_puts(&self, suffix: &'static str, time: Duration) {
+        self.faults.lock().slow_puts = Some((suffix, time));
     }
 
     /// Removes a stored object to simulate data loss.
     pub fn lose(&self, key: &ObjectKey) {
-        self.content().objects.remove(key);
+        self.content.lock().objects.remove(key);
     }
 
     /// Cancels all pending and random faults.
     pub fn mend(&self) {
-        self.faults().end();
+        let mut faults = self.faults.lock();
+        *faults = Faults { injected: faults.injected, calls: faults.calls, ..Faults::default() };
     }
 
     /// Returns the number of injected faults, so that a test can confirm that its faults occurred.
     #[must_use]
     pub fn faults_met(&self) -> u64 {
-        self.faults().met()
+        self.faults.lock().injected
     }
 
     /// Returns the total number of calls.
     #[must_use]
     pub fn calls(&self) -> u64 {
-        self.faults().calls()
+        self.faults.lock().calls
     }
 
     /// Returns the number of successful puts and deletes, including deletes of missing objects.
     #[must_use]
     pub fn changes(&self) -> u64 {
-        let content = self.content();
+        let content = self.content.lock();
         content.puts + content.deletions
     }
 
     /// Returns all objects, bypassing fault injection.
     #[must_use]
     pub fn objects(&self) -> Vec<(ObjectKey, Bytes)> {
-        let content = self.content();
+        let content = self.content.lock();
         content.objects.iter().map(|(key, (bytes, _))| (key.clone(), bytes.clone())).collect()
     }
 
     /// Creates or overwrites an object directly, as an attacker with bucket access could.
     pub fn tamper(&self, key: &ObjectKey, bytes: Bytes) {
-        self.content().put(key, bytes);
-    }
-
-    fn content(&self) -> MutexGuard<'_, Content> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn faults(&self) -> MutexGuard<'_, Faults> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+        self.content.lock().put(key, bytes);
     }
 
     /// Injects the next fault before a call executes. `Ok` carries a fault that applies to the
     /// response.
     async fn before(&self, call: Call, key: &str) -> Result<Option<Fault>, Error> {
-        let fault = self.faults().take(call);
+        let fault = self.faults.lock().take(call);
         match fault {
-            Some(Fault::FailBefore) => Err(unavailable(call, key, "injected failure")),
-            Some(Fault::Refuse) => Err(refused(call, key, "injected failure")),
+            Some(Fault::FailBefore) => {
+                Err(Error::unavailable(call.action(), key, "injected failure"))
+            }
+            Some(Fault::Refuse) => Err(Error::refused(call.action(), key, "injected failure")),
             Some(Fault::Busy(wait)) => Err(Error::Unavailable {
                 action: call.action(),
                 key: key.to_owned(),
@@ -147,11 +142,15 @@ impl MemoryStore {
 
     /// Waits for the simulated slow link, if the object uses it.
     async fn transfer(&self, key: &ObjectKey) -> Result<(), Error> {
-        let began = Instant::now();
-        let Some(time) = self.faults().begin_slow_put(key, began) else { return Ok(()) };
+        let started = Instant::now();
+        let Some(time) = self.faults.lock().begin_slow_put(key, started) else { return Ok(()) };
         tokio::time::sleep(time).await;
-        if self.faults().was_shared(began, time) {
-            return Err(unavailable(Call::Put, key.as_str(), "timed out on a slow link"));
+        if self.faults.lock().was_shared(started, time) {
+            return Err(Error::unavailable(
+                Call::Put.action(),
+                key.as_str(),
+                "timed out on a slow link",
+            ));
         }
         Ok(())
     }
@@ -166,25 +165,12 @@ impl Content {
     }
 }
 
-fn refused(call: Call, key: &str, reason: &str) -> Error {
-    Error::Refused { action: call.action(), key: key.to_owned(), reason: reason.to_owned() }
-}
-
-fn unavailable(call: Call, key: &str, reason: &str) -> Error {
-    Error::Unavailable {
-        action: call.action(),
-        key: key.to_owned(),
-        reason: reason.to_owned(),
-        wait: None,
-    }
-}
-
 /// Replaces the response with a timeout if that fault was injected.
-fn after<T>(fault: Option<&Fault>, call: Call, key: &str, answer: T) -> Result<T, Error> {
+fn after<T>(fault: Option<&Fault>, call: Call, key: &str, response: T) -> Result<T, Error> {
     if matches!(fault, Some(Fault::TimeoutAfter)) {
-        return Err(unavailable(call, key, "injected timeout"));
+        return Err(Error::unavailable(call.action(), key, "injected timeout"));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 #[async_trait]
@@ -198,7 +184,7 @@ impl ObjectStore for MemoryStore {
         let fault = self.before(Call::Put, key.as_str()).await?;
         self.transfer(key).await?;
         let version = {
-            let mut content = self.content();
+            let mut content = self.content.lock();
             let found = content.objects.get(key).map(|(_, version)| version);
             let holds = match &condition {
                 Condition::None => true,
@@ -209,7 +195,7 @@ impl ObjectStore for MemoryStore {
                 return Err(Error::ConditionFailed { key: key.to_string() });
             }
             let version = content.put(key, bytes);
-            if self.faults().loses(key) {
+            if self.faults.lock().loses(key) {
                 content.objects.remove(key);
             }
             version
@@ -219,7 +205,7 @@ impl ObjectStore for MemoryStore {
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
         let fault = self.before(Call::Get, key.as_str()).await?;
-        let found = self.content().objects.get(key).cloned();
+        let found = self.content.lock().objects.get(key).cloned();
         let (bytes, version) = found.ok_or_else(|| Error::NotFound { key: key.to_string() })?;
         let total_len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let mut object = Object { bytes: part(&bytes, &range), total_len, version: Some(version) };
@@ -233,7 +219,7 @@ impl ObjectStore for MemoryStore {
         let fault = self.before(Call::List, prefix).await?;
         let mut listing = Listing::default();
         {
-            let content = self.content();
+            let content = self.content.lock();
             let from = after_key.map_or(Bound::Unbounded, |key| Bound::Excluded(key.clone()));
             let wanted = content.objects.range((from, Bound::Unbounded));
             for (key, (bytes, _)) in wanted.filter(|(key, _)| key.as_str().starts_with(prefix)) {
@@ -250,11 +236,15 @@ impl ObjectStore for MemoryStore {
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
         let fault = self.before(Call::Delete, key.as_str()).await?;
-        if self.faults().locks(key) {
-            return Err(refused(Call::Delete, key.as_str(), "the object is locked"));
+        if self.faults.lock().locks(key) {
+            return Err(Error::refused(
+                Call::Delete.action(),
+                key.as_str(),
+                "the object is locked",
+            ));
         }
         {
-            let mut content = self.content();
+            let mut content = self.content.lock();
             content.objects.remove(key);
             content.deletions += 1;
         }
@@ -284,7 +274,7 @@ pub enum Call {
 }
 
 impl Call {
-    pub(super) fn action(self) -> &'static str {
+    fn action(self) -> &'static str {
         match self {
             Self::Put => "put",
             Self::Get => "get",
@@ -325,22 +315,13 @@ pub enum Fault {
 
 impl Fault {
     /// Corrupts a `get` response that starts at byte `start` of the object.
-    pub(super) fn change(&self, object: &mut Object, start: u64) {
-        match self {
-            Self::CutBody { len } => {
-                object.total_len = object.total_len.min(*len);
-                let left = usize::try_from(len.saturating_sub(start)).unwrap_or(usize::MAX);
-                object.bytes.truncate(left);
-            }
-            Self::WrongBit { bit } => object.bytes = flipped(&object.bytes, *bit),
-            Self::FailBefore
-            | Self::TimeoutAfter
-            | Self::Busy(_)
-            | Self::Refuse
-            | Self::Expire
-            | Self::NotFound
-            | Self::Delay(_)
-            | Self::Hang => {}
+    fn change(&self, object: &mut Object, start: u64) {
+        if let Self::CutBody { len } = self {
+            object.total_len = object.total_len.min(*len);
+            let left = usize::try_from(len.saturating_sub(start)).unwrap_or(usize::MAX);
+            object.bytes.truncate(left);
+        } else if let Self::WrongBit { bit } = self {
+            object.bytes = flipped(&object.bytes, *bit);
         }
     }
 }
@@ -373,90 +354,58 @@ pub struct FaultRates {
 
 /// The configured faults and their counters.
 #[derive(Debug, Default)]
-pub(super) struct Faults {
+struct Faults {
     next: HashMap<Call, VecDeque<Fault>>,
     random: Option<(FaultRates, SeededEntropy)>,
     /// Objects with this key suffix are lost after their put.
-    lost_ending: Option<&'static str>,
+    lost_suffix: Option<&'static str>,
     /// The key suffix of the puts that share the slow link, and the duration of each.
     slow_puts: Option<(&'static str, Duration)>,
     /// The start time of each put on the slow link.
-    slow_puts_began: Vec<Instant>,
+    slow_put_starts: Vec<Instant>,
     /// The object that cannot be deleted.
     locked: Option<ObjectKey>,
-    met: u64,
+    injected: u64,
     calls: u64,
 }
 
 impl Faults {
-    pub(super) fn add(&mut self, call: Call, fault: Fault) {
-        self.next.entry(call).or_default().push_back(fault);
-    }
-
-    pub(super) fn set_rates(&mut self, rates: FaultRates, seed: u64) {
-        self.random = Some((rates, SeededEntropy::new(seed)));
-    }
-
-    pub(super) fn set_lost_ending(&mut self, ending: &'static str) {
-        self.lost_ending = Some(ending);
-    }
-
-    pub(super) fn set_locked(&mut self, key: &ObjectKey) {
-        self.locked = Some(key.clone());
-    }
-
-    pub(super) fn locks(&mut self, key: &ObjectKey) -> bool {
+    fn locks(&mut self, key: &ObjectKey) -> bool {
         let is_locked = self.locked.as_ref() == Some(key);
-        self.met += u64::from(is_locked);
+        self.injected += u64::from(is_locked);
         is_locked
     }
 
-    pub(super) fn set_slow_puts(&mut self, ending: &'static str, time: Duration) {
-        self.slow_puts = Some((ending, time));
-    }
-
     /// Registers a put and returns its duration, if it uses the slow link.
-    pub(super) fn begin_slow_put(&mut self, key: &ObjectKey, now: Instant) -> Option<Duration> {
-        let (_, time) = self.slow_puts.filter(|(ending, _)| key.as_str().ends_with(*ending))?;
-        self.slow_puts_began.push(now);
+    fn begin_slow_put(&mut self, key: &ObjectKey, now: Instant) -> Option<Duration> {
+        let (_, time) = self.slow_puts.filter(|(suffix, _)| key.as_str().ends_with(*suffix))?;
+        self.slow_put_starts.push(now);
         Some(time)
     }
 
     /// Returns whether another slow put overlapped with the one that started at `started`.
-    pub(super) fn was_shared(&mut self, began: Instant, time: Duration) -> bool {
-        let puts = self.slow_puts_began.iter();
-        let overlapping = puts.filter(|other| began.max(**other) - began.min(**other) < time);
+    fn was_shared(&mut self, started: Instant, time: Duration) -> bool {
+        let puts = self.slow_put_starts.iter();
+        let overlapping = puts.filter(|other| started.max(**other) - started.min(**other) < time);
         let is_shared = overlapping.count() > 1;
-        self.met += u64::from(is_shared);
+        self.injected += u64::from(is_shared);
         is_shared
     }
 
-    pub(super) fn loses(&mut self, key: &ObjectKey) -> bool {
-        let is_lost = self.lost_ending.is_some_and(|ending| key.as_str().ends_with(ending));
-        self.met += u64::from(is_lost);
+    fn loses(&mut self, key: &ObjectKey) -> bool {
+        let is_lost = self.lost_suffix.is_some_and(|suffix| key.as_str().ends_with(suffix));
+        self.injected += u64::from(is_lost);
         is_lost
     }
 
-    pub(super) fn end(&mut self) {
-        *self = Self { met: self.met, calls: self.calls, ..Self::default() };
-    }
-
-    pub(super) fn met(&self) -> u64 {
-        self.met
-    }
-
-    pub(super) fn calls(&self) -> u64 {
-        self.calls
-    }
-
-    pub(super) fn take(&mut self, call: Call) -> Option<Fault> {
+    fn take(&mut self, call: Call) -> Option<Fault> {
         self.calls += 1;
         let planned = self.next.get_mut(&call).and_then(VecDeque::pop_front);
         let fault = planned.or_else(|| {
             let (rates, entropy) = self.random.as_ref()?;
             draw(*rates, call, entropy)
         });
-        self.met += u64::from(fault.is_some());
+        self.injected += u64::from(fault.is_some());
         fault
     }
 }

@@ -4,6 +4,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use pyramid_protocol::Backoff;
 use tokio::{
     sync::RwLock,
     time::{sleep, timeout},
@@ -36,7 +37,7 @@ pub struct PatientStore {
     tries_max: u32,
     /// First attempts share this lock, and retries hold it exclusively. On a slow link, concurrent
     /// calls could otherwise all keep timing out.
-    line: Arc<RwLock<()>>,
+    link: Arc<RwLock<()>>,
 }
 
 impl PatientStore {
@@ -44,12 +45,12 @@ impl PatientStore {
     /// and about a minute for twelve.
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, tries_max: u32) -> Self {
-        Self { store, tries_max, line: Arc::default() }
+        Self { store, tries_max, link: Arc::default() }
     }
 
     /// Repeats `call` until it succeeds, fails permanently or runs out of attempts. `len` is the
     /// maximum number of bytes that it transfers.
-    async fn again<T, F, Fut>(
+    async fn retry<T, F, Fut>(
         &self,
         action: &'static str,
         key: &str,
@@ -62,29 +63,24 @@ impl PatientStore {
     {
         let limit = CALL_TIMEOUT + Duration::from_secs(len / RATE_MIN);
         let timed = || async {
-            let late = |_elapsed| Error::Unavailable {
-                action,
-                key: key.to_owned(),
-                reason: format!("no response within {} s", limit.as_secs()),
-                wait: None,
-            };
-            timeout(limit, call()).await.unwrap_or_else(|elapsed| Err(late(elapsed)))
+            timeout(limit, call()).await.unwrap_or_else(|_elapsed| {
+                let reason = format!("no response within {} s", limit.as_secs());
+                Err(Error::unavailable(action, key, reason))
+            })
         };
-        let mut answer = {
-            let _shared = self.line.read().await;
+        let mut result = {
+            let _shared = self.link.read().await;
             timed().await
         };
-        let mut wait = FIRST_WAIT;
+        let mut backoff = Backoff::new(FIRST_WAIT, WAIT_MAX);
         for _ in 1..self.tries_max {
-            let Err(Error::Unavailable { wait: advised, .. }) = &answer else { return answer };
+            let Err(Error::Unavailable { wait: requested, .. }) = &result else { return result };
             // Honour the delay that the store requested, within limits.
-            let pause = advised.unwrap_or_default().clamp(wait, WAIT_MAX);
-            sleep(pause).await;
-            wait = (wait * 2).min(WAIT_MAX);
-            let _alone = self.line.write().await;
-            answer = timed().await;
+            sleep(requested.unwrap_or_default().clamp(backoff.next_delay(), WAIT_MAX)).await;
+            let _alone = self.link.write().await;
+            result = timed().await;
         }
-        answer
+        result
     }
 }
 
@@ -98,20 +94,20 @@ impl ObjectStore for PatientStore {
     ) -> Result<Version, Error> {
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let put = || self.store.put(key, bytes.clone(), condition.clone());
-        self.again("put", key.as_str(), len, put).await
+        self.retry("put", key.as_str(), len, put).await
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
         let len = range.end.saturating_sub(range.start);
-        self.again("get", key.as_str(), len, || self.store.get(key, range.clone())).await
+        self.retry("get", key.as_str(), len, || self.store.get(key, range.clone())).await
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.again("list", prefix, 0, || self.store.list(prefix, after)).await
+        self.retry("list", prefix, 0, || self.store.list(prefix, after)).await
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.again("delete", key.as_str(), 0, || self.store.delete(key)).await
+        self.retry("delete", key.as_str(), 0, || self.store.delete(key)).await
     }
 
     async fn locate(
@@ -120,7 +116,7 @@ impl ObjectStore for PatientStore {
         range: Range<u64>,
         life: Duration,
     ) -> Result<String, Error> {
-        self.again("locate", key.as_str(), 0, || self.store.locate(key, range.clone(), life)).await
+        self.retry("locate", key.as_str(), 0, || self.store.locate(key, range.clone(), life)).await
     }
 }
 

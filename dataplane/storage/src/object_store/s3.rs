@@ -69,18 +69,18 @@ pub struct S3Store {
     client: Client,
     bucket: String,
     /// The endpoint or AWS region, for error messages.
-    place: String,
+    location: String,
     has_endpoint: bool,
     has_tls: bool,
     credentials: credentials::Source,
     clock: Arc<dyn Clock>,
     /// Whether the versioning warning has been logged.
-    has_warned_of_versions: AtomicBool,
+    has_logged_versioning: AtomicBool,
 }
 
 impl fmt::Debug for S3Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "bucket {} at {}", self.bucket, self.place)
+        write!(f, "bucket {} at {}", self.bucket, self.location)
     }
 }
 
@@ -91,16 +91,17 @@ impl S3Store {
     ///
     /// Fails if the CA file is invalid or no region can be determined.
     pub async fn open(settings: &S3Settings) -> Result<Self, OpenError> {
-        let client::Opened { client, place, credentials } = client::open(settings).await?;
+        let client::ConfiguredClient { client, location, credentials } =
+            client::open(settings).await?;
         Ok(Self {
             client,
             bucket: settings.bucket.clone(),
-            place,
+            location,
             has_endpoint: settings.endpoint.is_some(),
             has_tls: settings.endpoint.as_ref().is_none_or(Endpoint::is_https),
             credentials,
             clock: Arc::new(SystemClock),
-            has_warned_of_versions: AtomicBool::new(false),
+            has_logged_versioning: AtomicBool::new(false),
         })
     }
 
@@ -122,8 +123,8 @@ impl S3Store {
         E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
     {
         // The SDK's futures are large, so box them.
-        let answer = timeout(CALL_TIMEOUT, Box::pin(call)).await;
-        self.result(action, key, answer.ok())
+        let response = timeout(CALL_TIMEOUT, Box::pin(call)).await;
+        self.result(action, key, response.ok())
     }
 
     /// Classifies the result of an SDK call. `None` means that the call timed out.
@@ -131,12 +132,12 @@ impl S3Store {
         &self,
         action: &'static str,
         key: &str,
-        answer: Option<Result<T, SdkError<E, HttpResponse>>>,
+        response: Option<Result<T, SdkError<E, HttpResponse>>>,
     ) -> Result<T, Error>
     where
         E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
     {
-        let failure = match answer {
+        let failure = match response {
             Some(Ok(done)) => return Ok(done),
             Some(Err(error)) => from_sdk_error(&error),
             None => Failure::Transport(Cause::Timeout),
@@ -151,7 +152,7 @@ impl S3Store {
                 action,
                 key,
                 bucket: &self.bucket,
-                place: &self.place,
+                location: &self.location,
                 has_endpoint: self.has_endpoint,
                 credentials: &self.credentials,
                 now_ms: self.clock.wall_ms(),
@@ -160,23 +161,15 @@ impl S3Store {
     }
 
     /// Fetches an object's length and version with HEAD, because a 416 response includes neither.
-    async fn end_of(&self, key: &ObjectKey) -> Result<Object, Error> {
+    async fn head(&self, key: &ObjectKey) -> Result<Object, Error> {
         let call = self.client.head_object().bucket(&self.bucket).key(key.as_str()).send();
-        let head = match timeout(CALL_TIMEOUT, Box::pin(call)).await {
-            Ok(Ok(head)) => head,
-            Ok(Err(error)) => {
-                // A HEAD response has no body with an error code. The bucket existed a moment ago,
-                // so a 404 means that the object was deleted.
-                if error.raw_response().is_some_and(|raw| raw.status().as_u16() == 404) {
-                    return Err(Error::NotFound { key: key.to_string() });
-                }
-                return Err(self.error("get", key.as_str(), &from_sdk_error(&error)));
-            }
-            Err(_elapsed) => {
-                let failure = Failure::Transport(Cause::Timeout);
-                return Err(self.error("get", key.as_str(), &failure));
-            }
-        };
+        let response = timeout(CALL_TIMEOUT, Box::pin(call)).await.ok();
+        // A HEAD response has no body with an error code. The bucket existed a moment ago,
+        // so a 404 means that the object was deleted.
+        if error_status(response.as_ref()) == Some(404) {
+            return Err(Error::NotFound { key: key.to_string() });
+        }
+        let head = self.result("get", key.as_str(), response)?;
         let Some(total_len) = head.content_length().and_then(|len| u64::try_from(len).ok()) else {
             return Err(self.unusable("get", key, "a response without the object's length"));
         };
@@ -211,21 +204,20 @@ impl S3Store {
         match transfer::download(got.body, body_len).await {
             Ok(bytes) => Ok(Object { bytes, total_len, version }),
             // The connection worked until now, so the failure is treated as transient.
-            Err(cause) => Err(Error::Unavailable {
-                action: "get",
-                key: key.to_string(),
-                reason: cause.text(&self.place, failure::CA_SETTING),
-                wait: None,
-            }),
+            Err(cause) => Err(Error::unavailable(
+                "get",
+                key.as_str(),
+                cause.text(&self.location, failure::CA_SETTING),
+            )),
         }
     }
 
     /// Logs one warning if the bucket is versioned, because deletes then neither free space nor
     /// erase data. The put response reveals this, so no extra permission is needed.
-    fn warn_of_versions(&self, version_id: Option<&str>) {
+    fn warn_if_versioned(&self, version_id: Option<&str>) {
         // Objects have the version "null" if versioning is suspended.
         let is_versioned = version_id.is_some_and(|id| id != "null");
-        if is_versioned && !self.has_warned_of_versions.swap(true, Ordering::Relaxed) {
+        if is_versioned && !self.has_logged_versioning.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 bucket = %self.bucket,
                 "bucket versioning is enabled: deleted objects remain as old versions until a \
@@ -237,6 +229,11 @@ impl S3Store {
     fn unusable(&self, action: &'static str, key: &ObjectKey, what: &'static str) -> Error {
         self.error(action, key.as_str(), &Failure::Unusable(what))
     }
+}
+
+/// Returns the HTTP status of a call that failed with an error response.
+fn error_status<T, E>(result: Option<&Result<T, SdkError<E, HttpResponse>>>) -> Option<u16> {
+    Some(result?.as_ref().err()?.raw_response()?.status().as_u16())
 }
 
 #[async_trait]
@@ -266,13 +263,13 @@ impl ObjectStore for S3Store {
         let put = put.customize().interceptor(signature).interceptor(upload.clone());
         // The SDK's futures are large, so box them.
         let sent = Box::pin(put.send());
-        let answer = upload.unless_stalled(sent).await;
-        let done = match self.result("put", key.as_str(), answer) {
+        let response = upload.unless_stalled(sent).await;
+        let done = match self.result("put", key.as_str(), response) {
             // S3 returns `NoSuchKey` for `If-Match` on a missing object.
             Err(Error::NotFound { key }) => Err(Error::ConditionFailed { key }),
             other => other,
         }?;
-        self.warn_of_versions(done.version_id());
+        self.warn_if_versioned(done.version_id());
         done.e_tag()
             .map(Version::new)
             .ok_or_else(|| self.unusable("put", key, "a response without the object's ETag"))
@@ -282,33 +279,21 @@ impl ObjectStore for S3Store {
         let start = range.start.min(POSITION_MAX);
         let end = range.end.min(POSITION_MAX + 1);
         // S3 does not support empty ranges, so request one byte to learn whether the object exists.
-        let asked = start..end.max(start + 1);
+        let requested = start..end.max(start + 1);
         let len = end.saturating_sub(start);
-        let header = format!("bytes={}-{}", asked.start, asked.end - 1);
+        let header = format!("bytes={}-{}", requested.start, requested.end - 1);
         let get =
             self.client.get_object().bucket(&self.bucket).key(key.as_str()).range(header).send();
-        let got = match timeout(CALL_TIMEOUT, Box::pin(get)).await {
-            Ok(Ok(got)) => got,
-            Ok(Err(error)) => {
-                if error.raw_response().is_some_and(|raw| raw.status().as_u16() == 416) {
-                    let end = self.end_of(key).await?;
-                    if end.total_len > start {
-                        return Err(self.unusable(
-                            "get",
-                            key,
-                            "inconsistent lengths for the object",
-                        ));
-                    }
-                    return Ok(end);
-                }
-                return Err(self.error("get", key.as_str(), &from_sdk_error(&error)));
+        let response = timeout(CALL_TIMEOUT, Box::pin(get)).await.ok();
+        if error_status(response.as_ref()) == Some(416) {
+            let head = self.head(key).await?;
+            if head.total_len > start {
+                return Err(self.unusable("get", key, "inconsistent lengths for the object"));
             }
-            Err(_elapsed) => {
-                let failure = Failure::Transport(Cause::Timeout);
-                return Err(self.error("get", key.as_str(), &failure));
-            }
-        };
-        let mut object = self.part(key, &asked, got).await?;
+            return Ok(head);
+        }
+        let got = self.result("get", key.as_str(), response)?;
+        let mut object = self.part(key, &requested, got).await?;
         object.bytes.truncate(usize::try_from(len).unwrap_or(usize::MAX));
         Ok(object)
     }
@@ -323,13 +308,13 @@ impl ObjectStore for S3Store {
         let mut objects: Vec<Listed> = Vec::new();
         let mut token = None;
         loop {
-            let room = LISTING_LEN_MAX - objects.len();
+            let remaining = LISTING_LEN_MAX - objects.len();
             let list = self
                 .client
                 .list_objects_v2()
                 .bucket(&self.bucket)
                 .prefix(prefix)
-                .max_keys(i32::try_from(room).unwrap_or(1))
+                .max_keys(i32::try_from(remaining).unwrap_or(1))
                 .set_start_after(after.map(|key| key.as_str().to_owned()))
                 .set_continuation_token(token.take());
             let named = if prefix.is_empty() { "all keys" } else { prefix };
@@ -339,8 +324,8 @@ impl ObjectStore for S3Store {
                 let Some(key) = found.key().and_then(|key| key.parse::<ObjectKey>().ok()) else {
                     continue;
                 };
-                let is_behind = objects.last().map(|last| &last.key).or(after) < Some(&key);
-                if !is_behind || !key.as_str().starts_with(prefix) {
+                let is_in_order = objects.last().map(|last| &last.key).or(after) < Some(&key);
+                if !is_in_order || !key.as_str().starts_with(prefix) {
                     return Err(self.error("list", prefix, &Failure::Unordered));
                 }
                 let len = found.size().and_then(|len| u64::try_from(len).ok());

@@ -18,7 +18,7 @@ const BUCKET_LEN_MAX: usize = 63;
 const REGION_LEN_MAX: usize = 64;
 
 /// A placeholder port for checks that only depend on the host.
-const PORT_OF_ANY: u16 = 0;
+const ANY_PORT: u16 = 0;
 
 /// The unvalidated S3 flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -142,7 +142,7 @@ impl StoreSettings {
         }
         match url.strip_prefix("s3://") {
             Some(bucket) => S3Settings::new(bucket, options).map(Self::S3),
-            None => Err(SettingsError::Url { given: without_secrets(url) }),
+            None => Err(SettingsError::Url { given: redact(url) }),
         }
     }
 
@@ -150,8 +150,8 @@ impl StoreSettings {
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let Self::S3(S3Settings { endpoint: Some(endpoint), .. }) = self else { return None };
-        let is_clear = !endpoint.is_https && !endpoint.is_loopback;
-        is_clear.then(|| {
+        let is_plaintext = !endpoint.is_https && !endpoint.is_loopback;
+        is_plaintext.then(|| {
             format!(
                 "--s3-endpoint {endpoint} has no TLS: presigned chunk URLs and request \
                  signatures are sent unencrypted; use https://"
@@ -180,8 +180,8 @@ impl S3Settings {
     /// The error names the flag to change.
     pub fn new(bucket: &str, options: S3Options) -> Result<Self, SettingsError> {
         let S3Options { endpoint, region, ca_file, credentials_dir } = options;
-        if let Some(reason) = bucket_fault(bucket) {
-            return Err(SettingsError::Bucket { bucket: without_secrets(bucket), reason });
+        if let Some(reason) = bucket_name_error(bucket) {
+            return Err(SettingsError::Bucket { bucket: redact(bucket), reason });
         }
         let endpoint = endpoint.as_deref().map(Endpoint::parse).transpose()?;
         if let Some(endpoint) = &endpoint
@@ -206,7 +206,7 @@ impl Endpoint {
     ///
     /// Fails for any other form, and for the address of a metadata service.
     pub fn parse(text: &str) -> Result<Self, SettingsError> {
-        let bad = || SettingsError::Endpoint { given: without_secrets(text) };
+        let bad = || SettingsError::Endpoint { given: redact(text) };
         let uri: Uri = text.parse().map_err(|_| bad())?;
         let is_https = match uri.scheme_str() {
             Some("https") => true,
@@ -224,11 +224,11 @@ impl Endpoint {
         {
             return Err(bad());
         }
-        if !may_be_a_store(authority.host()) {
+        if !is_allowed_host(authority.host()) {
             return Err(SettingsError::Metadata { given: text.to_owned() });
         }
         let scheme = if is_https { "https" } else { "http" };
-        let is_loopback = net::is_loopback(&format!("{}:{PORT_OF_ANY}", authority.host()));
+        let is_loopback = net::is_loopback(&format!("{}:{ANY_PORT}", authority.host()));
         Ok(Self { url: format!("{scheme}://{authority}"), is_https, is_loopback })
     }
 
@@ -250,7 +250,7 @@ impl fmt::Display for Endpoint {
 }
 
 /// Rejects blocked IP addresses and non-standard numeric hosts. DNS names are not resolved here.
-fn may_be_a_store(host: &str) -> bool {
+fn is_allowed_host(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse::<IpAddr>() {
         return is_allowed_address(address);
@@ -258,12 +258,12 @@ fn may_be_a_store(host: &str) -> bool {
     // Resolvers also accept forms such as 2852039166 and 0xa9.254.169.254.
     let name = bare.trim_end_matches('.');
     let last = name.rsplit('.').next().unwrap_or(name);
-    let begins_as_number = last.starts_with("0x") || last.starts_with("0X");
-    !begins_as_number && !last.bytes().all(|byte| byte.is_ascii_digit())
+    let is_hex_number = last.starts_with("0x") || last.starts_with("0X");
+    !is_hex_number && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Returns the S3 naming rule that a bucket name violates, if any.
-fn bucket_fault(bucket: &str) -> Option<&'static str> {
+fn bucket_name_error(bucket: &str) -> Option<&'static str> {
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = bucket.as_bytes();
     if bucket.contains('/') {
@@ -294,12 +294,12 @@ fn is_region(text: &str) -> bool {
 }
 
 /// Redacts text that may contain a password.
-fn without_secrets(text: &str) -> String {
+fn redact(text: &str) -> String {
     if text.contains(['@', '?', '=']) { "(not shown)".to_owned() } else { text.to_owned() }
 }
 
 /// The key that a probe requests. It is never written.
-const ABSENT: &str = "probe-of-a-key-that-is-never-written";
+const PROBE_KEY: &str = "probe-of-a-key-that-is-never-written";
 
 /// An error from [`probe()`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -321,11 +321,11 @@ pub enum ProbeError {
 ///
 /// Fails if the prefix is invalid or a request fails.
 pub async fn probe(store: &dyn ObjectStore, prefix: &str) -> Result<(), ProbeError> {
-    let below = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-    let key: ObjectKey = format!("{below}{ABSENT}")
+    let dir = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    let key: ObjectKey = format!("{dir}{PROBE_KEY}")
         .parse()
         .map_err(|_| ProbeError::Prefix { prefix: prefix.to_owned() })?;
-    store.list(&below, None).await.map_err(ProbeError::Store)?;
+    store.list(&dir, None).await.map_err(ProbeError::Store)?;
     match store.get(&key, 0..1).await {
         Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(ProbeError::Store(error)),
@@ -505,9 +505,9 @@ mod tests {
         );
         let region = |region: &str| S3Options { region: Some(region.to_owned()), ..options() };
         assert!(parsed("s3://chunks", region("eu-west-1")).is_ok());
-        for odd in ["", "EU", "eu west", "eu/west", &"a".repeat(REGION_LEN_MAX + 1)] {
-            let expected = SettingsError::Region { given: odd.to_owned() };
-            assert_eq!(parsed("s3://chunks", region(odd)), Err(expected));
+        for invalid in ["", "EU", "eu west", "eu/west", &"a".repeat(REGION_LEN_MAX + 1)] {
+            let expected = SettingsError::Region { given: invalid.to_owned() };
+            assert_eq!(parsed("s3://chunks", region(invalid)), Err(expected));
         }
         for (options, flag) in [
             (at("https://a"), "--s3-endpoint"),
@@ -521,14 +521,14 @@ mod tests {
 
     #[tokio::test]
     async fn open_creates_directory_and_rejects_a_file() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let open = |name: &str| {
-            let url = format!("file:{}", folder.path().join(name).display());
+            let url = format!("file:{}", dir.path().join(name).display());
             let settings = StoreSettings::parse(&url, options()).unwrap();
             async move { settings.open().await }
         };
         probe(&*open("new/store").await.unwrap(), "dev").await.unwrap();
-        std::fs::write(folder.path().join("file"), "").unwrap();
+        std::fs::write(dir.path().join("file"), "").unwrap();
         assert!(matches!(open("file").await, Err(OpenError::Directory(Error::Refused { .. }))));
     }
 

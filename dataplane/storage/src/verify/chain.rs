@@ -13,14 +13,14 @@ use std::{
 use pyramid_protocol::{Offset, StreamId};
 
 use super::{
-    objects::{Candidate, Facts},
+    objects::{Candidate, ChunkInfo},
     report::{Finding, Kind, Note, NoteKind, Span, StreamLabel, StreamTotal},
 };
 use crate::chunk::{DIGEST_LEN, DIGEST_START};
 
 /// The result of checking one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
+pub(super) struct ChainReport {
     pub(super) total: StreamTotal,
     pub(super) findings: Vec<Finding>,
     pub(super) notes: Vec<Note>,
@@ -31,23 +31,23 @@ pub(super) fn chain(
     stream: &StreamLabel,
     mut candidates: Vec<Candidate>,
     expected: Option<&Expected>,
-) -> Outcome {
+) -> ChainReport {
     candidates.sort_by(|a, b| a.key.cmp(&b.key));
-    let ways = Ways::new(&candidates, expected);
-    let begin = match expected {
-        Some(expected) => expected.begin(),
+    let paths = Paths::new(&candidates, expected);
+    let start = match expected {
+        Some(expected) => expected.start(),
         None => candidates.first().map_or(Offset::START, |first| first.name.base_offset),
     };
     let mut walk = Walk {
         stream,
         candidates: &candidates,
-        ways: &ways,
+        paths: &paths,
         chosen: Vec::new(),
         blamed: BTreeSet::new(),
         findings: Vec::new(),
     };
-    walk.run(begin, expected.map(Expected::end));
-    walk.finish(begin, expected)
+    walk.run(start, expected.map(Expected::end));
+    walk.finish(start, expected)
 }
 
 /// Ranks the path from a chunk to its end. The path with the greatest score is chosen.
@@ -63,85 +63,85 @@ struct Score {
 
 /// The chunks that have an authentic head and may belong to the stream, each with the score of its
 /// best path.
-struct Ways<'a> {
-    usable: BTreeMap<Offset, Vec<Usable<'a>>>,
+struct Paths<'a> {
+    links: BTreeMap<Offset, Vec<Link<'a>>>,
 }
 
 #[derive(Clone, Copy)]
-struct Usable<'a> {
+struct Link<'a> {
     /// The index into the candidates.
     place: usize,
     base_offset: Offset,
-    facts: &'a Facts,
+    info: &'a ChunkInfo,
     score: Score,
 }
 
 /// The values that the next chunk must continue from.
 #[derive(Clone, Copy)]
-struct End {
+struct ChainTip {
     /// `None` after a gap, where the digest is unknown.
     digest: Option<[u8; DIGEST_LEN]>,
     time_ms: u64,
     epoch: u32,
 }
 
-impl End {
+impl ChainTip {
     const START: Self = Self { digest: Some(DIGEST_START), time_ms: 0, epoch: 0 };
     const UNKNOWN: Self = Self { digest: None, time_ms: 0, epoch: 0 };
 
-    fn of(facts: &Facts) -> Self {
-        let Facts { digest_after, last_time_ms, epoch, .. } = facts;
+    fn of(info: &ChunkInfo) -> Self {
+        let ChunkInfo { digest_after, last_time_ms, epoch, .. } = info;
         Self { digest: Some(*digest_after), time_ms: *last_time_ms, epoch: *epoch }
     }
 
-    fn is_followed_by(&self, facts: &Facts) -> bool {
-        self.digest.is_none_or(|digest| digest == facts.digest_before)
-            && self.time_ms <= facts.first_time_ms
-            && self.epoch <= facts.epoch
+    fn is_followed_by(&self, info: &ChunkInfo) -> bool {
+        self.digest.is_none_or(|digest| digest == info.digest_before)
+            && self.time_ms <= info.first_time_ms
+            && self.epoch <= info.epoch
     }
 }
 
-impl<'a> Ways<'a> {
+impl<'a> Paths<'a> {
     fn new(candidates: &'a [Candidate], expected: Option<&Expected>) -> Self {
-        let mut ways = Self { usable: BTreeMap::new() };
+        let mut paths = Self { links: BTreeMap::new() };
         // Iterate backwards, because a chunk's score depends on its successors.
         for (place, candidate) in candidates.iter().enumerate().rev() {
-            let Some(facts) = &candidate.facts else { continue };
+            let Some(info) = &candidate.info else { continue };
             let base_offset = candidate.name.base_offset;
-            let is_referred = expected.is_none_or(|expected| {
-                expected.refers_to(base_offset, facts.next_offset, &facts.head_sha256)
+            let is_referenced = expected.is_none_or(|expected| {
+                expected.refers_to(base_offset, info.next_offset, &info.head_sha256)
             });
-            if !is_referred {
+            if !is_referenced {
                 continue;
             }
-            let end = End::of(facts);
-            let behind = ways.best(facts.next_offset, |next| end.is_followed_by(next));
+            let end = ChainTip::of(info);
+            let after = paths.best(info.next_offset, |next| end.is_followed_by(next));
             let own_damage = u32::from(candidate.problem.is_some());
             let score = Score {
-                epoch: behind.map_or(facts.epoch, |behind| behind.score.epoch),
-                reach: behind.map_or(facts.next_offset, |behind| behind.score.reach),
+                epoch: after.map_or(info.epoch, |after| after.score.epoch),
+                reach: after.map_or(info.next_offset, |after| after.score.reach),
                 damaged: Reverse(
-                    behind.map_or(0, |behind| behind.score.damaged.0).saturating_add(own_damage),
+                    after.map_or(0, |after| after.score.damaged.0).saturating_add(own_damage),
                 ),
-                generation: facts.generation,
+                generation: info.generation,
                 intent: candidate.name.intent,
             };
-            let usable = Usable { place, base_offset, facts, score };
-            ways.usable.entry(base_offset).or_default().push(usable);
+            let link = Link { place, base_offset, info, score };
+            paths.links.entry(base_offset).or_default().push(link);
         }
-        ways
+        paths
     }
 
     /// Returns the chunk at this offset that starts the best path.
-    fn best(&self, at: Offset, may: impl Fn(&Facts) -> bool) -> Option<Usable<'a>> {
-        let here = self.usable.get(&at)?;
-        here.iter().filter(|usable| may(usable.facts)).max_by_key(|usable| usable.score).copied()
+    fn best(&self, at: Offset, accept: impl Fn(&ChunkInfo) -> bool) -> Option<Link<'a>> {
+        let here = self.links.get(&at)?;
+        here.iter().filter(|link| accept(link.info)).max_by_key(|link| link.score).copied()
     }
 
     /// Returns the first chunk base offset that is greater than `after`.
-    fn next_base(&self, behind: Offset) -> Option<Offset> {
+    fn next_base(&self, after: Offset) -> Option<Offset> {
         use std::ops::Bound::{Excluded, Unbounded};
-        self.usable.range((Excluded(behind), Unbounded)).next().map(|(base, _)| *base)
+        self.links.range((Excluded(after), Unbounded)).next().map(|(base, _)| *base)
     }
 }
 
@@ -149,47 +149,47 @@ impl<'a> Ways<'a> {
 struct Walk<'a> {
     stream: &'a StreamLabel,
     candidates: &'a [Candidate],
-    ways: &'a Ways<'a>,
+    paths: &'a Paths<'a>,
     /// The chunks on the path so far, in offset order.
-    chosen: Vec<Usable<'a>>,
+    chosen: Vec<Link<'a>>,
     /// The indexes of the candidates that already have a finding.
     blamed: BTreeSet<usize>,
     findings: Vec<Finding>,
 }
 
 impl<'a> Walk<'a> {
-    fn run(&mut self, begin: Offset, to: Option<Offset>) {
-        let mut cursor = begin;
-        let mut end = if begin == Offset::START { End::START } else { End::UNKNOWN };
+    fn run(&mut self, start: Offset, to: Option<Offset>) {
+        let mut cursor = start;
+        let mut end = if start == Offset::START { ChainTip::START } else { ChainTip::UNKNOWN };
         loop {
-            if let Some(next) = self.ways.best(cursor, |facts| end.is_followed_by(facts)) {
+            if let Some(next) = self.paths.best(cursor, |info| end.is_followed_by(info)) {
                 self.choose(next);
-                (cursor, end) = (next.facts.next_offset, End::of(next.facts));
-            } else if let Some(stranger) = self.ways.best(cursor, |_| true) {
-                self.blame(stranger.place, Kind::BrokenChain, Some(stranger.facts.next_offset));
-                self.choose(stranger);
-                (cursor, end) = (stranger.facts.next_offset, End::of(stranger.facts));
-            } else if let Some(next) = self.ways.next_base(cursor) {
-                self.hole(cursor, Some(next));
-                (cursor, end) = (next, End { digest: None, ..end });
+                (cursor, end) = (next.info.next_offset, ChainTip::of(next.info));
+            } else if let Some(unlinked) = self.paths.best(cursor, |_| true) {
+                self.blame(unlinked.place, Kind::BrokenChain, Some(unlinked.info.next_offset));
+                self.choose(unlinked);
+                (cursor, end) = (unlinked.info.next_offset, ChainTip::of(unlinked.info));
+            } else if let Some(next) = self.paths.next_base(cursor) {
+                self.report_gap(cursor, Some(next));
+                (cursor, end) = (next, ChainTip { digest: None, ..end });
             } else {
-                return self.hole(cursor, to);
+                return self.report_gap(cursor, to);
             }
         }
     }
 
-    fn choose(&mut self, usable: Usable<'a>) {
-        let problem = self.candidates.get(usable.place).and_then(|found| found.problem.clone());
+    fn choose(&mut self, link: Link<'a>) {
+        let problem = self.candidates.get(link.place).and_then(|found| found.problem.clone());
         if let Some(problem) = problem {
-            self.blame(usable.place, problem, Some(usable.facts.next_offset));
+            self.blame(link.place, problem, Some(link.info.next_offset));
         }
-        self.chosen.push(usable);
+        self.chosen.push(link);
     }
 
     /// Reports a range from `from` to `until`, or to the end of the stream, that no authentic chunk
     /// covers. Damaged objects are blamed for the offsets that they probably held, and the rest is
     /// reported as missing.
-    fn hole(&mut self, from: Offset, until: Option<Offset>) {
+    fn report_gap(&mut self, from: Offset, until: Option<Offset>) {
         // Candidates are sorted by key, and therefore by offset.
         let first = self.candidates.partition_point(|found| found.name.base_offset < from);
         let bad: Vec<(usize, &Candidate)> = self
@@ -198,7 +198,7 @@ impl<'a> Walk<'a> {
             .enumerate()
             .skip(first)
             .take_while(|(_, found)| until.is_none_or(|until| found.name.base_offset < until))
-            .filter(|(_, found)| found.facts.is_none())
+            .filter(|(_, found)| found.info.is_none())
             .collect();
         let mut reached = from;
         for (index, &(place, candidate)) in bad.iter().enumerate() {
@@ -245,23 +245,23 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns whether the chosen chunks cover this range or supersede it with a newer epoch.
-    fn is_covered(&self, base: Offset, facts: &Facts) -> bool {
-        let behind = self.chosen.partition_point(|chosen| chosen.base_offset <= base);
-        let holder = behind.checked_sub(1).and_then(|place| self.chosen.get(place));
-        let Some(holder) = holder.filter(|holder| base < holder.facts.next_offset) else {
+    fn is_covered(&self, base: Offset, info: &ChunkInfo) -> bool {
+        let after = self.chosen.partition_point(|chosen| chosen.base_offset <= base);
+        let holder = after.checked_sub(1).and_then(|place| self.chosen.get(place));
+        let Some(holder) = holder.filter(|holder| base < holder.info.next_offset) else {
             return false;
         };
-        let mut reached = holder.facts.next_offset;
-        for next in self.chosen.iter().skip(behind) {
+        let mut reached = holder.info.next_offset;
+        for next in self.chosen.iter().skip(after) {
             if next.base_offset != reached {
                 break;
             }
-            reached = next.facts.next_offset;
+            reached = next.info.next_offset;
         }
-        facts.epoch < holder.facts.epoch || facts.next_offset <= reached
+        info.epoch < holder.info.epoch || info.next_offset <= reached
     }
 
-    fn finish(mut self, begin: Offset, expected: Option<&Expected>) -> Outcome {
+    fn finish(mut self, start: Offset, expected: Option<&Expected>) -> ChainReport {
         let mut notes = Vec::new();
         let note = |kind, object: Option<&Candidate>, offsets| Note {
             kind,
@@ -269,23 +269,23 @@ impl<'a> Walk<'a> {
             stream: Some(self.stream.clone()),
             offsets: Some(offsets),
         };
-        if expected.is_none() && begin > Offset::START {
-            let offsets = Span { from: Offset::START, to: Some(begin) };
+        if expected.is_none() && start > Offset::START {
+            let offsets = Span { from: Offset::START, to: Some(start) };
             notes.push(note(NoteKind::BeginsLater, None, offsets));
         }
         let chosen: BTreeSet<usize> = self.chosen.iter().map(|chosen| chosen.place).collect();
-        let mut strangers = Vec::new();
+        let mut unlinked = Vec::new();
         for (place, candidate) in self.candidates.iter().enumerate() {
             if chosen.contains(&place) || self.blamed.contains(&place) {
                 continue;
             }
             let base = candidate.name.base_offset;
-            let to = candidate.facts.as_ref().map(|facts| facts.next_offset);
+            let to = candidate.info.as_ref().map(|info| info.next_offset);
             let to = to.or(candidate.claimed_next);
             let is_extra = expected.is_some()
-                || candidate.facts.as_ref().is_none_or(|facts| self.is_covered(base, facts));
+                || candidate.info.as_ref().is_none_or(|info| self.is_covered(base, info));
             if !is_extra {
-                strangers.push((place, candidate.problem.clone(), to));
+                unlinked.push((place, candidate.problem.clone(), to));
                 continue;
             }
             let kind = match &candidate.problem {
@@ -294,22 +294,22 @@ impl<'a> Walk<'a> {
             };
             notes.push(note(kind, Some(candidate), Span { from: base, to }));
         }
-        for (place, problem, to) in strangers {
+        for (place, problem, to) in unlinked {
             self.blame(place, problem.unwrap_or(Kind::BrokenChain), to);
         }
-        let total = self.total(begin);
-        Outcome { total, findings: self.findings, notes }
+        let total = self.total(start);
+        ChainReport { total, findings: self.findings, notes }
     }
 
-    fn total(&self, begin: Offset) -> StreamTotal {
+    fn total(&self, start: Offset) -> StreamTotal {
         let good = self.chosen.iter().filter(|chosen| {
             self.candidates.get(chosen.place).is_some_and(|found| found.problem.is_none())
         });
         let mut total = StreamTotal {
             stream_id: self.stream.id,
             name: self.stream.name.clone(),
-            first_offset: begin,
-            next_offset: begin,
+            first_offset: start,
+            next_offset: start,
             chunks: 0,
             records: 0,
             stored_bytes: 0,
@@ -319,11 +319,11 @@ impl<'a> Walk<'a> {
             if total.chunks == 0 {
                 total.first_offset = chunk.base_offset;
             }
-            total.next_offset = chunk.facts.next_offset;
+            total.next_offset = chunk.info.next_offset;
             total.chunks += 1;
-            total.records += chunk.facts.next_offset.get() - chunk.base_offset.get();
-            total.stored_bytes += chunk.facts.total_len;
-            total.plain_bytes += chunk.facts.plain_bytes;
+            total.records += chunk.info.next_offset.get() - chunk.base_offset.get();
+            total.stored_bytes += chunk.info.total_len;
+            total.plain_bytes += chunk.info.plain_bytes;
         }
         total
     }
@@ -361,7 +361,7 @@ pub struct Head {
 
 impl Expected {
     /// Returns the base offset of the first chunk, which may be before `first_offset`.
-    pub(super) fn begin(&self) -> Offset {
+    pub(super) fn start(&self) -> Offset {
         self.heads.first().map_or(self.first_offset, |head| head.base_offset.min(self.first_offset))
     }
 

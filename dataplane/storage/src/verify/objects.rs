@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::report::{Kind, StreamLabel};
 use crate::{
     chunk::{Chunk, DIGEST_LEN, DigestChain, Header},
-    frame::Bad,
+    frame::Corrupt,
     key_object::{KeyObject, OpenError},
     keys::{Keks, StreamKey},
     object_names::{ChunkName, ObjectNames},
@@ -26,9 +26,9 @@ pub(super) const TRIES_MAX: u32 = 6;
 
 /// Read-only access to an object store, with retries.
 #[derive(Clone, Debug)]
-pub(super) struct Patient(PatientStore);
+pub(super) struct StoreReader(PatientStore);
 
-impl Patient {
+impl StoreReader {
     pub(super) fn new(store: Arc<dyn ObjectStore>) -> Self {
         Self(PatientStore::new(store, TRIES_MAX))
     }
@@ -62,7 +62,8 @@ pub(super) trait Framed: Send + Sync + 'static {
     type State: Send + 'static;
 
     /// Opens the next frame.
-    fn open(&self, frame: usize, ciphertext: &[u8], state: &mut Self::State) -> Result<(), Bad>;
+    fn open(&self, frame: usize, ciphertext: &[u8], state: &mut Self::State)
+    -> Result<(), Corrupt>;
 
     /// Returns the length of the object in bytes.
     fn total_len(&self) -> u64;
@@ -101,11 +102,11 @@ fn part(bytes: &Bytes, start: u64, range: &Range<u64>) -> Option<Bytes> {
 
 /// The reason why verification of an object's frames stopped early.
 #[derive(Debug)]
-pub(super) enum Stopped {
+pub(super) enum FrameError {
     /// A frame failed verification.
-    Bad,
+    Corrupt,
     /// The object was deleted.
-    Gone,
+    Deleted,
     /// A request to the store failed.
     Store(Error),
 }
@@ -113,12 +114,12 @@ pub(super) enum Stopped {
 /// Verifies all frames in order on blocking threads. `front` holds the first bytes of the object,
 /// which are not fetched again. At most one piece and one frame are in memory.
 pub(super) async fn open_frames<O: Framed>(
-    store: &Patient,
+    store: &StoreReader,
     key: &ObjectKey,
     object: &Arc<O>,
     front: &Bytes,
     mut state: O::State,
-) -> Result<O::State, Stopped> {
+) -> Result<O::State, FrameError> {
     let mut next = 0;
     while let Some(Group { frames, range }) = group(object.as_ref(), next) {
         let bytes = match part(front, 0, &range) {
@@ -129,27 +130,27 @@ pub(super) async fn open_frames<O: Framed>(
         let object = Arc::clone(object);
         let opened = tokio::task::spawn_blocking(move || {
             for frame in frames {
-                let place = object.frame_range(frame).ok_or(Bad)?;
-                let ciphertext = part(&bytes, range.start, &place).ok_or(Bad)?;
+                let place = object.frame_range(frame).ok_or(Corrupt)?;
+                let ciphertext = part(&bytes, range.start, &place).ok_or(Corrupt)?;
                 object.open(frame, &ciphertext, &mut state)?;
             }
             Ok(state)
         });
         // A join error means that the decoder panicked, which it never should.
-        state = opened.await.unwrap_or(Err(Bad)).map_err(|Bad| Stopped::Bad)?;
+        state = opened.await.unwrap_or(Err(Corrupt)).map_err(|Corrupt| FrameError::Corrupt)?;
     }
-    if next == object.frame_count() { Ok(state) } else { Err(Stopped::Bad) }
+    if next == object.frame_count() { Ok(state) } else { Err(FrameError::Corrupt) }
 }
 
 async fn read_piece(
-    store: &Patient,
+    store: &StoreReader,
     key: &ObjectKey,
     range: &Range<u64>,
     total_len: u64,
-) -> Result<Bytes, Stopped> {
-    let read = store.get(key, range.clone()).await.map_err(Stopped::Store)?;
-    let (bytes, found_len) = read.ok_or(Stopped::Gone)?;
-    if found_len == total_len { Ok(bytes) } else { Err(Stopped::Bad) }
+) -> Result<Bytes, FrameError> {
+    let read = store.get(key, range.clone()).await.map_err(FrameError::Store)?;
+    let (bytes, found_len) = read.ok_or(FrameError::Deleted)?;
+    if found_len == total_len { Ok(bytes) } else { Err(FrameError::Corrupt) }
 }
 
 /// The keys and names of all streams, from their key objects.
@@ -171,7 +172,7 @@ pub(super) struct StreamKeys {
 }
 
 /// A downloaded key object that has not been opened yet.
-pub(super) struct ReadKeyObject {
+pub(super) struct FetchedKeyObject {
     pub(super) key: ObjectKey,
     pub(super) stream_id: StreamId,
     pub(super) bytes: Result<Bytes, Kind>,
@@ -179,13 +180,13 @@ pub(super) struct ReadKeyObject {
 
 impl KeyTable {
     /// Opens all key objects.
-    pub(super) fn open(objects: Vec<ReadKeyObject>, names: &ObjectNames, keks: &Keks) -> Self {
+    pub(super) fn open(objects: Vec<FetchedKeyObject>, names: &ObjectNames, keks: &Keks) -> Self {
         let mut table = Self::default();
         let mut good_keks = Vec::new();
-        for ReadKeyObject { key, stream_id, bytes } in objects {
+        for FetchedKeyObject { key, stream_id, bytes } in objects {
             let opened = bytes.and_then(|bytes| {
                 let opened = open_key_object(&key, &bytes, stream_id, names, keks)?;
-                good_keks.extend(sealed_object::claims(&bytes).map(|(_, kek_id)| kek_id));
+                good_keks.extend(sealed_object::peek_header(&bytes).map(|(_, kek_id)| kek_id));
                 Ok(opened)
             });
             let stream = table.streams.entry(stream_id).or_default();
@@ -256,10 +257,8 @@ fn open_key_object(
     Err(match error {
         OpenError::UnknownKek { kek_id, .. } => Kind::WrongKek { kek_id, is_known: false },
         OpenError::WrongKek { kek_id, .. } => Kind::WrongKek { kek_id, is_known: true },
-        OpenError::Damaged(_) if sealed_object::is_of_another_version(bytes) => {
-            Kind::UnknownVersion
-        }
-        OpenError::Damaged(_) => match sealed_object::claims(bytes) {
+        OpenError::Damaged(_) if sealed_object::has_unknown_version(bytes) => Kind::UnknownVersion,
+        OpenError::Damaged(_) => match sealed_object::peek_header(bytes) {
             Some((name, _)) if name.cluster_id != cluster_id => Kind::Foreign,
             Some((name, _)) => {
                 let claimed = name.ident.first().copied().and_then(StreamId::new);
@@ -277,7 +276,7 @@ const READS_MAX: u32 = 2;
 
 /// The authenticated metadata of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct ChunkInfo {
     pub(super) next_offset: Offset,
     pub(super) epoch: u32,
     pub(super) generation: u32,
@@ -296,7 +295,7 @@ pub(super) struct Candidate {
     pub(super) key: ObjectKey,
     pub(super) name: ChunkName,
     /// Set if the head is authentic and matches the object key. Frames may still be damaged.
-    pub(super) facts: Option<Facts>,
+    pub(super) info: Option<ChunkInfo>,
     pub(super) problem: Option<Kind>,
     /// The end offset from an unauthenticated head. It is used only to make reports more precise.
     pub(super) claimed_next: Option<Offset>,
@@ -305,22 +304,9 @@ pub(super) struct Candidate {
 /// The state that all checks of one verification share.
 #[derive(Debug)]
 pub(super) struct Context {
-    pub(super) store: Patient,
+    pub(super) store: StoreReader,
     pub(super) names: ObjectNames,
     pub(super) keys: KeyTable,
-}
-
-/// The result of reading a chunk once.
-struct Attempt {
-    facts: Option<Facts>,
-    problem: Option<Kind>,
-    claimed_next: Option<Offset>,
-}
-
-impl Attempt {
-    fn bad(problem: Kind, claimed_next: Option<Offset>) -> Self {
-        Self { facts: None, problem: Some(problem), claimed_next }
-    }
 }
 
 /// Verifies every byte of the chunk at `key`. Returns `None` if it was deleted after the listing.
@@ -331,49 +317,55 @@ pub(super) async fn check_chunk(
 ) -> Option<Candidate> {
     let mut read = 1;
     loop {
-        let attempt = attempt(context, &key, &name).await?;
-        let is_damaged = matches!(attempt.problem, Some(Kind::Damaged | Kind::UnknownVersion));
+        let candidate = read_chunk(context, &key, &name).await?;
+        let is_damaged = matches!(candidate.problem, Some(Kind::Damaged | Kind::UnknownVersion));
         if !is_damaged || read == READS_MAX {
-            let Attempt { facts, problem, claimed_next } = attempt;
-            return Some(Candidate { key, name, facts, problem, claimed_next });
+            return Some(candidate);
         }
         read += 1;
     }
 }
 
-async fn attempt(context: &Context, key: &ObjectKey, name: &ChunkName) -> Option<Attempt> {
+async fn read_chunk(context: &Context, key: &ObjectKey, name: &ChunkName) -> Option<Candidate> {
+    let candidate = |info, problem, claimed_next| {
+        Some(Candidate { key: key.clone(), name: *name, info, problem, claimed_next })
+    };
     let (front, total_len) = match context.store.get(key, 0..PIECE_LEN).await {
         Ok(read) => read?,
-        Err(error) => return Some(Attempt::bad(unreadable(&error), None)),
+        Err(error) => return candidate(None, Some(unreadable(&error)), None),
     };
     let (chunk, stream_key) = match open_head(context, name, &front) {
         Ok(opened) => opened,
-        Err(problem) => return Some(Attempt::bad(problem, claimed_next(name, &front))),
+        Err(problem) => return candidate(None, Some(problem), claimed_next(name, &front)),
     };
-    let facts = facts(&chunk, &front);
-    let mut found = Attempt { facts, problem: None, claimed_next: None };
+    let info = info(&chunk, &front);
+
     let header = chunk.header().clone();
     if header.total_len != total_len {
-        found.problem = Some(Kind::Damaged);
-        return Some(found);
+        return candidate(info, Some(Kind::Damaged), None);
     }
     let digest = DigestChain::new(&stream_key, header.digest_before);
     let opened = open_frames(&context.store, key, &Arc::new(chunk), &front, digest).await;
-    found.problem = match opened {
+    let problem = match opened {
         Ok(digest) if digest.digest() == header.digest_after => None,
-        Ok(_) | Err(Stopped::Bad) => Some(Kind::Damaged),
-        Err(Stopped::Store(error)) => Some(unreadable(&error)),
-        Err(Stopped::Gone) => return None,
+        Ok(_) | Err(FrameError::Corrupt) => Some(Kind::Damaged),
+        Err(FrameError::Store(error)) => Some(unreadable(&error)),
+        Err(FrameError::Deleted) => return None,
     };
-    Some(found)
+    candidate(info, problem, None)
 }
 
 impl Framed for Chunk {
     type State = DigestChain;
 
     /// Updates the digest. [`Chunk::open_frame`] does all other checks.
-    fn open(&self, frame: usize, ciphertext: &[u8], digest: &mut DigestChain) -> Result<(), Bad> {
-        let batches = self.open_frame(frame, ciphertext).map_err(|_damaged| Bad)?;
+    fn open(
+        &self,
+        frame: usize,
+        ciphertext: &[u8],
+        digest: &mut DigestChain,
+    ) -> Result<(), Corrupt> {
+        let batches = self.open_frame(frame, ciphertext).map_err(|_damaged| Corrupt)?;
         batches.iter().for_each(|batch| digest.push(batch));
         Ok(())
     }
@@ -404,7 +396,7 @@ fn open_head(
 ) -> Result<(Chunk, StreamKey), Kind> {
     let Context { names, keys, .. } = context;
     let Ok(header) = Header::decode(front) else {
-        let is_newer = Header::is_of_another_version(front);
+        let is_newer = Header::has_unknown_version(front);
         return Err(if is_newer { Kind::UnknownVersion } else { Kind::Damaged });
     };
     let open = |stream_id: StreamId| {
@@ -413,11 +405,11 @@ fn open_head(
             .find_map(|key| Chunk::open("", key, front).ok().map(|chunk| (chunk, key.clone())))
     };
     if let Some(opened) = open(name.stream_id) {
-        let is_named = header.cluster_id == names.cluster_id()
+        let matches_name = header.cluster_id == names.cluster_id()
             && header.stream_id == name.stream_id
             && header.base_offset == name.base_offset
             && header.intent == name.intent;
-        return if is_named { Ok(opened) } else { Err(Kind::Misplaced) };
+        return if matches_name { Ok(opened) } else { Err(Kind::Misplaced) };
     }
     // A successful unwrap proves which stream the chunk was sealed for. The rest of the header is
     // unauthenticated.
@@ -433,10 +425,10 @@ fn open_head(
     }
 }
 
-fn facts(chunk: &Chunk, front: &Bytes) -> Option<Facts> {
+fn info(chunk: &Chunk, front: &Bytes) -> Option<ChunkInfo> {
     let header = chunk.header();
     let head_len = usize::try_from(chunk.frame_range(0)?.start).ok()?;
-    Some(Facts {
+    Some(ChunkInfo {
         next_offset: header.next_offset,
         epoch: header.epoch,
         generation: header.generation,
@@ -458,19 +450,19 @@ fn claimed_next(name: &ChunkName, front: &[u8]) -> Option<Offset> {
 /// Authenticates every byte of a snapshot without interpreting the image. Returns `None` if it is
 /// intact or was deleted after the listing.
 pub(super) async fn check_snapshot(
-    store: &Patient,
+    store: &StoreReader,
     names: &ObjectNames,
     keks: &Keks,
     key: &ObjectKey,
     (index, term): (u64, u64),
 ) -> Option<Kind> {
-    let front = match read_front(store, key).await {
+    let (front, total_len) = match read_front(store, key).await {
         Ok(front) => front?,
         Err(problem) => return Some(problem),
     };
     let name =
         Name { kind: SealedKind::Snapshot, cluster_id: names.cluster_id(), ident: [index, term] };
-    let object = match Sealed::open(&name, &front.bytes, keks) {
+    let object = match Sealed::open(&name, &front, keks) {
         Ok(object) => object,
         Err(sealed_object::OpenError::UnknownKek { kek_id }) => {
             return Some(Kind::WrongKek { kek_id, is_known: false });
@@ -478,42 +470,35 @@ pub(super) async fn check_snapshot(
         Err(sealed_object::OpenError::WrongKek { kek_id }) => {
             return Some(Kind::WrongKek { kek_id, is_known: true });
         }
-        Err(sealed_object::OpenError::Damaged) => return Some(misfit(&name, &front.bytes)),
+        Err(sealed_object::OpenError::Damaged) => return Some(diagnose(&name, &front)),
     };
-    if object.total_len() != front.total_len {
+    if object.total_len() != total_len {
         return Some(Kind::Damaged);
     }
-    match open_frames(store, key, &Arc::new(object), &front.bytes, ()).await {
-        Ok(()) | Err(Stopped::Gone) => None,
-        Err(Stopped::Bad) => Some(Kind::Damaged),
-        Err(Stopped::Store(error)) => Some(unreadable(&error)),
+    match open_frames(store, key, &Arc::new(object), &front, ()).await {
+        Ok(()) | Err(FrameError::Deleted) => None,
+        Err(FrameError::Corrupt) => Some(Kind::Damaged),
+        Err(FrameError::Store(error)) => Some(unreadable(&error)),
     }
-}
-
-/// The first bytes of an object.
-struct Front {
-    bytes: Bytes,
-    total_len: u64,
 }
 
 /// Reads the first piece, or the whole head if it is longer, as it can be for a large snapshot.
-async fn read_front(store: &Patient, key: &ObjectKey) -> Result<Option<Front>, Kind> {
+/// Also returns the length of the object.
+async fn read_front(store: &StoreReader, key: &ObjectKey) -> Result<Option<(Bytes, u64)>, Kind> {
     let get = async |len| store.get(key, 0..len).await.map_err(|error| unreadable(&error));
     let Some((bytes, total_len)) = get(PIECE_LEN).await? else { return Ok(None) };
     let head_len = Sealed::head_len(&bytes).and_then(|len| u64::try_from(len).ok());
     match head_len {
-        Some(len) if len > PIECE_LEN && len <= total_len => {
-            Ok(get(len).await?.map(|(bytes, total_len)| Front { bytes, total_len }))
-        }
-        Some(_) | None => Ok(Some(Front { bytes, total_len })),
+        Some(len) if len > PIECE_LEN && len <= total_len => get(len).await,
+        Some(_) | None => Ok(Some((bytes, total_len))),
     }
 }
 
-fn misfit(expected: &Name, bytes: &[u8]) -> Kind {
-    if sealed_object::is_of_another_version(bytes) {
+fn diagnose(expected: &Name, bytes: &[u8]) -> Kind {
+    if sealed_object::has_unknown_version(bytes) {
         return Kind::UnknownVersion;
     }
-    match sealed_object::claims(bytes) {
+    match sealed_object::peek_header(bytes) {
         Some((name, _)) if name.cluster_id != expected.cluster_id => Kind::Foreign,
         Some(_) | None => Kind::Damaged,
     }
@@ -522,8 +507,8 @@ fn misfit(expected: &Name, bytes: &[u8]) -> Kind {
 impl Framed for Sealed {
     type State = ();
 
-    fn open(&self, frame: usize, ciphertext: &[u8], (): &mut ()) -> Result<(), Bad> {
-        self.open_frame(frame, ciphertext).map(|_content| ()).map_err(|_damaged| Bad)
+    fn open(&self, frame: usize, ciphertext: &[u8], (): &mut ()) -> Result<(), Corrupt> {
+        self.open_frame(frame, ciphertext).map(|_content| ()).map_err(|_damaged| Corrupt)
     }
 
     fn total_len(&self) -> u64 {

@@ -163,6 +163,13 @@ impl Bucket {
         seal(&identity, batches, identity.digest_after(batches), &self.entropy).unwrap()
     }
 
+    /// Seals a chunk of `orders` again, as a second upload attempt would.
+    fn reseal(&self, chunk: usize) -> SealedChunk {
+        let original = &self.streams["orders"].chunks[chunk];
+        let batches = batches(original.chunk_ref().base_offset, CHUNK_RECORDS);
+        self.seal("orders", &batches, |identity| identity.digest_before = original.digest_before())
+    }
+
     fn put(&self, sealed: &SealedChunk) {
         self.store.tamper(sealed.key(), sealed.bytes().clone());
     }

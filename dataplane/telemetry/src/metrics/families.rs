@@ -13,7 +13,7 @@ use std::{
 
 use prometheus_client::{
     encoding::{EncodeMetric, MetricEncoder},
-    metrics::{MetricType, gauge::Gauge},
+    metrics::{MetricType, TypedMetric, counter::Counter, gauge::Gauge},
 };
 use pyramid_protocol::pb::v1::{PushState, Reason};
 
@@ -128,10 +128,46 @@ impl Label for PushState {
     }
 }
 
-/// A family of counters with one series per key. Clones share the counters.
-pub struct Counters<K> {
-    counts: Arc<[AtomicU64]>,
+/// A metric with one series per key. Clones share the series.
+#[derive(Clone, Debug)]
+pub struct Family<K, M> {
+    series: Arc<[M]>,
     keys: PhantomData<fn(K)>,
+}
+
+/// A family of counters.
+pub type Counters<K> = Family<K, Counter>;
+
+/// A family of gauges.
+pub type Gauges<K> = Family<K, Gauge>;
+
+/// A family of latency histograms.
+pub type Histograms<K> = Family<K, Histogram>;
+
+impl<K: Key, M> Family<K, M> {
+    fn series(&self, key: K) -> Option<&M> {
+        self.series.get(key.index()?)
+    }
+}
+
+impl<K: Key, M: Default> Default for Family<K, M> {
+    fn default() -> Self {
+        Self { series: K::all().iter().map(|_| M::default()).collect(), keys: PhantomData }
+    }
+}
+
+impl<K: Key, M: EncodeMetric + TypedMetric> EncodeMetric for Family<K, M> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for (key, metric) in K::all().into_iter().zip(self.series.iter()) {
+            let labels = key.labels();
+            metric.encode(encoder.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        M::TYPE
+    }
 }
 
 impl<K: Key> Counters<K> {
@@ -142,101 +178,36 @@ impl<K: Key> Counters<K> {
 
     /// Adds `by` to the counter for `key`.
     pub fn inc_by(&self, key: K, by: u64) {
-        if let Some(count) = key.index().and_then(|index| self.counts.get(index)) {
-            count.fetch_add(by, Ordering::Relaxed);
+        if let Some(counter) = self.series(key) {
+            counter.inc_by(by);
         }
     }
 
     /// Returns the value of the counter for `key`.
     #[must_use]
     pub fn get(&self, key: K) -> u64 {
-        let count = key.index().and_then(|index| self.counts.get(index));
-        count.map_or(0, |count| count.load(Ordering::Relaxed))
+        self.series(key).map_or(0, Counter::get)
     }
 }
 
-impl<K: Key> Default for Counters<K> {
-    fn default() -> Self {
-        let counts = K::all().iter().map(|_| AtomicU64::new(0)).collect();
-        Self { counts, keys: PhantomData }
-    }
-}
-
-impl<K> Clone for Counters<K> {
-    fn clone(&self) -> Self {
-        Self { counts: Arc::clone(&self.counts), keys: PhantomData }
-    }
-}
-
-impl<K> fmt::Debug for Counters<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.counts.fmt(f)
-    }
-}
-
-impl<K: Key> EncodeMetric for Counters<K> {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for key in K::all() {
-            let labels = key.labels();
-            encoder
-                .encode_family(&labels)?
-                .encode_counter::<[(&str, &str); 0], _, u64>(&self.get(key), None)?;
+impl<K: Key> Histograms<K> {
+    /// Records a duration for `key`.
+    pub fn observe(&self, key: K, took: Duration) {
+        if let Some(histogram) = self.series(key) {
+            histogram.observe(took);
         }
-        Ok(())
     }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Counter
-    }
-}
-
-/// A family of gauges with one series per key. Clones share the gauges.
-pub struct Gauges<K> {
-    each: Arc<[Gauge]>,
-    keys: PhantomData<fn(K)>,
 }
 
 impl<K: Key> Gauges<K> {
     /// Increments the gauge for `key` until the returned guard is dropped.
     #[must_use]
     pub fn hold(&self, key: K) -> Held {
-        let gauge = key.index().and_then(|index| self.each.get(index)).cloned();
+        let gauge = self.series(key).cloned();
         if let Some(gauge) = &gauge {
             gauge.inc();
         }
         Held(gauge)
-    }
-}
-
-impl<K: Key> Default for Gauges<K> {
-    fn default() -> Self {
-        Self { each: K::all().iter().map(|_| Gauge::default()).collect(), keys: PhantomData }
-    }
-}
-
-impl<K> Clone for Gauges<K> {
-    fn clone(&self) -> Self {
-        Self { each: Arc::clone(&self.each), keys: PhantomData }
-    }
-}
-
-impl<K> fmt::Debug for Gauges<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.each.fmt(f)
-    }
-}
-
-impl<K: Key> EncodeMetric for Gauges<K> {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (key, gauge) in K::all().into_iter().zip(self.each.iter()) {
-            let labels = key.labels();
-            encoder.encode_family(&labels)?.encode_gauge(&gauge.get())?;
-        }
-        Ok(())
-    }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Gauge
     }
 }
 
@@ -278,10 +249,10 @@ pub const LATENCY_BOUNDS_US: [u64; BOUNDS] = [
 const BOUNDS: usize = 19;
 
 /// A latency histogram with fixed buckets. Clones share the buckets.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Histogram(Arc<Inner>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Inner {
     counts: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
@@ -304,8 +275,14 @@ impl Histogram {
     pub fn count(&self) -> u64 {
         self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
+}
 
-    fn write(&self, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
+impl EncodeMetric for Histogram {
+    fn metric_type(&self) -> MetricType {
+        Self::TYPE
+    }
+
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let bounds = LATENCY_BOUNDS_US.iter().map(|bound| seconds(*bound)).chain([f64::INFINITY]);
         let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
         let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
@@ -320,63 +297,8 @@ fn seconds(us: u64) -> f64 {
     Duration::from_micros(us).as_secs_f64()
 }
 
-impl fmt::Debug for Histogram {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.counts.fmt(f)
-    }
-}
-
-impl EncodeMetric for Histogram {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        self.write(&mut encoder)
-    }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Histogram
-    }
-}
-
-/// A family of latency histograms with one [`Histogram`] per key.
-#[derive(Clone)]
-pub struct Histograms<K> {
-    each: Arc<[Histogram]>,
-    keys: PhantomData<fn(K)>,
-}
-
-impl<K: Key> Histograms<K> {
-    /// Records a duration for `key`.
-    pub fn observe(&self, key: K, took: Duration) {
-        if let Some(histogram) = key.index().and_then(|index| self.each.get(index)) {
-            histogram.observe(took);
-        }
-    }
-}
-
-impl<K: Key> Default for Histograms<K> {
-    fn default() -> Self {
-        let each = K::all().iter().map(|_| Histogram::default()).collect();
-        Self { each, keys: PhantomData }
-    }
-}
-
-impl<K> fmt::Debug for Histograms<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.each.fmt(f)
-    }
-}
-
-impl<K: Key> EncodeMetric for Histograms<K> {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (key, histogram) in K::all().into_iter().zip(self.each.iter()) {
-            let labels = key.labels();
-            histogram.write(&mut encoder.encode_family(&labels)?)?;
-        }
-        Ok(())
-    }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Histogram
-    }
+impl TypedMetric for Histogram {
+    const TYPE: MetricType = MetricType::Histogram;
 }
 
 #[cfg(test)]

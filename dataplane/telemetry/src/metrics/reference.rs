@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 #[must_use]
 pub fn reference(document: &str, program: &str, text: &str) -> String {
     let heading = format!("\n## {program}\n");
-    let begin = document.find(&heading).map_or(document.len(), |begin| begin + heading.len());
-    let (before, rest) = document.split_at(begin);
+    let start = document.find(&heading).map_or(document.len(), |start| start + heading.len());
+    let (before, rest) = document.split_at(start);
     let (section, after) = rest.split_at(rest.find("\n## ").unwrap_or(rest.len()));
     let (introduction, table) =
         section.split_at(section.find("\n|").map_or(section.len(), |newline| newline + 1));
-    let what_to_do: BTreeMap<&str, &str> = table.lines().filter_map(what_to_do).collect();
-    let mut rows: Vec<String> = described(text)
+    let advice: BTreeMap<&str, &str> = table.lines().filter_map(advice).collect();
+    let mut rows: Vec<String> = descriptors(text)
         .map(|(name, kind, help)| {
-            let cell = what_to_do.get(name.as_str()).copied().unwrap_or_default();
+            let cell = advice.get(name.as_str()).copied().unwrap_or_default();
             format!("| `{name}` | {kind} | {help} | {cell}|\n")
         })
         .collect();
@@ -27,14 +27,14 @@ pub fn reference(document: &str, program: &str, text: &str) -> String {
 }
 
 /// Returns the metric name and the last cell of a row, including the cell's trailing space.
-fn what_to_do(row: &str) -> Option<(&str, &str)> {
+fn advice(row: &str) -> Option<(&str, &str)> {
     let (name, cells) = row.strip_prefix("| `")?.split_once('`')?;
     let (_, last) = cells.strip_suffix('|')?.rsplit_once("| ")?;
     Some((name, last))
 }
 
 /// Returns the queryable name, the type and the help text of each metric.
-fn described(text: &str) -> impl Iterator<Item = (String, &str, &str)> {
+fn descriptors(text: &str) -> impl Iterator<Item = (String, &str, &str)> {
     // Every metric has one HELP line and one TYPE line, in the same order.
     let of = |word| text.lines().filter_map(move |line| line.strip_prefix(word)?.split_once(' '));
     of("# HELP ").zip(of("# TYPE ")).map(|((name, help), (_, kind))| {

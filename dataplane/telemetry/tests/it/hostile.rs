@@ -31,8 +31,8 @@ async fn random_bytes_close_only_their_own_connection() {
         // The server may close the connection before the write completes.
         connection.write_all(&bytes).await.ok();
         connection.shutdown().await.ok();
-        let answer = read(&mut connection).await;
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 4"), "{round}: {answer}");
+        let response = read(&mut connection).await;
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{round}: {response}");
     }
     assert_eq!(server.get("/healthz").await, (200, "ok\n".to_owned()));
     server.stop().await;
@@ -44,13 +44,13 @@ async fn oversized_request_head_is_rejected() {
     let request = |filler: usize| {
         format!("GET /healthz HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "y".repeat(filler))
     };
-    let answer = server.send(request(ops::HEAD_BYTES_MAX / 2).as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = server.send(request(ops::HEAD_BYTES_MAX / 2).as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     let mut connection = server.connect().await;
     // The server closes the connection during the write.
     connection.write_all(request(4 * ops::HEAD_BYTES_MAX).as_bytes()).await.ok();
-    let answer = read(&mut connection).await;
-    assert!(!answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = read(&mut connection).await;
+    assert!(!response.starts_with("HTTP/1.1 200 "), "{response}");
     server.stop().await;
 }
 
@@ -76,9 +76,9 @@ impl Accept for Pipes {
     }
 }
 
-struct Well;
+struct AlwaysHealthy;
 
-impl Health for Well {
+impl Health for AlwaysHealthy {
     fn started(&self) -> Answer {
         Ok(())
     }
@@ -98,7 +98,7 @@ fn serve(registry: Registry) -> (mpsc::Sender<DuplexStream>, JoinSet<()>) {
     let (connections, pipes) = mpsc::channel(1);
     let pipes = Pipes(Mutex::new(pipes));
     let mut server = JoinSet::new();
-    server.spawn(ops::serve(pipes, Arc::new(Well), registry, CancellationToken::new()));
+    server.spawn(ops::serve(pipes, Arc::new(AlwaysHealthy), registry, CancellationToken::new()));
     (connections, server)
 }
 
@@ -111,7 +111,7 @@ async fn connect(connections: &mpsc::Sender<DuplexStream>, sent: &[u8]) -> Duple
 }
 
 /// Reads until the connection is closed.
-async fn answer(client: &mut DuplexStream) -> String {
+async fn read_response(client: &mut DuplexStream) -> String {
     let mut text = String::new();
     client.read_to_string(&mut text).await.unwrap();
     text
@@ -121,25 +121,25 @@ async fn answer(client: &mut DuplexStream) -> String {
 async fn idle_connections_do_not_block_probes() {
     let (connections, _server) = serve(Registry::default());
     let start = Instant::now();
-    let mut crowd = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..ops::CONNECTIONS_MAX + 50 {
-        crowd.push(connect(&connections, b"GET /healthz HTTP/1.1\r\n").await);
+        idle.push(connect(&connections, b"GET /healthz HTTP/1.1\r\n").await);
     }
     let mut probe = connect(&connections, b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").await;
-    assert!(answer(&mut probe).await.starts_with("HTTP/1.1 200 "));
+    assert!(read_response(&mut probe).await.starts_with("HTTP/1.1 200 "));
     // The oldest connections were evicted, and the newest one still gets its response.
-    let mut newest = crowd.pop().unwrap();
+    let mut newest = idle.pop().unwrap();
     newest.write_all(b"host: x\r\n\r\n").await.unwrap();
-    assert!(answer(&mut newest).await.starts_with("HTTP/1.1 200 "));
-    for oldest in &mut crowd[..50] {
-        assert_eq!(answer(oldest).await, "");
+    assert!(read_response(&mut newest).await.starts_with("HTTP/1.1 200 "));
+    for oldest in &mut idle[..50] {
+        assert_eq!(read_response(oldest).await, "");
     }
     assert_eq!(start.elapsed(), Duration::ZERO, "connections must be evicted, not timed out");
 }
 
 /// Sends `sent` through a pipe of `pipe_bytes`, reads the response very slowly, and returns how
 /// long the server kept the connection open.
-async fn ends_after(sent: &[u8], pipe_bytes: usize) -> Duration {
+async fn connection_lifetime(sent: &[u8], pipe_bytes: usize) -> Duration {
     let mut registry = Registry::default();
     for number in 0..100 {
         let counter = pyramid_telemetry::metrics::Counter::<u64>::default();
@@ -147,23 +147,23 @@ async fn ends_after(sent: &[u8], pipe_bytes: usize) -> Duration {
     }
     let (connections, _server) = serve(registry);
     let (mut client, connection) = duplex(pipe_bytes);
-    let began = Instant::now();
+    let started = Instant::now();
     connections.send(connection).await.unwrap();
     client.write_all(sent).await.unwrap();
     // The pipe breaks when the server drops its side.
     let ended = async {
-        while client.write_all(b"").await.is_ok() && !is_over(&mut client).await {
+        while client.write_all(b"").await.is_ok() && !read_byte_or_eof(&mut client).await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     timeout(Duration::from_secs(600), ended)
         .await
         .expect("the connection closes before the deadline");
-    began.elapsed()
+    started.elapsed()
 }
 
 /// Reads one byte and returns whether the connection is closed.
-async fn is_over(client: &mut DuplexStream) -> bool {
+async fn read_byte_or_eof(client: &mut DuplexStream) -> bool {
     let mut byte = [0; 1];
     match timeout(Duration::from_millis(1), client.read(&mut byte)).await {
         Ok(read) => read.is_err() || read.is_ok_and(|bytes| bytes == 0),
@@ -173,18 +173,18 @@ async fn is_over(client: &mut DuplexStream) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_request_times_out() {
-    let took = ends_after(b"GET /healthz HT", 1_000).await;
+    let took = connection_lifetime(b"GET /healthz HT", 1_000).await;
     assert!((ops::HEAD_TIMEOUT..ops::HEAD_TIMEOUT * 2).contains(&took), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_reader_times_out() {
     let request = b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n";
-    let took = ends_after(request, 64).await;
+    let took = connection_lifetime(request, 64).await;
     let limit = ops::CONNECTION_TIMEOUT;
     // The client still has to drain the pipe after the timeout.
     assert!((limit..limit + Duration::from_secs(10)).contains(&took), "{took:?}");
     // The same client finishes in time if the response is short.
-    let took = ends_after(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n", 64).await;
+    let took = connection_lifetime(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n", 64).await;
     assert!(took < limit, "{took:?}");
 }

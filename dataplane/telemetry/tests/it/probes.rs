@@ -14,11 +14,11 @@ async fn each_probe_reports_its_own_failure_reason() {
     for path in ["/startupz", "/healthz", "/readyz"] {
         assert_eq!(server.get(path).await, ok());
     }
-    server.say(Some("replaying the log"), None, Some("not yet"));
+    server.set_failures(Some("replaying the log"), None, Some("not yet"));
     assert_eq!(server.get("/startupz").await, (503, "no: replaying the log\n".to_owned()));
     assert_eq!(server.get("/healthz").await, ok());
     assert_eq!(server.get("/readyz?verbose").await, (503, "no: not yet\n".to_owned()));
-    server.say(None, Some("hangs"), None);
+    server.set_failures(None, Some("hangs"), None);
     assert_eq!(server.get("/healthz").await, (503, "no: hangs\n".to_owned()));
     assert_eq!(server.get("/startupz").await, ok());
     server.stop().await;
@@ -40,7 +40,7 @@ async fn metrics_use_the_openmetrics_content_type() {
 #[tokio::test]
 async fn head_request_has_no_body() {
     let server = Server::start().await;
-    server.say(None, None, Some("not yet"));
+    server.set_failures(None, None, Some("not yet"));
     for (path, status) in [("/healthz", "200"), ("/readyz", "503"), ("/metrics", "200")] {
         let request = format!("HEAD {path} HTTP/1.1\r\nhost: x\r\n\r\n");
         let response = server.send(request.as_bytes()).await;

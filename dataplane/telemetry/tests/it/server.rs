@@ -20,32 +20,32 @@ const DEADLINE: Duration = Duration::from_secs(120);
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     pub(crate) counter: Counter,
-    said: Said,
+    health: FakeHealth,
     shutdown: CancellationToken,
     task: JoinSet<()>,
 }
 
 /// The failure reasons of the startup, liveness and readiness probes.
 #[derive(Clone, Default)]
-struct Said(Arc<Mutex<[Option<&'static str>; 3]>>);
+struct FakeHealth(Arc<Mutex<[Option<&'static str>; 3]>>);
 
-impl Said {
-    fn answer(&self, question: usize) -> Answer {
-        self.0.lock().unwrap()[question].map_or(Ok(()), |why| Err(why.to_owned()))
+impl FakeHealth {
+    fn result(&self, probe: usize) -> Answer {
+        self.0.lock().unwrap()[probe].map_or(Ok(()), |why| Err(why.to_owned()))
     }
 }
 
-impl Health for Said {
+impl Health for FakeHealth {
     fn started(&self) -> Answer {
-        self.answer(0)
+        self.result(0)
     }
 
     fn alive(&self) -> Answer {
-        self.answer(1)
+        self.result(1)
     }
 
     fn ready(&self) -> Answer {
-        self.answer(2)
+        self.result(2)
     }
 }
 
@@ -56,14 +56,19 @@ impl Server {
         let mut registry = Registry::with_prefix("p");
         let counter = Counter::default();
         registry.register("turns", "Turns taken", counter.clone());
-        let (said, shutdown) = (Said::default(), CancellationToken::new());
+        let (health, shutdown) = (FakeHealth::default(), CancellationToken::new());
         let mut task = JoinSet::new();
-        task.spawn(ops::serve(accept, Arc::new(said.clone()), registry, shutdown.clone()));
-        Self { address, counter, said, shutdown, task }
+        task.spawn(ops::serve(accept, Arc::new(health.clone()), registry, shutdown.clone()));
+        Self { address, counter, health, shutdown, task }
     }
 
-    pub(crate) fn say(&self, started: Answers, alive: Answers, ready: Answers) {
-        *self.said.0.lock().unwrap() = [started, alive, ready];
+    pub(crate) fn set_failures(
+        &self,
+        started: FailureReason,
+        alive: FailureReason,
+        ready: FailureReason,
+    ) {
+        *self.health.0.lock().unwrap() = [started, alive, ready];
     }
 
     pub(crate) async fn get(&self, path: &str) -> (u16, String) {
@@ -90,7 +95,7 @@ impl Server {
     }
 }
 
-pub(crate) type Answers = Option<&'static str>;
+pub(crate) type FailureReason = Option<&'static str>;
 
 /// Reads until the connection is closed.
 pub(crate) async fn read(connection: &mut TcpStream) -> String {

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::{
     fetcher::Fetcher,
-    test_server::{Authority, Canned, Server},
+    test_server::{Reply, Server, TestCa},
 };
 
 const SECRET: &str = "X-Amz-Signature=0123456789abcdef";
@@ -14,6 +14,10 @@ const SECRET: &str = "X-Amz-Signature=0123456789abcdef";
 fn plain() -> Fetcher {
     let settings = HttpSettings { allows_plain_http: true, ..HttpSettings::default() };
     Fetcher::new().with_http(settings).unwrap()
+}
+
+fn all_digits() -> Reply {
+    Reply::part("0123456789", 0, 10)
 }
 
 fn url(server: &Server) -> String {
@@ -45,15 +49,15 @@ fn reason(error: &Error) -> &str {
 
 /// Starts a server that serves ranges of a ten-digit object as S3 does.
 async fn digits() -> Server {
-    Server::start(|asked| {
-        let range = asked.header("range").unwrap().strip_prefix("bytes=").unwrap();
+    Server::start(|received| {
+        let range = received.header("range").unwrap().strip_prefix("bytes=").unwrap();
         let (first, last) = range.split_once('-').unwrap();
         let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
         if first >= 10 {
-            return Canned::s3_error(416, "InvalidRange", "").with("content-range", "bytes */10");
+            return Reply::s3_error(416, "InvalidRange", "").with("content-range", "bytes */10");
         }
         let part = &b"0123456789"[first..last.min(9) + 1];
-        Canned::part(part, u64::try_from(first).unwrap(), 10)
+        Reply::part(part, u64::try_from(first).unwrap(), 10)
     })
     .await
 }
@@ -76,57 +80,61 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
         let read = read(&plain(), &format!("{object}{fragment}"), range.clone()).await;
         assert_eq!(read, Ok(Bytes::from_static(expected.as_bytes())), "{fragment} {range:?}");
     }
-    let asked = server.asked().remove(5);
-    assert_eq!(asked.target, format!("/bucket/a/b.pyc?{SECRET}"), "the fragment must not be sent");
-    assert_eq!(asked.header("range"), Some("bytes=2-7"));
-    assert_eq!(asked.header("host"), Some(format!("127.0.0.1:{}", server.port()).as_str()));
-    assert_eq!(asked.header("authorization"), None);
+    let received = server.requests().remove(5);
+    assert_eq!(
+        received.target,
+        format!("/bucket/a/b.pyc?{SECRET}"),
+        "the fragment must not be sent"
+    );
+    assert_eq!(received.header("range"), Some("bytes=2-7"));
+    assert_eq!(received.header("host"), Some(format!("127.0.0.1:{}", server.port()).as_str()));
+    assert_eq!(received.header("authorization"), None);
 
-    let before = server.asked().len();
+    let before = server.requests().len();
     for (fragment, range) in [("", 5..5), ("#range=2..8", 6..100), ("#range=8..2", 0..100)] {
         let read = read(&plain(), &format!("{object}{fragment}"), range).await;
         assert_eq!(read, Ok(Bytes::new()));
     }
-    assert_eq!(server.asked().len(), before, "an empty range must not cause a request");
+    assert_eq!(server.requests().len(), before, "an empty range must not cause a request");
 }
 
 #[tokio::test]
 async fn large_body_is_streamed_in_pieces() {
     let content: Bytes = (0..3_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
     let (total, body) = (length(&content), content.clone());
-    let server = Server::start(move |_| Canned::part(body.clone(), 0, total)).await;
+    let server = Server::start(move |_| Reply::part(body.clone(), 0, total)).await;
     let fetcher = plain();
     for _ in 0..3 {
         let url = format!("{}/b/long#range=0..{total}", server.url());
         assert_eq!(read(&fetcher, &url, 0..total).await, Ok(content.clone()));
     }
-    assert_eq!(server.asked().len(), 3);
+    assert_eq!(server.requests().len(), 3);
 }
 
 #[tokio::test]
 async fn response_with_wrong_range_is_rejected() {
-    let whole = || Canned::new(200, "0123456789");
-    let part = |start, total| Canned::part("0123456789", start, total);
+    let whole = || Reply::new(200, "0123456789");
+    let part = |start, total| Reply::part("0123456789", start, total);
     let other = "a different range than requested";
-    for (name, canned, expected) in [
+    for (name, reply, expected) in [
         ("exact range", part(0, 10), Ok("0123456789")),
         ("exact range of a larger object", part(0, 20), Ok("0123456789")),
         ("elsewhere", part(1, 20), Err(other)),
-        ("shorter", Canned::part("012", 0, 20), Err(other)),
-        ("longer", Canned::part("0123456789a", 0, 20), Err(other)),
-        ("end of the object", Canned::part("012", 0, 3), Ok("012")),
-        ("no Content-Range", Canned::new(206, "0123456789"), Err(other)),
+        ("shorter", Reply::part("012", 0, 20), Err(other)),
+        ("longer", Reply::part("0123456789a", 0, 20), Err(other)),
+        ("end of the object", Reply::part("012", 0, 3), Ok("012")),
+        ("no Content-Range", Reply::new(206, "0123456789"), Err(other)),
         ("unknown total length", part(0, 10).with("content-range", "bytes 0-9/*"), Err(other)),
         (
             "wrong length",
-            Canned::part("012", 0, 20).with("content-range", "bytes 0-9/20"),
+            Reply::part("012", 0, 20).with("content-range", "bytes 0-9/20"),
             Err(other),
         ),
         ("whole object", whole(), Ok("0123456789")),
-        ("whole object, too long", Canned::new(200, "0123456789a"), Err(other)),
-        ("empty object", Canned::new(200, ""), Ok("")),
+        ("whole object, too long", Reply::new(200, "0123456789a"), Err(other)),
+        ("empty object", Reply::new(200, ""), Ok("")),
     ] {
-        let server = Server::start(move |_| canned.clone()).await;
+        let server = Server::start(move |_| reply.clone()).await;
         match (read(&plain(), &url(&server), 0..10).await, expected) {
             (Ok(bytes), Ok(expected)) => assert_eq!(bytes, expected, "{name}"),
             (Err(error @ Error::Unavailable { .. }), Err(expected)) => {
@@ -136,8 +144,8 @@ async fn response_with_wrong_range_is_rejected() {
         }
     }
     let server = Server::start(move |_| whole()).await;
-    let behind = read(&plain(), &url(&server), 1..10).await;
-    assert!(matches!(behind, Err(Error::Unavailable { .. })), "the server ignored the range");
+    let after = read(&plain(), &url(&server), 1..10).await;
+    assert!(matches!(after, Err(Error::Unavailable { .. })), "the server ignored the range");
 }
 
 #[tokio::test]
@@ -148,54 +156,53 @@ async fn error_responses_are_classified() {
     let refused: Check = |error| matches!(error, Error::Refused { .. });
     let unavailable: Check = |error| matches!(error, Error::Unavailable { wait: None, .. });
     let waiting: Check = |error| error.wait() == Some(Duration::from_secs(7));
-    for (canned, check) in [
-        (Canned::s3_error(403, "AccessDenied", SECRET), expired),
-        (Canned::s3_error(403, "SignatureDoesNotMatch", SECRET), expired),
-        (Canned::new(403, SECRET), expired),
-        (Canned::s3_error(401, "Unauthorized", ""), expired),
-        (Canned::s3_error(400, "ExpiredToken", ""), expired),
-        (Canned::s3_error(400, "InvalidRequest", SECRET), refused),
-        (Canned::s3_error(404, "NoSuchKey", ""), not_found),
-        (Canned::s3_error(500, "InternalError", SECRET), unavailable),
-        (Canned::s3_error(503, "SlowDown", ""), unavailable),
-        (Canned::s3_error(503, "SlowDown", "").with("retry-after", "7"), waiting),
-        (Canned::s3_error(429, "TooManyRequests", "").with("retry-after", "7"), waiting),
-        (Canned::new(502, "<html>"), unavailable),
-        (Canned::new(204, ""), refused),
-        (Canned::new(418, SECRET), refused),
+    for (reply, check) in [
+        (Reply::s3_error(403, "AccessDenied", SECRET), expired),
+        (Reply::s3_error(403, "SignatureDoesNotMatch", SECRET), expired),
+        (Reply::new(403, SECRET), expired),
+        (Reply::s3_error(401, "Unauthorized", ""), expired),
+        (Reply::s3_error(400, "ExpiredToken", ""), expired),
+        (Reply::s3_error(400, "InvalidRequest", SECRET), refused),
+        (Reply::s3_error(404, "NoSuchKey", ""), not_found),
+        (Reply::s3_error(500, "InternalError", SECRET), unavailable),
+        (Reply::s3_error(503, "SlowDown", ""), unavailable),
+        (Reply::s3_error(503, "SlowDown", "").with("retry-after", "7"), waiting),
+        (Reply::s3_error(429, "TooManyRequests", "").with("retry-after", "7"), waiting),
+        (Reply::new(502, "<html>"), unavailable),
+        (Reply::new(204, ""), refused),
+        (Reply::new(418, SECRET), refused),
     ] {
-        let said = format!("{canned:?}");
-        let server = Server::start(move |_| canned.clone()).await;
+        let description = format!("{reply:?}");
+        let server = Server::start(move |_| reply.clone()).await;
         let error = read(&plain(), &url(&server), 0..10).await.unwrap_err();
         reason(&error);
-        assert!(check(&error), "{said}: {error:?}");
+        assert!(check(&error), "{description}: {error:?}");
         // The fetcher never retries.
-        let asked = server.one();
-        assert_eq!((asked.method, asked.body), (Method::GET, Bytes::new()));
+        let received = server.one();
+        assert_eq!((received.method, received.body), (Method::GET, Bytes::new()));
     }
 }
 
 #[tokio::test]
 async fn redirect_is_not_followed() {
-    let secret = Server::start(|_| Canned::part("0123456789", 0, 10)).await;
+    let secret = Server::start(|_| all_digits()).await;
     let target = url(&secret);
     assert!(read(&plain(), &target, 0..10).await.is_ok(), "the target must be readable directly");
     for status in [301, 302, 303, 307, 308] {
         let target = target.clone();
-        let server =
-            Server::start(move |_| Canned::new(status, "").with("location", &target)).await;
+        let server = Server::start(move |_| Reply::new(status, "").with("location", &target)).await;
         let error = read(&plain(), &url(&server), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
         assert!(reason(&error).contains("do not follow redirects"));
     }
-    assert_eq!(secret.asked().len(), 1);
+    assert_eq!(secret.requests().len(), 1);
 }
 
 #[tokio::test]
 async fn truncated_body_is_an_error() {
     for cut in [Some(0), Some(4), Some(9), None] {
         let server = Server::start(move |_| {
-            let whole = Canned::part("0123456789", 0, 10);
+            let whole = all_digits();
             cut.map_or(whole.clone(), |len| whole.cut_after(len))
         })
         .await;
@@ -212,35 +219,34 @@ async fn truncated_body_is_an_error() {
 
 #[tokio::test]
 async fn stalled_body_times_out() {
-    let server = Server::start(|_| Canned::part("0123456789", 0, 10).stalled_after(4)).await;
+    let server = Server::start(|_| all_digits().stalled_after(4)).await;
     let mut body = plain().open(&url(&server), 0..10).await.unwrap();
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"0123"))));
     tokio::time::pause();
-    let began = Instant::now();
+    let started = Instant::now();
     let error = body.next().await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
     assert!(reason(&error).ends_with("did not respond in time"));
-    assert!(began.elapsed() >= STALL_TIMEOUT && began.elapsed() < STALL_TIMEOUT * 2);
+    assert!(started.elapsed() >= STALL_TIMEOUT && started.elapsed() < STALL_TIMEOUT * 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_server_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/b/a?{SECRET}", listener.local_addr().unwrap());
-    let began = Instant::now();
+    let started = Instant::now();
     let error = read(&plain(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
     assert!(reason(&error).ends_with("did not respond in time"));
-    assert!(began.elapsed() <= HEADER_TIMEOUT + Duration::from_secs(1));
+    assert!(started.elapsed() <= HEADER_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn body_never_exceeds_requested_range() {
     // hyper's server does not send more than `Content-Length`, so use chunked encoding.
     let server = Server::start(|_| {
-        let canned =
-            Canned::part("0123456789", 0, 10).repeated(3).with("transfer-encoding", "chunked");
-        canned.without("content-length")
+        let reply = all_digits().repeated(3).with("transfer-encoding", "chunked");
+        reply.without("content-length")
     })
     .await;
     let mut body = plain().open(&url(&server), 0..10).await.unwrap();
@@ -276,7 +282,7 @@ async fn plain_http_requires_opt_in() {
     let error = read(&without, &url(&server), 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
     reason(&error);
-    assert_eq!(server.asked().len(), 0);
+    assert_eq!(server.requests().len(), 0);
     assert!(read(&plain(), &url(&server), 0..10).await.is_ok());
 }
 
@@ -330,26 +336,26 @@ async fn url_with_user_info_or_no_host_is_refused() {
         assert!(matches!(&error, Error::Refused { .. }), "{url}: {error:?}");
         assert!(!error.to_string().contains("0123456789abcdef"), "{error}");
     }
-    assert_eq!(server.asked().len(), 0);
+    assert_eq!(server.requests().len(), 0);
 }
 
 #[tokio::test]
 async fn only_the_configured_ca_is_trusted() {
-    let (right, wrong) = (Authority::new("right"), Authority::new("wrong"));
+    let (right, wrong) = (TestCa::new("right"), TestCa::new("wrong"));
     // This CA has the right name but a different key.
-    let twin = Authority::new("right");
-    let folder = tempfile::tempdir().unwrap();
+    let twin = TestCa::new("right");
+    let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         fs::write(&path, text).unwrap();
         path
     };
-    let with = |name: &str, authority: String| {
-        let ca_file = Some(file(name, &authority));
+    let with = |name: &str, ca: String| {
+        let ca_file = Some(file(name, &ca));
         Fetcher::new().with_http(HttpSettings { ca_file, ..HttpSettings::default() }).unwrap()
     };
     let ok = Ok(Bytes::from_static(b"0123456789"));
-    let good = Server::start_tls(&right.issue(), |_| Canned::part("0123456789", 0, 10)).await;
+    let good = Server::start_tls(&right.issue(), |_| all_digits()).await;
     assert_eq!(read(&with("right", right.pem()), &url(&good), 0..10).await, ok);
     let both = with("both", wrong.pem() + &right.pem());
     assert_eq!(read(&both, &url(&good), 0..10).await, ok);
@@ -366,7 +372,7 @@ async fn only_the_configured_ca_is_trusted() {
         (right.issue_until("127.0.0.2", 4000), "does not match the host name"),
         (right.issue_until("127.0.0.1", 2001), "has expired or is not yet valid"),
     ] {
-        let bad = Server::start_tls(&certificate, |_| Canned::part("0123456789", 0, 10)).await;
+        let bad = Server::start_tls(&certificate, |_| all_digits()).await;
         let error = read(&right_ca, &url(&bad), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
         assert!(reason(&error).contains(expected), "{error}");
@@ -375,14 +381,14 @@ async fn only_the_configured_ca_is_trusted() {
 
 #[tokio::test]
 async fn tls_mismatch_is_diagnosed() {
-    let authority = Authority::new("right");
-    let tls = Server::start_tls(&authority.issue(), |_| Canned::part("0123456789", 0, 10)).await;
-    let clear = digits().await;
+    let ca = TestCa::new("right");
+    let tls = Server::start_tls(&ca.issue(), |_| all_digits()).await;
+    let plaintext = digits().await;
     let fetcher = plain();
     let without = url(&tls).replace("https:", "http:");
     let error = read(&fetcher, &without, 0..10).await.unwrap_err();
     assert!(reason(&error).contains("does not speak plain HTTP"), "{error}");
-    let with = url(&clear).replace("http:", "https:");
+    let with = url(&plaintext).replace("http:", "https:");
     let error = read(&fetcher, &with, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
     assert!(reason(&error).contains("does not speak TLS"), "{error}");
@@ -390,13 +396,13 @@ async fn tls_mismatch_is_diagnosed() {
 
 #[tokio::test]
 async fn changed_ca_file_is_reloaded() {
-    let (old, new) = (Authority::new("old"), Authority::new("new"));
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ca.crt");
+    let (old, new) = (TestCa::new("old"), TestCa::new("new"));
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ca.crt");
     fs::write(&path, old.pem()).unwrap();
     let settings = HttpSettings { ca_file: Some(path.clone()), ..HttpSettings::default() };
     let fetcher = Fetcher::new().with_http(settings).unwrap();
-    let server = Server::start_tls(&new.issue(), |_| Canned::part("0123456789", 0, 10)).await;
+    let server = Server::start_tls(&new.issue(), |_| all_digits()).await;
     let refused = read(&fetcher, &url(&server), 0..10).await;
     assert!(matches!(refused, Err(Error::Refused { .. })));
 
@@ -419,8 +425,8 @@ async fn changed_ca_file_is_reloaded() {
 
 #[test]
 fn invalid_ca_file_is_rejected_up_front() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = Authority::new("good").pem();
+    let dir = tempfile::tempdir().unwrap();
+    let good = TestCa::new("good").pem();
     for (text, is_good) in [
         (good.clone(), true),
         (String::new(), false),
@@ -428,13 +434,13 @@ fn invalid_ca_file_is_rejected_up_front() {
         (good.replace("BEGIN", "BEGUN"), false),
         (good.replacen("MII", "M!!", 1), false),
     ] {
-        let path = folder.path().join("ca.crt");
+        let path = dir.path().join("ca.crt");
         fs::write(&path, &text).unwrap();
         let settings = HttpSettings { ca_file: Some(path), ..HttpSettings::default() };
         assert_eq!(Fetcher::new().with_http(settings).is_ok(), is_good, "{text}");
         assert_eq!(Fetcher::new().with_http_believing(&text, false).is_ok(), is_good, "{text}");
     }
-    let absent = Some(folder.path().join("absent"));
+    let absent = Some(dir.path().join("absent"));
     let settings = HttpSettings { ca_file: absent, ..HttpSettings::default() };
     assert!(matches!(Fetcher::new().with_http(settings), Err(TrustError::File { .. })));
 }

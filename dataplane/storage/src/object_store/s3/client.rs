@@ -37,17 +37,17 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The default region for servers other than AWS. They have no regions, but the signature requires
 /// one.
-const REGION_OF_OTHERS: &str = "us-east-1";
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// A configured client and the context for its error messages.
-pub(super) struct Opened {
+pub(super) struct ConfiguredClient {
     pub(super) client: Client,
     /// The endpoint or AWS region, for error messages.
-    pub(super) place: String,
+    pub(super) location: String,
     pub(super) credentials: Source,
 }
 
-pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
+pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, OpenError> {
     let pem = match &settings.ca_file {
         Some(file) => Some(read_ca_file(file).map_err(OpenError::Trust)?),
         None => None,
@@ -77,11 +77,11 @@ pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
     let ambient_region = RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::new());
     let region = region(settings, ambient_region, &imds).await?;
-    let place = match &settings.endpoint {
+    let location = match &settings.endpoint {
         Some(endpoint) => endpoint.to_string(),
         None => format!("AWS in {region}"),
     };
-    let config = configured(settings, region.clone(), http);
+    let config = base_config(settings, region.clone(), http);
     let (config, credentials) = match &settings.credentials_dir {
         Some(directory) => {
             let provider = FileCredentials::new(directory.clone());
@@ -101,7 +101,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<Opened, OpenError> {
             (config.credentials_provider(SharedCredentialsProvider::new(chain)), Source::Ambient)
         }
     };
-    Ok(Opened { client: Client::from_conf(config.build()), place, credentials })
+    Ok(ConfiguredClient { client: Client::from_conf(config.build()), location, credentials })
 }
 
 /// Returns the configured region, or else the one from the environment. The instance's own AWS
@@ -115,7 +115,7 @@ async fn region(
         return Ok(Region::new(region.clone()));
     }
     let chain = if settings.endpoint.is_some() {
-        ambient.or_else(Region::from_static(REGION_OF_OTHERS))
+        ambient.or_else(Region::from_static(DEFAULT_REGION))
     } else {
         ambient.or_else(ImdsRegionProvider::builder().imds_client(imds.clone()).build())
     };
@@ -124,7 +124,7 @@ async fn region(
 }
 
 /// Builds the client configuration, except for the credentials.
-fn configured(
+fn base_config(
     settings: &S3Settings,
     region: Region,
     http: SharedHttpClient,
@@ -168,12 +168,12 @@ mod tests {
             S3Options,
             s3::failure::{Failure, from_sdk_error},
         },
-        test_server::{Canned, Server},
+        test_server::{Reply, Server},
     };
 
     #[tokio::test]
     async fn metadata_service_denial_is_permanent() {
-        let server = Server::start(|_| Canned::new(403, "")).await;
+        let server = Server::start(|_| Reply::new(403, "")).await;
         let http = http_client(TrustStore::empty());
         let ambient = ProviderConfig::without_region().with_http_client(http.clone());
         let imds = imds::Client::builder()
@@ -186,14 +186,14 @@ mod tests {
             ImdsCredentialsProvider::builder().configure(&ambient).imds_client(imds).build();
         let options = S3Options { endpoint: Some(server.url()), ..S3Options::default() };
         let settings = S3Settings::new("chunks", options).unwrap();
-        let config = configured(&settings, Region::from_static(REGION_OF_OTHERS), http)
+        let config = base_config(&settings, Region::from_static(DEFAULT_REGION), http)
             .credentials_provider(SharedCredentialsProvider::new(provider));
         let client = Client::from_conf(config.build());
         // The SDK's futures are large, so box them.
         let list = Box::pin(client.list_objects_v2().bucket("chunks").send());
         let error = list.await.unwrap_err();
         let cause = Some("the instance metadata service returned 403".to_owned());
-        assert_eq!(from_sdk_error(&error), Failure::Credentials { is_lasting: true, cause });
+        assert_eq!(from_sdk_error(&error), Failure::Credentials { is_permanent: true, cause });
     }
 
     #[tokio::test]

@@ -18,7 +18,7 @@ const SECRET_ACCESS_KEY: &str = "secretAccessKey";
 const SESSION_TOKEN: &str = "sessionToken";
 
 /// How long loaded credentials are cached.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The maximum size of a credentials file in bytes. A session token is about 1 kB.
 const FILE_LEN_MAX: u64 = 64 << 10;
@@ -60,7 +60,7 @@ impl FileCredentials {
     async fn provide(&self) -> provider::Result {
         let mut read = self.read.lock().await;
         if let Some((at, credentials)) = &*read
-            && at.elapsed() < FRESH
+            && at.elapsed() < CACHE_TTL
         {
             return Ok(credentials.clone());
         }
@@ -86,7 +86,7 @@ async fn load(directory: &Path) -> Result<Credentials, FileError> {
         Ok(swapped) => swapped,
         Err(_) => directory.to_owned(),
     };
-    let needed = |name: &'static str| {
+    let required = |name: &'static str| {
         let path = directory.join(name);
         async move {
             match read(&path).await? {
@@ -98,8 +98,8 @@ async fn load(directory: &Path) -> Result<Credentials, FileError> {
             }
         }
     };
-    let access_key_id = needed(ACCESS_KEY_ID).await?;
-    let secret_access_key = needed(SECRET_ACCESS_KEY).await?;
+    let access_key_id = required(ACCESS_KEY_ID).await?;
+    let secret_access_key = required(SECRET_ACCESS_KEY).await?;
     let session_token = read(&directory.join(SESSION_TOKEN)).await?;
     Ok(Credentials::new(access_key_id, secret_access_key, session_token, None, "files"))
 }
@@ -158,26 +158,26 @@ mod tests {
 
     #[tokio::test]
     async fn changed_files_are_reloaded_after_a_second() {
-        let folder = tempfile::tempdir().unwrap();
-        write(folder.path(), " key1\n", "secret1\n");
-        let files = FileCredentials::new(folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), " key1\n", "secret1\n");
+        let files = FileCredentials::new(dir.path().to_owned());
         let first = ("key1".to_owned(), "secret1".to_owned(), None);
         assert_eq!(provided(&files).await, first);
 
-        write(folder.path(), "key2", "secret2");
-        fs::write(folder.path().join(SESSION_TOKEN), "token2\n").unwrap();
-        advance(FRESH).await;
+        write(dir.path(), "key2", "secret2");
+        fs::write(dir.path().join(SESSION_TOKEN), "token2\n").unwrap();
+        advance(CACHE_TTL).await;
         let second = ("key2".to_owned(), "secret2".to_owned(), Some("token2".to_owned()));
         assert_eq!(provided(&files).await, second);
-        fs::remove_file(folder.path().join(SESSION_TOKEN)).unwrap();
-        advance(FRESH).await;
+        fs::remove_file(dir.path().join(SESSION_TOKEN)).unwrap();
+        advance(CACHE_TTL).await;
         assert_eq!(provided(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
     }
 
     #[tokio::test]
     async fn secret_update_is_read_atomically() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         for (version, key, secret) in [("..1", "key1", "secret1"), ("..2", "key2", "secret2")] {
             fs::create_dir(path.join(version)).unwrap();
             write(&path.join(version), key, secret);
@@ -190,26 +190,26 @@ mod tests {
         assert_eq!(provided(&files).await.0, "key1");
         symlink("..2", path.join("..new")).unwrap();
         fs::rename(path.join("..new"), path.join("..data")).unwrap();
-        advance(FRESH).await;
+        advance(CACHE_TTL).await;
         assert_eq!(provided(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
     }
 
     #[tokio::test]
     async fn errors_name_the_file_but_not_its_content() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
-        let files = FileCredentials::new(folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let files = FileCredentials::new(dir.path().to_owned());
         let is_missing = |name: &str| format!("{}: file not found", path(name).display());
         assert_eq!(refusal(&files).await, is_missing(ACCESS_KEY_ID));
         fs::write(path(ACCESS_KEY_ID), "key").unwrap();
         assert_eq!(refusal(&files).await, is_missing(SECRET_ACCESS_KEY));
-        let odd = format!(
+        let invalid = format!(
             "{}: the file must contain printable ASCII without spaces",
             path(SECRET_ACCESS_KEY).display()
         );
         for content in ["", " \n", "two words", "line1\nline2", "gehei\u{df}"] {
             fs::write(path(SECRET_ACCESS_KEY), content).unwrap();
-            assert_eq!(refusal(&files).await, odd, "{content:?}");
+            assert_eq!(refusal(&files).await, invalid, "{content:?}");
         }
         fs::write(path(SECRET_ACCESS_KEY), [0xff]).unwrap();
         assert!(refusal(&files).await.contains("UTF-8"));

@@ -1,6 +1,6 @@
 //! Converts S3 failures into object store errors that explain how to fix the problem.
 
-use std::{error::Error as StdError, time::Duration};
+use std::{error::Error as StdError, iter::successors, time::Duration};
 
 use aws_config::imds::client::error::{ImdsError, TokenError};
 use aws_credential_types::provider::error::CredentialsError;
@@ -13,7 +13,7 @@ use aws_sdk_s3::{
 use super::credentials::{FileError, Source};
 use crate::{
     object_store::api::Error,
-    transport::{Cause, cause, shortened},
+    transport::{Cause, cause, sanitize},
 };
 
 /// The flag that error messages suggest for the object store's CA.
@@ -24,13 +24,13 @@ pub(super) const CA_SETTING: &str = "--s3-ca";
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
 /// The smallest clock skew that is reported. S3 rejects requests at 15 minutes.
-const SKEW_TOLD_MIN: Duration = Duration::from_secs(60);
+const REPORTED_SKEW_MIN: Duration = Duration::from_secs(60);
 
 /// The reason why an S3 call failed, independent of the SDK's types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// The server returned an error response.
-    Answer(Answer),
+    Response(ErrorResponse),
     /// No response was received.
     Transport(Cause),
     /// A credentials file is missing or invalid.
@@ -38,7 +38,7 @@ pub(super) enum Failure {
     /// The default provider chain returned no credentials.
     Credentials {
         /// Whether retries will fail until the configuration changes.
-        is_lasting: bool,
+        is_permanent: bool,
         /// The provider's error, or `None` if no provider is configured.
         cause: Option<String>,
     },
@@ -52,7 +52,7 @@ pub(super) enum Failure {
 
 /// An error response from the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct ErrorResponse {
     pub(super) status: u16,
     /// The S3 error code, such as `NoSuchKey`.
     pub(super) code: Option<String>,
@@ -73,7 +73,7 @@ pub(super) struct Context<'a> {
     pub(super) key: &'a str,
     pub(super) bucket: &'a str,
     /// The endpoint or AWS region, for error messages.
-    pub(super) place: &'a str,
+    pub(super) location: &'a str,
     /// Whether a custom endpoint is configured instead of AWS.
     pub(super) has_endpoint: bool,
     pub(super) credentials: &'a Source,
@@ -84,182 +84,143 @@ pub(super) struct Context<'a> {
 /// Converts a failure into an error with advice. The error never includes a signature that the
 /// server echoed.
 pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
-    let Context { bucket, place, .. } = context;
-    match failure {
-        Failure::Answer(answer) => of_answer(answer, context),
-        Failure::Transport(cause) => {
-            let text = cause.text(place, CA_SETTING);
-            if cause.is_lasting() { refused(context, text) } else { unavailable(context, text) }
+    let Context { action, key, bucket, location, .. } = *context;
+    let (is_permanent, reason) = match failure {
+        Failure::Response(response) => {
+            return classify_code(response, context)
+                .unwrap_or_else(|| classify_status(response, context));
         }
-        Failure::CredentialFiles(reason) => refused(
-            context,
-            format!("the credentials cannot be read: {reason}; see --s3-credentials"),
-        ),
-        Failure::Credentials { is_lasting, cause } => {
-            let cause = cause.as_ref().map_or_else(String::new, |cause| format!(", {cause}"));
-            let text = format!(
-                "no credentials were found{cause}: give --s3-credentials, set AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY, or give this machine or pod a role"
-            );
-            if *is_lasting { refused(context, text) } else { unavailable(context, text) }
+        Failure::Transport(cause) => (cause.is_permanent(), cause.text(location, CA_SETTING)),
+        Failure::CredentialFiles(reason) => {
+            (true, format!("cannot read the credentials: {reason}; check --s3-credentials"))
         }
-        Failure::Unusable(what) => {
-            unavailable(context, format!("{place} sent {what}; is it an S3 server?"))
+        Failure::Credentials { is_permanent, cause } => {
+            let cause = cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
+            let advice = "set --s3-credentials, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
+                          or assign a role to this machine or pod";
+            (*is_permanent, format!("no credentials were found{cause}; {advice}"))
         }
-        Failure::Unordered => refused(
-            context,
-            format!(
-                "{place} does not list the keys of {bucket} in order, so objects could be missed; \
-                 use a server that does"
-            ),
-        ),
+        Failure::Unusable(what) => (false, format!("{location} sent {what}; is it an S3 server?")),
+        Failure::Unordered => {
+            let advice = "so objects could be missed; use a server that does";
+            (true, format!("{location} does not list the keys of {bucket} in order, {advice}"))
+        }
         Failure::LifeTooLong => {
-            refused(context, "a URL lives at most 7 days; shorten the life of URLs".to_owned())
+            (true, "presigned URLs last at most 7 days; reduce the URL lifetime".to_owned())
         }
-    }
+    };
+    let error = if is_permanent { Error::refused } else { Error::unavailable };
+    error(action, key, reason)
 }
 
-fn of_answer(answer: &Answer, context: &Context<'_>) -> Error {
-    let code = answer.code.as_deref().unwrap_or_default();
-    if let Some(error) = of_code(code, answer, context) {
-        return error;
-    }
-    let place = context.place;
-    let said = said(answer);
-    match answer.status {
-        301 | 302 | 307 | 308 => refused(context, wrong_region(answer, context)),
-        // A bare 404 does not mean `NotFound`, because any web server could have sent it.
-        404 => refused(
-            context,
-            format!("{place} answered {said}, which says nothing of a bucket; is it an S3 server?"),
-        ),
+/// Classifies a response by its HTTP status, if its error code is missing or unknown.
+fn classify_status(response: &ErrorResponse, context: &Context<'_>) -> Error {
+    let location = context.location;
+    let summary = format!("{location} returned {}", describe(response));
+    let reason = match response.status {
+        408 | 409 | 425 | 429 | 500 | 502..=599 => return retry(context, response, summary),
+        412 => return Error::ConditionFailed { key: context.key.to_owned() },
+        301 | 302 | 307 | 308 => wrong_region(response, context),
         // S3 servers include an error code. A TLS port that receives plain HTTP does not.
-        400 if speaks_of_https(answer)
-            || (answer.code.is_none() && place.starts_with("http://")) =>
+        400 if mentions_https(response)
+            || (response.code.is_none() && location.starts_with("http://")) =>
         {
-            refused(context, Cause::NotHttp.text(place, CA_SETTING))
+            Cause::NotHttp.text(location, CA_SETTING)
         }
-        401 | 403 => {
-            refused(context, format!("{place} answered {said}; check {}", credentials(context)))
-        }
-        408 | 409 | 425 | 429 => waiting(context, answer, format!("{place} answered {said}")),
-        412 => Error::ConditionFailed { key: context.key.to_owned() },
-        501 => refused(
-            context,
-            format!("{place} answered {said}: it lacks a call that is needed; use another server"),
-        ),
-        500..=599 => waiting(context, answer, format!("{place} answered {said}")),
-        _ => refused(context, format!("{place} answered {said}")),
-    }
+        401 | 403 => format!("{summary}; check {}", credentials(context)),
+        // A bare 404 does not mean `NotFound`, because any web server could have sent it.
+        404 => format!("{summary} without a known S3 error code; is it an S3 server?"),
+        501 => format!("{summary}: a required operation is not supported; use another server"),
+        _ => summary,
+    };
+    Error::refused(context.action, context.key, reason)
 }
 
 /// Classifies the error codes that S3 servers agree on. The status is ignored because it varies
 /// between servers.
-#[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
-fn of_code(code: &str, answer: &Answer, context: &Context<'_>) -> Option<Error> {
-    let Context { bucket, place, action, .. } = context;
-    Some(match code {
-        "NoSuchKey" => Error::NotFound { key: context.key.to_owned() },
-        "NoSuchBucket" => refused(
-            context,
-            format!(
-                "the bucket {bucket} does not exist at {place}; create it or change --object-store"
-            ),
-        ),
-        "InvalidBucketName" => refused(
-            context,
-            format!("{place} takes no bucket of the name {bucket}; change --object-store"),
-        ),
-        "PreconditionFailed" => Error::ConditionFailed { key: context.key.to_owned() },
+fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Error> {
+    let Context { action, key, bucket, location, .. } = *context;
+    let credentials = credentials(context);
+    let transient = |reason| Some(retry(context, response, reason));
+    let reason = match response.code.as_deref()? {
+        "NoSuchKey" => return Some(Error::NotFound { key: key.to_owned() }),
+        "PreconditionFailed" => return Some(Error::ConditionFailed { key: key.to_owned() }),
         // It is possible that none of the concurrent puts succeeded.
         "ConditionalRequestConflict" | "OperationAborted" => {
-            waiting(context, answer, "another write to it was under way".to_owned())
+            return transient("a concurrent write was in progress".to_owned());
         }
-        "AccessDenied" | "AccountProblem" | "AllAccessDisabled" => refused(
-            context,
-            format!(
-                "{} may not {action} in bucket {bucket}; grant {}",
-                credentials(context),
-                rights(action)
-            ),
-        ),
-        "InvalidAccessKeyId" => refused(
-            context,
-            format!("{place} does not recognise the access key; check {}", credentials(context)),
-        ),
-        "SignatureDoesNotMatch" => {
-            let text = format!(
-                "the secret key does not match the access key; check {}",
-                credentials(context)
-            );
-            // Some servers report clock skew only as a signature mismatch.
-            refused(
-                context,
-                skew(answer, context).map_or(text.clone(), |skew| format!("{text}; and {skew}")),
-            )
-        }
-        "ExpiredToken" | "TokenRefreshRequired" | "InvalidToken" | "InvalidClientTokenId" => {
-            refused(
-                context,
-                format!("the session token is not valid any more; renew {}", credentials(context)),
-            )
-        }
-        "RequestTimeTooSkewed" | "RequestExpired" | "RequestInTheFuture" => refused(
-            context,
-            skew(answer, context).unwrap_or_else(|| {
-                format!("the clock of this machine and that of {place} are too far apart")
-            }) + "; correct the local clock",
-        ),
-        "PermanentRedirect"
-        | "TemporaryRedirect"
-        | "Redirect"
-        | "AuthorizationHeaderMalformed"
-        | "IllegalLocationConstraintException"
-        | "InvalidRegion" => refused(context, wrong_region(answer, context)),
-        // The body was corrupted in transit, so a retry may succeed.
         "BadDigest"
         | "InvalidDigest"
         | "XAmzContentSHA256Mismatch"
         | "XAmzContentChecksumMismatch"
         | "IncompleteBody"
-        | "ChecksumMismatch" => {
-            waiting(context, answer, format!("the bytes were changed on their way to {place}"))
-        }
-        "RequestTimeout" => {
-            waiting(context, answer, format!("the bytes came to {place} too slowly"))
-        }
+        | "ChecksumMismatch" => return transient(format!("data sent to {location} was corrupted")),
+        "RequestTimeout" => return transient(format!("the upload to {location} was too slow")),
         "SlowDown"
         | "Throttling"
         | "ThrottlingException"
         | "RequestLimitExceeded"
         | "TooManyRequests"
         | "ServiceUnavailable"
-        | "XMinioServerNotInitialized" => {
-            waiting(context, answer, format!("{place} asks for fewer requests"))
+        | "XMinioServerNotInitialized" => return transient(format!("{location} is throttling")),
+        "QuotaExceeded" | "XMinioStorageFull" | "InsufficientStorage" | "ServiceQuotaExceeded" => {
+            return transient(format!("{location} is full; free up space or raise the quota"));
+        }
+        "NoSuchBucket" => format!(
+            "the bucket {bucket} does not exist at {location}; create it or change --object-store"
+        ),
+        "InvalidBucketName" => {
+            format!("{location} rejects the name {bucket}; change --object-store")
         }
         "EntityTooLarge" => {
-            refused(context, format!("{place} takes no object so large; make chunks smaller"))
+            format!("the object is too large for {location}; reduce the chunk size")
         }
-        "QuotaExceeded" | "XMinioStorageFull" | "InsufficientStorage" | "ServiceQuotaExceeded" => {
-            waiting(context, answer, format!("{place} is full; give it room"))
+        "AccessDenied" | "AccountProblem" | "AllAccessDisabled" => format!(
+            "{credentials} are not allowed to {action} in bucket {bucket}; grant {}",
+            permissions(action)
+        ),
+        "InvalidAccessKeyId" => {
+            format!("{location} does not recognise the access key; check {credentials}")
         }
+        "SignatureDoesNotMatch" => {
+            // Some servers report clock skew only as a signature mismatch.
+            let skew =
+                skew(response, context).map_or(String::new(), |skew| format!("; also, {skew}"));
+            format!("the secret key does not match the access key; check {credentials}{skew}")
+        }
+        "ExpiredToken" | "TokenRefreshRequired" | "InvalidToken" | "InvalidClientTokenId" => {
+            format!("the session token is no longer valid; renew {credentials}")
+        }
+        "RequestTimeTooSkewed" | "RequestExpired" | "RequestInTheFuture" => {
+            let unknown =
+                || format!("the local clock differs too much from the clock of {location}");
+            skew(response, context).unwrap_or_else(unknown) + "; correct the local clock"
+        }
+        "PermanentRedirect"
+        | "TemporaryRedirect"
+        | "Redirect"
+        | "AuthorizationHeaderMalformed"
+        | "IllegalLocationConstraintException"
+        | "InvalidRegion" => wrong_region(response, context),
         _ => return None,
-    })
+    };
+    Some(Error::refused(action, key, reason))
 }
 
-fn wrong_region(answer: &Answer, context: &Context<'_>) -> String {
-    let Context { bucket, place, has_endpoint, .. } = context;
-    let told = answer.region.as_deref().or_else(|| expected_region(answer.message.as_deref()?));
-    let told = told.filter(|region| {
+fn wrong_region(response: &ErrorResponse, context: &Context<'_>) -> String {
+    let Context { bucket, location, has_endpoint, .. } = context;
+    let reported =
+        response.region.as_deref().or_else(|| expected_region(response.message.as_deref()?));
+    let reported = reported.filter(|region| {
         region.len() <= 64
             && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     });
-    match told {
+    match reported {
         Some(region) => {
-            format!("the bucket {bucket} is in region {region}; give --s3-region {region}")
+            format!("the bucket {bucket} is in region {region}; set --s3-region {region}")
         }
         None if *has_endpoint => format!(
-            "the bucket {bucket} is not served at {place}; check --s3-endpoint and --s3-region"
+            "the bucket {bucket} is not served at {location}; check --s3-endpoint and --s3-region"
         ),
         None => format!("the bucket {bucket} is not in this region; change --s3-region"),
     }
@@ -272,10 +233,10 @@ fn expected_region(message: &str) -> Option<&str> {
 }
 
 /// Describes the clock skew, if the server reported its time and the skew is significant.
-fn skew(answer: &Answer, context: &Context<'_>) -> Option<String> {
-    let server_ms = answer.server_ms?;
+fn skew(response: &ErrorResponse, context: &Context<'_>) -> Option<String> {
+    let server_ms = response.server_ms?;
     let apart = Duration::from_millis(server_ms.abs_diff(context.now_ms));
-    if apart < SKEW_TOLD_MIN {
+    if apart < REPORTED_SKEW_MIN {
         return None;
     }
     let direction = if server_ms > context.now_ms { "behind" } else { "ahead of" };
@@ -285,17 +246,17 @@ fn skew(answer: &Answer, context: &Context<'_>) -> Option<String> {
         3_600..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
     };
-    Some(format!("the clock of this machine is {apart} {direction} that of {}", context.place))
+    Some(format!("the local clock is {apart} {direction} the clock of {}", context.location))
 }
 
 fn credentials(context: &Context<'_>) -> String {
     match context.credentials {
         Source::Directory(directory) => format!("the credentials in {directory}"),
-        Source::Ambient => "the credentials of this machine's environment".to_owned(),
+        Source::Ambient => "the credentials from the environment".to_owned(),
     }
 }
 
-fn rights(action: &str) -> &'static str {
+fn permissions(action: &str) -> &'static str {
     match action {
         "put" => "s3:PutObject",
         "get" => "s3:GetObject and s3:ListBucket",
@@ -306,22 +267,22 @@ fn rights(action: &str) -> &'static str {
 }
 
 /// Returns whether a non-S3 response complains about plain HTTP on a TLS port.
-fn speaks_of_https(answer: &Answer) -> bool {
-    answer.code.is_none()
-        && answer.message.as_deref().is_some_and(|message| {
+fn mentions_https(response: &ErrorResponse) -> bool {
+    response.code.is_none()
+        && response.message.as_deref().is_some_and(|message| {
             message.contains("HTTPS") || message.contains("TLS") || message.contains("SSL")
         })
 }
 
 /// Formats the status, code and message of a response. The message is omitted if it could quote a
 /// key or signature.
-fn said(answer: &Answer) -> String {
-    let mut said = format!("{}", answer.status);
-    if let Some(code) = answer.code.as_deref()
+fn describe(response: &ErrorResponse) -> String {
+    let mut text = format!("{}", response.status);
+    if let Some(code) = response.code.as_deref()
         && code.len() <= 64
         && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     {
-        said = format!("{said} {code}");
+        text = format!("{text} {code}");
     }
     let quotes_secrets = |text: &str| {
         let text = text.to_ascii_lowercase();
@@ -329,26 +290,18 @@ fn said(answer: &Answer) -> String {
             .iter()
             .any(|word| text.contains(word))
     };
-    if let Some(message) = answer.message.as_deref()
+    if let Some(message) = response.message.as_deref()
         && !quotes_secrets(message)
     {
-        said = format!("{said} ({})", shortened(message));
+        text = format!("{text} ({})", sanitize(message));
     }
-    said
+    text
 }
 
-fn waiting(context: &Context<'_>, answer: &Answer, reason: String) -> Error {
+fn retry(context: &Context<'_>, response: &ErrorResponse, reason: String) -> Error {
     let Context { action, key, .. } = context;
-    let wait = answer.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
+    let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
     Error::Unavailable { action, key: (*key).to_owned(), reason, wait }
-}
-
-fn unavailable(context: &Context<'_>, reason: String) -> Error {
-    waiting(context, &Answer::default(), reason)
-}
-
-fn refused(context: &Context<'_>, reason: String) -> Error {
-    Error::Refused { action: context.action, key: context.key.to_owned(), reason }
 }
 
 /// The maximum number of bytes of an error response that are inspected.
@@ -358,7 +311,7 @@ pub(super) fn from_sdk_error<E>(error: &SdkError<E, HttpResponse>) -> Failure
 where
     E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
 {
-    if let Some(failure) = of_credentials(error) {
+    if let Some(failure) = credentials_failure(error) {
         return failure;
     }
     match error {
@@ -367,14 +320,14 @@ where
             if code.is_none() && context.raw().status().is_success() {
                 return Failure::Unusable("a response that cannot be parsed");
             }
-            Failure::Answer(parse_error_response(context.raw(), code, message))
+            Failure::Response(parse_error_response(context.raw(), code, message))
         }
         SdkError::ResponseError(context) => {
-            let answer = parse_error_response(context.raw(), None, None);
-            if answer.status < 300 {
-                Failure::Transport(lasting_is_passing(cause(error)))
+            let response = parse_error_response(context.raw(), None, None);
+            if response.status < 300 {
+                Failure::Transport(as_transient(cause(error)))
             } else {
-                Failure::Answer(answer)
+                Failure::Response(response)
             }
         }
         SdkError::TimeoutError(_) => Failure::Transport(Cause::Timeout),
@@ -388,11 +341,15 @@ where
 }
 
 /// A response that started successfully and then broke off does not indicate a configuration error.
-fn lasting_is_passing(cause: Cause) -> Cause {
-    if cause.is_lasting() { Cause::Closed } else { cause }
+fn as_transient(cause: Cause) -> Cause {
+    if cause.is_permanent() { Cause::Closed } else { cause }
 }
 
-fn parse_error_response(raw: &HttpResponse, code: Option<&str>, message: Option<&str>) -> Answer {
+fn parse_error_response(
+    raw: &HttpResponse,
+    code: Option<&str>,
+    message: Option<&str>,
+) -> ErrorResponse {
     let header = |name| raw.headers().get(name);
     let body = raw.body().bytes().unwrap_or_default();
     let body = String::from_utf8_lossy(body.get(..BODY_LEN_MAX).unwrap_or(body));
@@ -404,7 +361,7 @@ fn parse_error_response(raw: &HttpResponse, code: Option<&str>, message: Option<
         .or_else(|| time(element(&body, "ServerTime")?, DateTimeFormat::DateTime));
     let region = header("x-amz-bucket-region").or_else(|| element(&body, "Region"));
     let retry_after = header("retry-after").and_then(|text| text.trim().parse().ok());
-    Answer {
+    ErrorResponse {
         status: raw.status().as_u16(),
         code: code.map(str::to_owned),
         message: message.map(str::to_owned).or_else(|| plain_text(&body)),
@@ -417,7 +374,7 @@ fn parse_error_response(raw: &HttpResponse, code: Option<&str>, message: Option<
 /// Returns the start of a plain-text error body, as sent by servers that are not S3.
 fn plain_text(body: &str) -> Option<String> {
     let text = body.trim();
-    (!text.is_empty() && !text.starts_with('<')).then(|| shortened(text))
+    (!text.is_empty() && !text.starts_with('<')).then(|| sanitize(text))
 }
 
 /// Returns the text of an XML element that has no children.
@@ -427,45 +384,37 @@ fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     Some(text.trim())
 }
 
-fn of_credentials(error: &(dyn StdError + 'static)) -> Option<Failure> {
-    let mut current = Some(error);
-    while let Some(error) = current {
+fn credentials_failure(error: &(dyn StdError + 'static)) -> Option<Failure> {
+    successors(Some(error), |&error| error.source()).find_map(|error| {
         if let Some(error) = error.downcast_ref::<FileError>() {
             return Some(Failure::CredentialFiles(error.to_string()));
         }
-        if let Some(found) = error.downcast_ref::<CredentialsError>() {
-            if found.source().is_some_and(|source| source.is::<FileError>()) {
-                current = found.source();
-                continue;
-            }
-            return Some(of_provider(found));
-        }
-        current = error.source();
-    }
-    None
+        let error = error.downcast_ref::<CredentialsError>()?;
+        let wraps_file_error = error.source().is_some_and(|source| source.is::<FileError>());
+        (!wraps_file_error).then(|| provider_failure(error))
+    })
 }
 
 /// Classifies a failure of the SDK's default credentials chain.
-fn of_provider(error: &CredentialsError) -> Failure {
+fn provider_failure(error: &CredentialsError) -> Failure {
     if matches!(error, CredentialsError::CredentialsNotLoaded(_)) {
-        return Failure::Credentials { is_lasting: true, cause: None };
+        return Failure::Credentials { is_permanent: true, cause: None };
     }
     if let Some(status) = metadata_status(error) {
         // A 4xx status means another cloud provider, or a metadata service that denies access.
-        let is_lasting = (400..500).contains(&status) && status != 429;
+        let is_permanent = (400..500).contains(&status) && status != 429;
         let cause = format!("the instance metadata service returned {status}");
-        return Failure::Credentials { is_lasting, cause: Some(cause) };
+        return Failure::Credentials { is_permanent, cause: Some(cause) };
     }
     // Omit the source errors, which could quote the response that held the credentials.
-    let cause = Some(shortened(&error.to_string()));
-    let is_lasting = matches!(error, CredentialsError::InvalidConfiguration(_));
-    Failure::Credentials { is_lasting, cause }
+    let cause = Some(sanitize(&error.to_string()));
+    let is_permanent = matches!(error, CredentialsError::InvalidConfiguration(_));
+    Failure::Credentials { is_permanent, cause }
 }
 
 /// Returns the HTTP status with which the instance metadata service rejected the request.
 fn metadata_status(error: &CredentialsError) -> Option<u16> {
-    let mut current = error.source();
-    while let Some(error) = current {
+    for error in successors(error.source(), |&error| error.source()) {
         if let Some(ImdsError::ErrorResponse(refused)) = error.downcast_ref::<ImdsError>() {
             return Some(refused.response().status().as_u16());
         }
@@ -473,7 +422,6 @@ fn metadata_status(error: &CredentialsError) -> Option<u16> {
         if let Some(refused) = error.downcast_ref::<SdkError<TokenError, HttpResponse>>() {
             return refused.raw_response().map(|raw| raw.status().as_u16());
         }
-        current = error.source();
     }
     None
 }
@@ -482,27 +430,27 @@ fn metadata_status(error: &CredentialsError) -> Option<u16> {
 mod tests {
     use super::*;
 
-    const PLACE: &str = "https://s3.example:9000";
+    const LOCATION: &str = "https://s3";
 
     fn context<'a>(action: &'static str, credentials: &'a Source) -> Context<'a> {
         Context {
             action,
             key: "dev/a",
             bucket: "chunks",
-            place: PLACE,
+            location: LOCATION,
             has_endpoint: true,
             credentials,
             now_ms: 1_000_000_000,
         }
     }
 
-    fn answer(status: u16, code: &str) -> Failure {
+    fn response(status: u16, code: &str) -> Failure {
         let code = (!code.is_empty()).then(|| code.to_owned());
-        Failure::Answer(Answer { status, code, ..Answer::default() })
+        Failure::Response(ErrorResponse { status, code, ..ErrorResponse::default() })
     }
 
     /// Classifies a failure of a put.
-    fn of_put(failure: &Failure) -> Error {
+    fn classify_put(failure: &Failure) -> Error {
         let source = Source::Directory("/keys".to_owned());
         classify(failure, &context("put", &source))
     }
@@ -514,293 +462,150 @@ mod tests {
     }
 
     fn refused_put(reason: &str) -> Error {
-        Error::Refused { action: "put", key: "dev/a".to_owned(), reason: reason.to_owned() }
+        Error::refused("put", "dev/a", reason)
     }
 
     fn unavailable_put(reason: &str) -> Error {
-        let (action, key, reason) = ("put", "dev/a".to_owned(), reason.to_owned());
-        Error::Unavailable { action, key, reason, wait: None }
+        Error::unavailable("put", "dev/a", reason)
     }
 
-    #[test]
-    #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
-    fn error_responses_are_classified_with_advice() {
-        let changed = "the bytes were changed on their way to https://s3.example:9000";
-        let slow = "https://s3.example:9000 asks for fewer requests";
-        let full = "https://s3.example:9000 is full; give it room";
-        let token = "the session token is not valid any more; renew the credentials in /keys";
-        let region = "the bucket chunks is not served at https://s3.example:9000; check --s3-endpoint \
-                      and --s3-region";
-        let clock = "the clock of this machine and that of https://s3.example:9000 are too far apart; \
-             correct the local clock";
-        let denied = "the credentials in /keys may not put in bucket chunks; grant s3:PutObject";
-        let conflict = "another write to it was under way";
-        for (status, code, expected) in [
-            (404, "NoSuchKey", Error::NotFound { key: "dev/a".to_owned() }),
-            (
-                404,
-                "NoSuchBucket",
-                refused_put(
-                    "the bucket chunks does not exist at https://s3.example:9000; create it or change \
-                     --object-store",
-                ),
-            ),
-            (
-                400,
-                "InvalidBucketName",
-                refused_put(
-                    "https://s3.example:9000 takes no bucket of the name chunks; change --object-store",
-                ),
-            ),
-            (
-                404,
-                "",
-                refused_put(
-                    "https://s3.example:9000 returned 404, which says nothing of a bucket; is it \
-                     an S3 server?",
-                ),
-            ),
-            (412, "PreconditionFailed", Error::ConditionFailed { key: "dev/a".to_owned() }),
-            (412, "", Error::ConditionFailed { key: "dev/a".to_owned() }),
-            (409, "ConditionalRequestConflict", unavailable_put(conflict)),
-            (409, "OperationAborted", unavailable_put(conflict)),
-            (409, "", unavailable_put("https://s3.example:9000 returned 409")),
-            (403, "AccessDenied", refused_put(denied)),
-            (403, "AllAccessDisabled", refused_put(denied)),
-            (403, "AccountProblem", refused_put(denied)),
-            (
-                403,
-                "InvalidAccessKeyId",
-                refused_put(
-                    "https://s3.example:9000 does not recognise the access key; check the \
-                     credentials in /keys",
-                ),
-            ),
-            (
-                403,
-                "SignatureDoesNotMatch",
-                refused_put(
-                    "the secret key does not match the access key; check the credentials in /keys",
-                ),
-            ),
-            (403, "RequestTimeTooSkewed", refused_put(clock)),
-            (403, "RequestExpired", refused_put(clock)),
-            (400, "RequestInTheFuture", refused_put(clock)),
-            (400, "ExpiredToken", refused_put(token)),
-            (403, "ExpiredToken", refused_put(token)),
-            (400, "InvalidToken", refused_put(token)),
-            (400, "TokenRefreshRequired", refused_put(token)),
-            (403, "InvalidClientTokenId", refused_put(token)),
-            (
-                403,
-                "",
-                refused_put("https://s3.example:9000 returned 403; check the credentials in /keys"),
-            ),
-            (
-                401,
-                "Unauthorized",
-                refused_put(
-                    "https://s3.example:9000 returned 401 Unauthorized; check the credentials in \
-                     /keys",
-                ),
-            ),
-            (301, "PermanentRedirect", refused_put(region)),
-            (307, "TemporaryRedirect", refused_put(region)),
-            (307, "Redirect", refused_put(region)),
-            (308, "", refused_put(region)),
-            (302, "", refused_put(region)),
-            (301, "", refused_put(region)),
-            (307, "", refused_put(region)),
-            (400, "AuthorizationHeaderMalformed", refused_put(region)),
-            (400, "IllegalLocationConstraintException", refused_put(region)),
-            (400, "InvalidRegion", refused_put(region)),
-            (400, "BadDigest", unavailable_put(changed)),
-            (400, "InvalidDigest", unavailable_put(changed)),
-            (400, "XAmzContentSHA256Mismatch", unavailable_put(changed)),
-            (400, "XAmzContentChecksumMismatch", unavailable_put(changed)),
-            (400, "ChecksumMismatch", unavailable_put(changed)),
-            (400, "IncompleteBody", unavailable_put(changed)),
-            (
-                400,
-                "RequestTimeout",
-                unavailable_put("the bytes came to https://s3.example:9000 too slowly"),
-            ),
-            (
-                400,
-                "EntityTooLarge",
-                refused_put(
-                    "https://s3.example:9000 takes no object so large; make chunks smaller",
-                ),
-            ),
-            (
-                400,
-                "InvalidRequest",
-                refused_put("https://s3.example:9000 returned 400 InvalidRequest"),
-            ),
-            (400, "", refused_put("https://s3.example:9000 returned 400")),
-            (
-                405,
-                "MethodNotAllowed",
-                refused_put("https://s3.example:9000 returned 405 MethodNotAllowed"),
-            ),
-            (408, "", unavailable_put("https://s3.example:9000 returned 408")),
-            (425, "", unavailable_put("https://s3.example:9000 returned 425")),
-            (429, "", unavailable_put("https://s3.example:9000 returned 429")),
-            (429, "TooManyRequests", unavailable_put(slow)),
-            (503, "SlowDown", unavailable_put(slow)),
-            (503, "ServiceUnavailable", unavailable_put(slow)),
-            (503, "Throttling", unavailable_put(slow)),
-            (400, "ThrottlingException", unavailable_put(slow)),
-            (503, "RequestLimitExceeded", unavailable_put(slow)),
-            (503, "XMinioServerNotInitialized", unavailable_put(slow)),
-            (507, "XMinioStorageFull", unavailable_put(full)),
-            (507, "InsufficientStorage", unavailable_put(full)),
-            (403, "QuotaExceeded", unavailable_put(full)),
-            (400, "ServiceQuotaExceeded", unavailable_put(full)),
-            (
-                500,
-                "InternalError",
-                unavailable_put("https://s3.example:9000 returned 500 InternalError"),
-            ),
-            (500, "", unavailable_put("https://s3.example:9000 returned 500")),
-            (502, "", unavailable_put("https://s3.example:9000 returned 502")),
-            (504, "", unavailable_put("https://s3.example:9000 returned 504")),
-            (599, "", unavailable_put("https://s3.example:9000 returned 599")),
-            (600, "", refused_put("https://s3.example:9000 answered 600")),
-            (
-                501,
-                "NotImplemented",
-                refused_put(
-                    "https://s3.example:9000 returned 501 NotImplemented: it lacks a call that \
-                     is needed; use another server",
-                ),
-            ),
-        ] {
-            assert_eq!(of_put(&answer(status, code)), expected, "{status} {code}");
+    /// Asserts that each response, written as a status and an optional code, maps to `expected`.
+    #[track_caller]
+    fn assert_responses(responses: &str, expected: &Error) {
+        for text in responses.split(", ") {
+            let (status, code) = text.split_once(' ').unwrap_or((text, ""));
+            assert_eq!(&classify_put(&response(status.parse().unwrap(), code)), expected, "{text}");
         }
     }
 
     #[test]
-    #[expect(clippy::too_many_lines, reason = "one table, read from top to bottom")]
-    fn other_failures_are_classified_with_advice() {
-        for (failure, expected) in [
+    fn missing_key_and_failed_condition_have_their_own_errors() {
+        let key = || "dev/a".to_owned();
+        assert_responses("404 NoSuchKey", &Error::NotFound { key: key() });
+        assert_responses("412 PreconditionFailed, 412", &Error::ConditionFailed { key: key() });
+    }
+
+    #[test]
+    fn permanent_error_responses_include_advice() {
+        for (responses, reason) in [
+            ("400 InvalidBucketName", "https://s3 rejects the name chunks; change --object-store"),
+            ("404", "https://s3 returned 404 without a known S3 error code; is it an S3 server?"),
             (
-                Failure::Transport(Cause::UntrustedIssuer),
-                refused_put(
-                    "the certificate of https://s3.example:9000 is signed by an untrusted CA; \
-                     set the correct CA with --s3-ca",
-                ),
+                "403 AccessDenied, 403 AllAccessDisabled, 403 AccountProblem",
+                "the credentials in /keys are not allowed to put in bucket chunks; grant \
+                 s3:PutObject",
             ),
             (
-                Failure::Transport(Cause::WrongName),
-                refused_put(
-                    "the certificate of https://s3.example:9000 does not match the host name; \
-                     use a name that the certificate lists, or reissue it for this one",
-                ),
+                "403 InvalidAccessKeyId",
+                "https://s3 does not recognise the access key; check the credentials in /keys",
             ),
             (
-                Failure::Transport(Cause::NotValidNow),
-                refused_put(
-                    "the certificate of https://s3.example:9000 has expired or is not yet valid; \
-                     renew it or correct the local clock",
-                ),
+                "403 SignatureDoesNotMatch",
+                "the secret key does not match the access key; check the credentials in /keys",
             ),
             (
-                Failure::Transport(Cause::NotTls),
-                refused_put(
-                    "https://s3.example:9000 does not speak TLS; use http:// or another port",
-                ),
+                "403 RequestTimeTooSkewed, 403 RequestExpired, 400 RequestInTheFuture",
+                "the local clock differs too much from the clock of https://s3; correct the local \
+                 clock",
             ),
             (
-                Failure::Transport(Cause::NotHttp),
-                refused_put(
-                    "https://s3.example:9000 does not speak plain HTTP; use https:// if it has TLS",
-                ),
+                "400 ExpiredToken, 403 ExpiredToken, 400 InvalidToken, 400 TokenRefreshRequired, \
+                 403 InvalidClientTokenId",
+                "the session token is no longer valid; renew the credentials in /keys",
             ),
+            ("403", "https://s3 returned 403; check the credentials in /keys"),
+            ("401 Denied", "https://s3 returned 401 Denied; check the credentials in /keys"),
             (
-                Failure::Transport(Cause::Tls("odd".to_owned())),
-                refused_put("the TLS handshake with https://s3.example:9000 failed: odd"),
+                "301 PermanentRedirect, 307 TemporaryRedirect, 307 Redirect, 301, 302, 307, 308, \
+                 400 AuthorizationHeaderMalformed, 400 IllegalLocationConstraintException, \
+                 400 InvalidRegion",
+                "the bucket chunks is not served at https://s3; check --s3-endpoint and \
+                 --s3-region",
             ),
+            ("400 EntityTooLarge", "the object is too large for https://s3; reduce the chunk size"),
             (
-                Failure::Transport(Cause::NameUnknown),
-                unavailable_put("the name of https://s3.example:9000 check the host name"),
-            ),
-            (
-                Failure::Transport(Cause::ConnectRefused),
-                unavailable_put(
-                    "connection refused by https://s3.example:9000; is the address right and the \
-                     server running?",
-                ),
-            ),
-            (
-                Failure::Transport(Cause::Unreachable),
-                unavailable_put("no route to https://s3.example:9000"),
-            ),
-            (
-                Failure::Transport(Cause::Timeout),
-                unavailable_put("https://s3.example:9000 did not respond in time"),
-            ),
-            (
-                Failure::Transport(Cause::Closed),
-                unavailable_put(
-                    "https://s3.example:9000 closed the connection before the response was \
-                     complete",
-                ),
-            ),
-            (
-                Failure::Transport(Cause::Other("odd".to_owned())),
-                unavailable_put("https://s3.example:9000: odd"),
-            ),
-            (
-                Failure::CredentialFiles("/keys/accessKeyId: file not found".to_owned()),
-                refused_put(
-                    "the credentials cannot be read: /keys/accessKeyId: file not found; see \
-                     --s3-credentials",
-                ),
-            ),
-            (
-                Failure::Credentials { is_lasting: true, cause: None },
-                refused_put(
-                    "no credentials were found: give --s3-credentials, set AWS_ACCESS_KEY_ID and \
-                     AWS_SECRET_ACCESS_KEY, or give this machine or pod a role",
-                ),
-            ),
-            (
-                Failure::Credentials { is_lasting: false, cause: Some("it is odd".to_owned()) },
-                unavailable_put(
-                    "no credentials were found, it is odd: give --s3-credentials, set \
-                     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine or pod a role",
-                ),
-            ),
-            (
-                Failure::Unusable("a truncated listing without a continuation token"),
-                unavailable_put(
-                    "https://s3.example:9000 sent a truncated listing without a continuation \
-                     token; is it an S3 server?",
-                ),
-            ),
-            (
-                Failure::Unordered,
-                refused_put(
-                    "https://s3.example:9000 does not list the keys of chunks in order, so objects \
-                     could be missed; use a server that does",
-                ),
-            ),
-            (
-                Failure::LifeTooLong,
-                refused_put("a URL lives at most 7 days; shorten the life of URLs"),
+                "501 NotImplemented",
+                "https://s3 returned 501 NotImplemented: a required operation is not supported; \
+                 use another server",
             ),
         ] {
-            assert_eq!(of_put(&failure), expected, "{failure:?}");
+            assert_responses(responses, &refused_put(reason));
+        }
+        for text in ["400 InvalidRequest", "400", "405 MethodNotAllowed", "600"] {
+            assert_responses(text, &refused_put(&format!("{LOCATION} returned {text}")));
+        }
+    }
+
+    #[test]
+    fn transient_error_responses_are_retryable() {
+        for (responses, reason) in [
+            (
+                "409 ConditionalRequestConflict, 409 OperationAborted",
+                "a concurrent write was in progress",
+            ),
+            (
+                "400 BadDigest, 400 InvalidDigest, 400 XAmzContentSHA256Mismatch, \
+                 400 XAmzContentChecksumMismatch, 400 ChecksumMismatch, 400 IncompleteBody",
+                "data sent to https://s3 was corrupted",
+            ),
+            ("400 RequestTimeout", "the upload to https://s3 was too slow"),
+            (
+                "429 TooManyRequests, 503 SlowDown, 503 ServiceUnavailable, 503 Throttling, \
+                 400 ThrottlingException, 503 RequestLimitExceeded, 503 XMinioServerNotInitialized",
+                "https://s3 is throttling",
+            ),
+            (
+                "507 XMinioStorageFull, 507 InsufficientStorage, 403 QuotaExceeded, \
+                 400 ServiceQuotaExceeded",
+                "https://s3 is full; free up space or raise the quota",
+            ),
+        ] {
+            assert_responses(responses, &unavailable_put(reason));
+        }
+        for text in ["408", "409", "425", "429", "500", "500 InternalError", "502", "504", "599"] {
+            assert_responses(text, &unavailable_put(&format!("{LOCATION} returned {text}")));
+        }
+    }
+
+    #[test]
+    fn other_failures_are_classified_with_advice() {
+        use Failure::{CredentialFiles, Credentials, Transport};
+
+        let detail = || "detail".to_owned();
+        for (failure, is_permanent, advice) in [
+            (Transport(Cause::UntrustedIssuer), true, "set the correct CA with --s3-ca"),
+            (Transport(Cause::HostnameMismatch), true, "use a name that the certificate lists"),
+            (Transport(Cause::OutsideValidity), true, "renew it or correct the local clock"),
+            (Transport(Cause::NotTls), true, "use http:// or another port"),
+            (Transport(Cause::NotHttp), true, "use https:// if it has TLS"),
+            (Transport(Cause::Tls(detail())), true, "handshake with https://s3 failed: detail"),
+            (Transport(Cause::DnsFailure), false, "resolve https://s3; check the host name"),
+            (Transport(Cause::ConnectRefused), false, "check the address and that the server"),
+            (Transport(Cause::Unreachable), false, "no route to https://s3"),
+            (Transport(Cause::Timeout), false, "https://s3 did not respond in time"),
+            (Transport(Cause::Closed), false, "https://s3 closed the connection"),
+            (Transport(Cause::Other(detail())), false, "https://s3: detail"),
+            (CredentialFiles(detail()), true, "detail; check --s3-credentials"),
+            (Credentials { is_permanent: true, cause: None }, true, "found; set --s3-credentials"),
+            (Credentials { is_permanent: false, cause: Some(detail()) }, false, "(detail); set"),
+            (Failure::Unusable("detail"), false, "https://s3 sent detail; is it an S3 server?"),
+            (Failure::Unordered, true, "does not list the keys of chunks in order"),
+            (Failure::LifeTooLong, true, "at most 7 days; reduce the URL lifetime"),
+        ] {
+            let error = classify_put(&failure);
+            assert_eq!(matches!(error, Error::Refused { .. }), is_permanent, "{error:?}");
+            assert_eq!(matches!(error, Error::Unavailable { .. }), !is_permanent, "{error:?}");
+            assert!(error.to_string().contains(advice), "{error}");
         }
     }
 
     #[test]
     fn missing_bucket_is_reported_for_every_call() {
         for action in ["put", "get", "list", "delete", "locate"] {
-            let error = classify(&answer(404, "NoSuchBucket"), &context(action, &Source::Ambient));
+            let error =
+                classify(&response(404, "NoSuchBucket"), &context(action, &Source::Ambient));
             let expected = format!(
-                "{action} dev/a was refused: the bucket chunks does not exist at {PLACE}; create \
+                "{action} dev/a was refused: the bucket chunks does not exist at {LOCATION}; create \
                  it or change --object-store"
             );
             assert_eq!(error.to_string(), expected);
@@ -809,16 +614,17 @@ mod tests {
 
     #[test]
     fn access_denied_names_the_missing_permission() {
-        for (action, right) in [
+        for (action, permission) in [
             ("put", "s3:PutObject"),
             ("get", "s3:GetObject and s3:ListBucket"),
             ("list", "s3:ListBucket"),
             ("delete", "s3:DeleteObject"),
         ] {
-            let error = classify(&answer(403, "AccessDenied"), &context(action, &Source::Ambient));
+            let error =
+                classify(&response(403, "AccessDenied"), &context(action, &Source::Ambient));
             let expected = format!(
                 "{action} dev/a was refused: the credentials from the environment are not \
-                 allowed to {action} in bucket chunks; grant {right}"
+                 allowed to {action} in bucket chunks; grant {permission}"
             );
             assert_eq!(error.to_string(), expected);
         }
@@ -826,38 +632,38 @@ mod tests {
 
     #[test]
     fn wrong_region_error_names_the_correct_region() {
-        let told = |region: Option<&str>, message: Option<&str>, has_endpoint| {
-            let failure = Failure::Answer(Answer {
+        let reported = |region: Option<&str>, message: Option<&str>, has_endpoint| {
+            let failure = Failure::Response(ErrorResponse {
                 status: 400,
                 code: Some("AuthorizationHeaderMalformed".to_owned()),
                 region: region.map(str::to_owned),
                 message: message.map(str::to_owned),
-                ..Answer::default()
+                ..ErrorResponse::default()
             });
             let source = Source::Ambient;
             reason(classify(&failure, &Context { has_endpoint, ..context("get", &source) }))
         };
-        let right = "the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
-        assert_eq!(told(Some("eu-west-1"), None, false), right);
+        let expected_text = "the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
+        assert_eq!(reported(Some("eu-west-1"), None, false), expected_text);
         let message = "the region 'us-east-1' is wrong; expecting 'eu-west-1'";
-        assert_eq!(told(None, Some(message), false), right);
+        assert_eq!(reported(None, Some(message), false), expected_text);
         let unknown = "the bucket chunks is not in this region; change --s3-region";
-        assert_eq!(told(None, Some("the region is wrong"), false), unknown);
-        assert_eq!(told(Some("eu west; rm -r"), None, false), unknown);
-        assert_eq!(told(None, None, false), unknown);
+        assert_eq!(reported(None, Some("the region is wrong"), false), unknown);
+        assert_eq!(reported(Some("eu west; rm -r"), None, false), unknown);
+        assert_eq!(reported(None, None, false), unknown);
     }
 
     #[test]
     fn clock_skew_error_includes_the_difference() {
         let minutes = |minutes: i64, code: &str| {
             let server_ms = 1_000_000_000 + minutes * 60_000;
-            let failure = Failure::Answer(Answer {
+            let failure = Failure::Response(ErrorResponse {
                 status: 403,
                 code: Some(code.to_owned()),
                 server_ms: Some(u64::try_from(server_ms).unwrap()),
-                ..Answer::default()
+                ..ErrorResponse::default()
             });
-            reason(of_put(&failure))
+            reason(classify_put(&failure))
         };
         for (difference, expected) in [
             (16, "16 minutes behind"),
@@ -871,7 +677,7 @@ mod tests {
             assert_eq!(
                 minutes(difference, "RequestTimeTooSkewed"),
                 format!(
-                    "the local clock is {expected} the clock of {PLACE}; correct the local clock"
+                    "the local clock is {expected} the clock of {LOCATION}; correct the local clock"
                 )
             );
         }
@@ -879,19 +685,19 @@ mod tests {
         assert_eq!(minutes(0, "SignatureDoesNotMatch"), key);
         assert_eq!(
             minutes(24 * 60, "SignatureDoesNotMatch"),
-            format!("{key}; also, the local clock is 24 hours behind the clock of {PLACE}")
+            format!("{key}; also, the local clock is 24 hours behind the clock of {LOCATION}")
         );
     }
 
     #[test]
     fn retry_after_is_capped() {
         let wait = |status, seconds| {
-            let failure = Failure::Answer(Answer {
+            let failure = Failure::Response(ErrorResponse {
                 status,
                 retry_after: Some(Duration::from_secs(seconds)),
-                ..Answer::default()
+                ..ErrorResponse::default()
             });
-            of_put(&failure).wait()
+            classify_put(&failure).wait()
         };
         for status in [429, 503, 500] {
             assert_eq!(wait(status, 0), Some(Duration::ZERO));
@@ -903,46 +709,51 @@ mod tests {
 
     #[test]
     fn server_messages_are_quoted_unless_sensitive() {
-        let said = |message: &str| {
-            let failure = Failure::Answer(Answer {
+        let describe = |message: &str| {
+            let failure = Failure::Response(ErrorResponse {
                 status: 500,
                 code: Some("InternalError".to_owned()),
                 message: Some(message.to_owned()),
-                ..Answer::default()
+                ..ErrorResponse::default()
             });
-            of_put(&failure).to_string()
+            classify_put(&failure).to_string()
         };
-        assert!(said("no free volumes left").contains("500 InternalError (no free volumes left)"));
+        assert!(
+            describe("no free volumes left").contains("500 InternalError (no free volumes left)")
+        );
         for secret in [
             "StringToSign AWS4-HMAC-SHA256, Signature=abc",
             "X-Amz-Credential=AKIA/2026",
             "the token abc is bad",
             "secret abc",
         ] {
-            assert!(said(secret).contains("returned 500 InternalError;"), "{}", said(secret));
+            assert!(
+                describe(secret).contains("returned 500 InternalError;"),
+                "{}",
+                describe(secret)
+            );
         }
-        let long = said(&"a".repeat(10_000));
+        let long = describe(&"a".repeat(10_000));
         assert!(long.len() < 400, "{} bytes", long.len());
-        assert!(!said("two\nlines").contains('\n'));
-        let odd_code = answer(500, "<script>");
-        assert_eq!(of_put(&odd_code), unavailable_put("https://s3.example:9000 returned 500"));
+        assert!(!describe("two\nlines").contains('\n'));
+        let invalid_code = response(500, "<script>");
+        assert_eq!(classify_put(&invalid_code), unavailable_put("https://s3 returned 500"));
     }
 
     #[test]
     fn plain_http_to_tls_port_is_diagnosed() {
         let failure = |message: &str| {
             let message = Some(message.to_owned());
-            of_put(&Failure::Answer(Answer { status: 400, message, ..Answer::default() }))
+            classify_put(&Failure::Response(ErrorResponse {
+                status: 400,
+                message,
+                ..ErrorResponse::default()
+            }))
         };
         assert_eq!(
             failure("Client sent an HTTP request to an HTTPS server."),
-            refused_put(
-                "https://s3.example:9000 does not speak plain HTTP; use https:// if it has TLS"
-            )
+            refused_put("https://s3 does not speak plain HTTP; use https:// if it has TLS")
         );
-        assert_eq!(
-            failure("bad request"),
-            refused_put("https://s3.example:9000 returned 400 (bad request)")
-        );
+        assert_eq!(failure("bad request"), refused_put("https://s3 returned 400 (bad request)"));
     }
 }

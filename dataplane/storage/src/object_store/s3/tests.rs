@@ -14,11 +14,11 @@ use tokio::{
 use super::*;
 use crate::{
     object_store::{S3Options, StoreSettings, probe},
-    test_server::{Asked, Authority, Canned, Server},
+    test_server::{RecordedRequest, Reply, Server, TestCa},
 };
 
 const ACCESS: &str = "AKIATESTTESTTEST";
-const SECRET: &str = "geheimgeheimgeheimgeheim";
+const SECRET: &str = "secretsecretsecretsecret";
 const ETAG: &str = "\"0123456789abcdef\"";
 
 fn key(text: &str) -> ObjectKey {
@@ -26,14 +26,20 @@ fn key(text: &str) -> ObjectKey {
 }
 
 fn credentials() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    write_credentials(folder.path(), ACCESS, SECRET);
-    folder
+    let dir = tempfile::tempdir().unwrap();
+    write_credentials(dir.path(), ACCESS, SECRET);
+    dir
 }
 
 fn write_credentials(directory: &Path, access: &str, secret: &str) {
     fs::write(directory.join("accessKeyId"), access).unwrap();
     fs::write(directory.join("secretAccessKey"), secret).unwrap();
+}
+
+async fn expire_cached_credentials() {
+    tokio::time::pause();
+    advance(Duration::from_secs(1)).await;
+    tokio::time::resume();
 }
 
 fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> S3Settings {
@@ -48,16 +54,16 @@ fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> S3Set
 
 /// Starts a test server with the given handler and opens a store on it.
 async fn store(
-    answer: impl Fn(&Asked) -> Canned + Send + Sync + 'static,
+    respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
 ) -> (S3Store, Server, tempfile::TempDir) {
-    let server = Server::start(answer).await;
+    let server = Server::start(respond).await;
     let keys = credentials();
     let store = S3Store::open(&settings(&server.url(), keys.path(), None)).await.unwrap();
     (store, server, keys)
 }
 
-fn stored() -> Canned {
-    Canned::new(200, "").with("etag", ETAG)
+fn stored() -> Reply {
+    Reply::new(200, "").with("etag", ETAG)
 }
 
 /// Asserts that the error leaks no credentials, and returns its message.
@@ -82,13 +88,13 @@ async fn put_sends_condition_and_signed_checksum() {
             Ok(version.clone())
         );
     }
-    let asked = server.asked();
-    let sent = |header| asked.iter().map(|one| one.header(header)).collect::<Vec<_>>();
+    let received = server.requests();
+    let sent = |header| received.iter().map(|one| one.header(header)).collect::<Vec<_>>();
     assert_eq!(sent("if-none-match"), [None, Some("*"), None]);
     assert_eq!(sent("if-match"), [None, None, Some("\"before\"")]);
     let sha256 = hex::encode(Sha256::digest(&body));
     let crc32c = BASE64_STANDARD.encode(crc32c::crc32c(&body).to_be_bytes());
-    for one in &asked {
+    for one in &received {
         assert_eq!((one.method.as_str(), &one.body), ("PUT", &body));
         assert_eq!(one.target.split('?').next(), Some("/chunks/dev/a.pyc"), "path style");
         assert_eq!(one.header("x-amz-content-sha256"), Some(sha256.as_str()));
@@ -103,11 +109,11 @@ async fn put_sends_condition_and_signed_checksum() {
 
 #[tokio::test]
 async fn put_over_tls_does_not_hash_the_body() {
-    let authority = Authority::new("right");
-    let server = Server::start_tls(&authority.issue(), |_| stored()).await;
+    let ca = TestCa::new("right");
+    let server = Server::start_tls(&ca.issue(), |_| stored()).await;
     let keys = credentials();
     let ca_file = keys.path().join("ca.crt");
-    fs::write(&ca_file, authority.pem()).unwrap();
+    fs::write(&ca_file, ca.pem()).unwrap();
     let settings = settings(&server.url(), keys.path(), Some(&ca_file));
     let store = S3Store::open(&settings).await.unwrap();
     let body = Bytes::from_static(b"the body");
@@ -122,32 +128,32 @@ async fn put_over_tls_does_not_hash_the_body() {
 async fn failed_precondition_and_missing_etag_are_errors() {
     let failed = Err(Error::ConditionFailed { key: "a".to_owned() });
     for (status, code) in [(412, "PreconditionFailed"), (404, "NoSuchKey")] {
-        let (store, _server, _keys) = store(move |_| Canned::s3_error(status, code, "")).await;
+        let (store, _server, _keys) = store(move |_| Reply::s3_error(status, code, "")).await;
         let condition = Condition::Unchanged(Version::new(ETAG));
         assert_eq!(store.put(&key("a"), Bytes::new(), condition).await, failed, "{code}");
     }
-    let (store, _server, _keys) = store(|_| Canned::new(200, "")).await;
+    let (store, _server, _keys) = store(|_| Reply::new(200, "")).await;
     let put = store.put(&key("a"), Bytes::new(), Condition::None).await;
     assert!(text(&put.unwrap_err()).contains("without the object's ETag"));
 }
 
 /// Returns a handler that serves ranges of `content`.
-fn object(content: &'static [u8]) -> impl Fn(&Asked) -> Canned + Send + Sync + 'static {
-    move |asked| {
+fn object(content: &'static [u8]) -> impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static {
+    move |received| {
         let total = u64::try_from(content.len()).unwrap();
-        if asked.method == "HEAD" {
-            let head = Canned::new(200, "").with("etag", ETAG);
+        if received.method == "HEAD" {
+            let head = Reply::new(200, "").with("etag", ETAG);
             return head.with("content-length", &total.to_string());
         }
-        let range = asked.header("range").unwrap().strip_prefix("bytes=").unwrap();
+        let range = received.header("range").unwrap().strip_prefix("bytes=").unwrap();
         let (first, last) = range.split_once('-').unwrap();
         let (first, last): (u64, u64) = (first.parse().unwrap(), last.parse().unwrap());
         if first >= total {
-            return Canned::s3_error(416, "InvalidRange", "");
+            return Reply::s3_error(416, "InvalidRange", "");
         }
         let at = |position| usize::try_from(position).unwrap();
         let part = &content[at(first)..at((last + 1).min(total))];
-        Canned::part(part, first, total).with("etag", ETAG)
+        Reply::part(part, first, total).with("etag", ETAG)
     }
 }
 
@@ -170,7 +176,7 @@ async fn range_is_clamped_to_the_object() {
         let bytes = Bytes::from_static(expected.as_bytes());
         assert_eq!(object, Object { bytes, total_len: 10, version: version.clone() }, "{range:?}");
     }
-    assert_eq!(server.asked()[1].header("range"), Some("bytes=0-3"));
+    assert_eq!(server.requests()[1].header("range"), Some("bytes=0-3"));
 }
 
 #[tokio::test]
@@ -183,33 +189,33 @@ async fn empty_object_has_a_version() {
 #[tokio::test]
 async fn missing_object_is_not_found() {
     let not_found = Error::NotFound { key: "a".to_owned() };
-    let (there, _server, _keys) = store(|_| Canned::s3_error(404, "NoSuchKey", "")).await;
+    let (there, _server, _keys) = store(|_| Reply::s3_error(404, "NoSuchKey", "")).await;
     assert_eq!(there.get(&key("a"), 0..10).await, Err(not_found.clone()));
     assert_eq!(there.delete(&key("a")).await, Ok(()), "deleting a missing object succeeds");
     // The object is deleted between the GET and the HEAD.
-    let (gone, _server, _keys) = store(|asked| match asked.method.as_str() {
-        "HEAD" => Canned::new(404, ""),
-        _ => Canned::s3_error(416, "InvalidRange", ""),
+    let (gone, _server, _keys) = store(|received| match received.method.as_str() {
+        "HEAD" => Reply::new(404, ""),
+        _ => Reply::s3_error(416, "InvalidRange", ""),
     })
     .await;
     assert_eq!(gone.get(&key("a"), 5..10).await, Err(not_found));
     // A 404 from a server that is not S3 does not prove that the object is missing.
-    let (web, _server, _keys) = store(|_| Canned::new(404, "<html>Not found</html>")).await;
+    let (web, _server, _keys) = store(|_| Reply::new(404, "<html>Not found</html>")).await;
     assert!(matches!(web.get(&key("a"), 0..10).await, Err(Error::Refused { .. })));
 }
 
 #[tokio::test]
 async fn response_with_wrong_range_is_rejected() {
-    let ten = || Canned::part("0123456789", 0, 20).with("etag", ETAG);
-    for (name, canned, expected) in [
+    let ten = || Reply::part("0123456789", 0, 20).with("etag", ETAG);
+    for (name, reply, expected) in [
         ("exact range", ten(), Ok("0123456789")),
-        ("without ranges", Canned::new(200, "0123").with("etag", ETAG), Ok("0123")),
+        ("without ranges", Reply::new(200, "0123").with("etag", ETAG), Ok("0123")),
         ("elsewhere", ten().with("content-range", "bytes 1-10/20"), Err("a different range")),
-        ("too much", Canned::new(200, "0123456789a"), Err("a different range")),
-        ("too little", Canned::part("012", 0, 20), Err("a different range")),
+        ("too much", Reply::new(200, "0123456789a"), Err("a different range")),
+        ("too little", Reply::part("012", 0, 20), Err("a different range")),
         ("cut", ten().cut_after(4), Err("closed the connection")),
     ] {
-        let (store, _server, _keys) = store(move |_| canned.clone()).await;
+        let (store, _server, _keys) = store(move |_| reply.clone()).await;
         match (store.get(&key("a"), 0..10).await, expected) {
             (Ok(object), Ok(expected)) => assert_eq!(object.bytes, expected, "{name}"),
             (Err(error @ Error::Unavailable { .. }), Err(expected)) => {
@@ -220,7 +226,7 @@ async fn response_with_wrong_range_is_rejected() {
     }
 }
 
-fn page(keys: &[&str], next: Option<&str>) -> Canned {
+fn page(keys: &[&str], next: Option<&str>) -> Reply {
     let contents: String = keys
         .iter()
         .map(|key| format!("<Contents><Key>{key}</Key><Size>5</Size></Contents>"))
@@ -231,7 +237,7 @@ fn page(keys: &[&str], next: Option<&str>) -> Canned {
         ),
         None => "<IsTruncated>false</IsTruncated>".to_owned(),
     };
-    Canned::new(200, format!("<ListBucketResult>{next}{contents}</ListBucketResult>"))
+    Reply::new(200, format!("<ListBucketResult>{next}{contents}</ListBucketResult>"))
 }
 
 fn listed(keys: &[&str]) -> Vec<Listed> {
@@ -240,10 +246,10 @@ fn listed(keys: &[&str]) -> Vec<Listed> {
 
 #[tokio::test]
 async fn list_joins_pages_and_skips_invalid_keys() {
-    let (store, server, _keys) = store(|asked| {
-        if asked.target.contains("continuation-token=two") {
+    let (store, server, _keys) = store(|received| {
+        if received.target.contains("continuation-token=two") {
             page(&["dev/c", "dev/d"], None)
-        } else if asked.target.contains("continuation-token=one") {
+        } else if received.target.contains("continuation-token=one") {
             page(&["dev/b b", "dev/b/"], Some("two"))
         } else {
             page(&["dev/a", "dev/b"], Some("one"))
@@ -252,7 +258,7 @@ async fn list_joins_pages_and_skips_invalid_keys() {
     .await;
     let objects = listed(&["dev/a", "dev/b", "dev/c", "dev/d"]);
     assert_eq!(store.list("dev/", None).await, Ok(Listing { objects, more: false }));
-    let first = &server.asked()[0].target;
+    let first = &server.requests()[0].target;
     assert!(first.contains("prefix=dev%2F") && first.contains("max-keys=1000"), "{first}");
     assert!(!first.contains("start-after"), "{first}");
 }
@@ -271,16 +277,19 @@ async fn full_page_sets_more() {
 #[tokio::test]
 async fn start_after_is_sent_only_within_the_prefix() {
     let (store, server, _keys) = store(|_| page(&["dev/b"], None)).await;
-    let begin = |after: &'static str| {
+    let list_after = |after: &'static str| {
         let store = &store;
         async move { store.list("dev/", Some(&key(after))).await.unwrap().objects }
     };
-    assert_eq!(begin("dev/a").await, listed(&["dev/b"]));
+    assert_eq!(list_after("dev/a").await, listed(&["dev/b"]));
     assert!(server.one().target.contains("start-after=dev%2Fa"));
-    assert_eq!(begin("a").await, listed(&["dev/b"]));
-    assert!(!server.asked()[1].target.contains("start-after"), "the key sorts before the prefix");
-    assert_eq!(begin("zzz").await, []);
-    assert_eq!(server.asked().len(), 2, "the key sorts after the prefix");
+    assert_eq!(list_after("a").await, listed(&["dev/b"]));
+    assert!(
+        !server.requests()[1].target.contains("start-after"),
+        "the key sorts before the prefix"
+    );
+    assert_eq!(list_after("zzz").await, []);
+    assert_eq!(server.requests().len(), 2, "the key sorts after the prefix");
 }
 
 #[tokio::test]
@@ -310,7 +319,7 @@ async fn location_is_presigned_for_any_range() {
     assert_eq!(value("X-Amz-Signature").map(|value| value.len()), Some(64));
     assert_eq!(value("x-amz-checksum-mode"), None);
     assert!(!located.contains(SECRET));
-    assert_eq!(server.asked().len(), 0, "presigning must not send a request");
+    assert_eq!(server.requests().len(), 0, "presigning must not send a request");
 
     let week = Duration::from_secs(7 * 24 * 3600);
     assert!(store.locate(&key("a"), 0..1, week).await.is_ok());
@@ -333,7 +342,7 @@ async fn fetcher_reads_a_presigned_location() {
 #[tokio::test]
 async fn sdk_does_not_retry() {
     let (store, server, _keys) =
-        store(|_| Canned::s3_error(503, "SlowDown", "").with("retry-after", "7")).await;
+        store(|_| Reply::s3_error(503, "SlowDown", "").with("retry-after", "7")).await;
     let error = store.put(&key("a"), Bytes::from_static(b"a"), Condition::Absent).await;
     assert_eq!(error.unwrap_err().wait(), Some(Duration::from_secs(7)));
     server.one();
@@ -342,22 +351,22 @@ async fn sdk_does_not_retry() {
 #[tokio::test]
 async fn error_responses_are_parsed_and_classified() {
     let later = "Sun, 01 Jan 3000 00:00:00 GMT";
-    for (canned, expected) in [
+    for (reply, expected) in [
         (
-            Canned::s3_error(404, "NoSuchBucket", ""),
+            Reply::s3_error(404, "NoSuchBucket", ""),
             "the bucket chunks does not exist at http://127",
         ),
         (
-            Canned::s3_error(403, "AccessDenied", ""),
+            Reply::s3_error(403, "AccessDenied", ""),
             "not allowed to list in bucket chunks; grant s3:List",
         ),
-        (Canned::s3_error(403, "InvalidAccessKeyId", SECRET), "does not recognise the access key"),
+        (Reply::s3_error(403, "InvalidAccessKeyId", SECRET), "does not recognise the access key"),
         (
-            Canned::s3_error(403, "RequestTimeTooSkewed", "").with("date", later),
+            Reply::s3_error(403, "RequestTimeTooSkewed", "").with("date", later),
             "days behind the clock of http://127.0.0.1",
         ),
         (
-            Canned::s3_error(
+            Reply::s3_error(
                 403,
                 "RequestTimeTooSkewed",
                 "<ServerTime>3000-01-01T00:00:00Z</ServerTime>",
@@ -366,28 +375,28 @@ async fn error_responses_are_parsed_and_classified() {
             "days behind the clock of http://127.0.0.1",
         ),
         (
-            Canned::s3_error(301, "PermanentRedirect", "").with("x-amz-bucket-region", "eu-west-1"),
+            Reply::s3_error(301, "PermanentRedirect", "").with("x-amz-bucket-region", "eu-west-1"),
             "set --s3-region eu-west-1",
         ),
         (
-            Canned::s3_error(400, "AuthorizationHeaderMalformed", "<Region>eu-west-1</Region>"),
+            Reply::s3_error(400, "AuthorizationHeaderMalformed", "<Region>eu-west-1</Region>"),
             "set --s3-region eu-west-1",
         ),
-        (Canned::s3_error(500, "InternalError", ""), "500 InternalError (text of InternalError)"),
-        (Canned::new(502, "<html>bad gateway</html>"), "returned 502; will retry"),
-        (Canned::new(400, "Client sent an HTTP request to an HTTPS server."), "use https://"),
-        (Canned::new(200, "no XML"), "will retry"),
+        (Reply::s3_error(500, "InternalError", ""), "500 InternalError (text of InternalError)"),
+        (Reply::new(502, "<html>bad gateway</html>"), "returned 502; will retry"),
+        (Reply::new(400, "Client sent an HTTP request to an HTTPS server."), "use https://"),
+        (Reply::new(200, "no XML"), "will retry"),
     ] {
-        let said = format!("{canned:?}");
-        let (store, _server, _keys) = store(move |_| canned.clone()).await;
+        let description = format!("{reply:?}");
+        let (store, _server, _keys) = store(move |_| reply.clone()).await;
         let error = text(&store.list("dev/", None).await.unwrap_err());
-        assert!(error.contains(expected), "{said}: {error}");
+        assert!(error.contains(expected), "{description}: {error}");
     }
 }
 
-struct AClock(u64);
+struct FixedClock(u64);
 
-impl Clock for AClock {
+impl Clock for FixedClock {
     fn wall_ms(&self) -> u64 {
         self.0
     }
@@ -397,18 +406,18 @@ impl Clock for AClock {
 async fn clock_skew_is_reported_and_not_corrected() {
     // The server's clock is at 1 January 2000.
     let (store, server, _keys) = store(|_| {
-        Canned::s3_error(403, "RequestTimeTooSkewed", "")
+        Reply::s3_error(403, "RequestTimeTooSkewed", "")
             .with("date", "Sat, 01 Jan 2000 00:00:00 GMT")
     })
     .await;
-    let store = store.with_clock(Arc::new(AClock(946_684_800_000 + 24 * 3_600_000)));
+    let store = store.with_clock(Arc::new(FixedClock(946_684_800_000 + 24 * 3_600_000)));
     for _ in 0..2 {
         let error = text(&store.list("dev/", None).await.unwrap_err());
         assert!(error.contains("is 24 hours ahead of the clock of http://127.0.0.1"), "{error}");
         assert!(error.ends_with("correct the local clock"), "{error}");
     }
-    let asked = server.asked();
-    assert!(asked.iter().all(|asked| asked.header("x-amz-date") > Some("2001")));
+    let received = server.requests();
+    assert!(received.iter().all(|received| received.header("x-amz-date") > Some("2001")));
 }
 
 #[tokio::test]
@@ -416,25 +425,21 @@ async fn rotated_credentials_apply_without_restart() {
     let (store, server, keys) = store(|_| page(&[], None)).await;
     store.list("", None).await.unwrap();
     write_credentials(keys.path(), "AKIANEW", SECRET);
-    tokio::time::pause();
-    advance(Duration::from_secs(1)).await;
-    tokio::time::resume();
+    expire_cached_credentials().await;
     store.list("", None).await.unwrap();
     let used: Vec<_> = server
-        .asked()
+        .requests()
         .iter()
-        .map(|asked| {
+        .map(|received| {
             let (_, rest) =
-                asked.header("authorization").unwrap().split_once("Credential=").unwrap();
+                received.header("authorization").unwrap().split_once("Credential=").unwrap();
             rest.split('/').next().unwrap().to_owned()
         })
         .collect();
     assert_eq!(used, [ACCESS, "AKIANEW"]);
 
     fs::remove_file(keys.path().join("accessKeyId")).unwrap();
-    tokio::time::pause();
-    advance(Duration::from_secs(1)).await;
-    tokio::time::resume();
+    expire_cached_credentials().await;
     for error in [
         store.list("", None).await.unwrap_err(),
         store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap_err(),
@@ -443,12 +448,12 @@ async fn rotated_credentials_apply_without_restart() {
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
         assert!(text(&error).contains("accessKeyId: file not found"), "{error}");
     }
-    assert_eq!(server.asked().len(), 2);
+    assert_eq!(server.requests().len(), 2);
 }
 
 #[tokio::test]
 async fn only_the_configured_ca_is_trusted() {
-    let (right, wrong) = (Authority::new("right"), Authority::new("wrong"));
+    let (right, wrong) = (TestCa::new("right"), TestCa::new("wrong"));
     let server = Server::start_tls(&right.issue(), |_| page(&[], None)).await;
     let keys = credentials();
     let open = |name: &'static str, pem: String| {
@@ -483,14 +488,14 @@ async fn only_the_configured_ca_is_trusted() {
 
 #[tokio::test]
 async fn tls_mismatch_is_diagnosed() {
-    let authority = Authority::new("right");
-    let tls = Server::start_tls(&authority.issue(), |_| page(&[], None)).await;
-    let clear = Server::start(|_| page(&[], None)).await;
+    let ca = TestCa::new("right");
+    let tls = Server::start_tls(&ca.issue(), |_| page(&[], None)).await;
+    let plaintext = Server::start(|_| page(&[], None)).await;
     let keys = credentials();
     let without = settings(&tls.url().replace("https:", "http:"), keys.path(), None);
     let error = S3Store::open(&without).await.unwrap().list("", None).await.unwrap_err();
     assert!(text(&error).contains("does not speak plain HTTP"), "{error}");
-    let with = settings(&clear.url().replace("http:", "https:"), keys.path(), None);
+    let with = settings(&plaintext.url().replace("http:", "https:"), keys.path(), None);
     let error = S3Store::open(&with).await.unwrap().list("", None).await.unwrap_err();
     assert!(text(&error).contains("does not speak TLS"), "{error}");
 }
@@ -525,26 +530,26 @@ async fn unresponsive_server_times_out() {
     // Load the credentials first, because a paused clock does not wait for file reads.
     store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap();
     tokio::time::pause();
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let error = store.list("", None).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
     assert!(text(&error).contains("did not respond in time"), "{error}");
-    assert!(began.elapsed() <= CALL_TIMEOUT + Duration::from_secs(1));
+    assert!(started.elapsed() <= CALL_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn probe_detects_a_missing_bucket() {
-    let answer = |bucket_code: &'static str| {
-        move |asked: &Asked| match asked.target.contains("list-type=2") {
+    let respond = |bucket_code: &'static str| {
+        move |received: &RecordedRequest| match received.target.contains("list-type=2") {
             true if bucket_code.is_empty() => page(&[], None),
-            true => Canned::s3_error(404, bucket_code, ""),
-            false => Canned::s3_error(404, "NoSuchKey", ""),
+            true => Reply::s3_error(404, bucket_code, ""),
+            false => Reply::s3_error(404, "NoSuchKey", ""),
         }
     };
-    let (good, server, _keys) = store(answer("")).await;
+    let (good, server, _keys) = store(respond("")).await;
     assert_eq!(probe(&good, "dev").await, Ok(()));
-    assert_eq!(server.asked().len(), 2);
-    let (missing, _server, _keys) = store(answer("NoSuchBucket")).await;
+    assert_eq!(server.requests().len(), 2);
+    let (missing, _server, _keys) = store(respond("NoSuchBucket")).await;
     assert!(probe(&missing, "dev").await.is_err());
 }
 
@@ -586,8 +591,8 @@ async fn serve(
             allowed.changed().await.unwrap();
             continue;
         }
-        let room = left.min(buffer.len());
-        let len = socket.read(&mut buffer[..room]).await.unwrap_or(0);
+        let capacity = left.min(buffer.len());
+        let len = socket.read(&mut buffer[..capacity]).await.unwrap_or(0);
         taken += len;
         if len == 0 || len == left {
             reached.send(len == left).await.unwrap();
@@ -596,8 +601,8 @@ async fn serve(
             return;
         }
     }
-    let answer = format!("HTTP/1.1 200 OK\r\netag: {ETAG}\r\ncontent-length: 0\r\n\r\n");
-    socket.write_all(answer.as_bytes()).await.unwrap();
+    let response = format!("HTTP/1.1 200 OK\r\netag: {ETAG}\r\ncontent-length: 0\r\n\r\n");
+    socket.write_all(response.as_bytes()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,7 +43,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(BUFFERED_LEN_MAX / 3 / BUFFER_RATE_MIN + 5);
 
 /// How often the progress of an upload is checked.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum size in bytes of a piece that is handed to the connection.
 const PIECE_LEN_MAX: usize = 64 << 10;
@@ -78,16 +78,16 @@ impl Upload {
 
     /// Waits for the response to the upload. Returns `None` if the upload stalls or the response
     /// times out.
-    pub(super) async fn unless_stalled<T>(&self, answer: impl Future<Output = T>) -> Option<T> {
-        let mut answer = pin!(answer);
+    pub(super) async fn unless_stalled<T>(&self, response: impl Future<Output = T>) -> Option<T> {
+        let mut response = pin!(response);
         let len = length(&self.bytes);
         let (mut taken, mut moved) = (0, Instant::now());
         loop {
-            if let Ok(answer) = timeout(CHECK_EVERY, answer.as_mut()).await {
-                return Some(answer);
+            if let Ok(response) = timeout(CHECK_INTERVAL, response.as_mut()).await {
+                return Some(response);
             }
             let before = std::mem::replace(&mut taken, self.taken.load(Ordering::Relaxed));
-            let wait = if taken < len { STALL_TIMEOUT } else { answer_timeout(len) };
+            let wait = if taken < len { STALL_TIMEOUT } else { response_timeout(len) };
             if taken > before {
                 moved = Instant::now();
             } else if moved.elapsed() >= wait {
@@ -98,7 +98,7 @@ impl Upload {
 }
 
 /// Returns how long to wait for the response after the connection has consumed the last byte.
-fn answer_timeout(len: u64) -> Duration {
+fn response_timeout(len: u64) -> Duration {
     CALL_TIMEOUT + Duration::from_secs(len.min(BUFFERED_LEN_MAX) / BUFFER_RATE_MIN)
 }
 
@@ -228,22 +228,22 @@ mod tests {
         let upload = || Upload::new(Bytes::from(vec![7; 20 * PIECE_LEN_MAX]));
         let slow = upload();
         assert_eq!(
-            slow.unless_stalled(take(&slow, STALL_TIMEOUT - 2 * CHECK_EVERY)).await,
+            slow.unless_stalled(take(&slow, STALL_TIMEOUT - 2 * CHECK_INTERVAL)).await,
             Some(())
         );
         let stalled = upload();
         assert_eq!(stalled.unless_stalled(take(&stalled, STALL_TIMEOUT * 2)).await, None);
 
-        let unanswered = upload();
-        let began = Instant::now();
+        let no_response = upload();
+        let started = Instant::now();
         let taken = async {
-            take(&unanswered, Duration::ZERO).await;
+            take(&no_response, Duration::ZERO).await;
             pending::<()>().await;
         };
-        assert_eq!(unanswered.unless_stalled(taken).await, None);
-        let waited = began.elapsed();
-        let expected = answer_timeout(length(&unanswered.bytes));
-        assert!(waited >= expected && waited <= expected + 2 * CHECK_EVERY, "{waited:?}");
+        assert_eq!(no_response.unless_stalled(taken).await, None);
+        let waited = started.elapsed();
+        let expected = response_timeout(length(&no_response.bytes));
+        assert!(waited >= expected && waited <= expected + 2 * CHECK_INTERVAL, "{waited:?}");
     }
 
     /// A body that yields one byte per interval.

@@ -8,11 +8,7 @@ use crate::verify::{Finding, Kind, Note, NoteKind, StreamLabel, chain::Expected}
 #[tokio::test]
 async fn duplicate_upload_is_extra() {
     let bucket = Bucket::full().await;
-    let before = bucket.streams["orders"].chunks[1].digest_before();
-    let again = bucket.seal("orders", &batches(10, 10), |identity| {
-        identity.digest_before = before;
-        identity.intent = 110;
-    });
+    let again = bucket.reseal(1);
     bucket.put(&again);
     let report = bucket.verify().await;
     assert!(report.is_clean());
@@ -32,11 +28,7 @@ async fn duplicate_upload_is_extra() {
 #[tokio::test]
 async fn truncated_duplicate_is_only_a_note() {
     let bucket = Bucket::full().await;
-    let before = bucket.streams["orders"].chunks[1].digest_before();
-    let again = bucket.seal("orders", &batches(10, 10), |identity| {
-        identity.digest_before = before;
-        identity.intent = 110;
-    });
+    let again = bucket.reseal(1);
     let bytes = again.bytes();
     for (len, offsets) in [(bytes.len() - 1, span(10, 20)), (224, span(10, 20))] {
         bucket.store.tamper(again.key(), bytes.slice(..len));
@@ -163,11 +155,7 @@ async fn each_missing_referenced_chunk_is_reported() {
 #[tokio::test]
 async fn duplicate_upload_does_not_replace_referenced_chunk() {
     let bucket = Bucket::full().await;
-    let before = bucket.streams["orders"].chunks[3].digest_before();
-    let again = bucket.seal("orders", &batches(30, 10), |identity| {
-        identity.digest_before = before;
-        identity.intent = 130;
-    });
+    let again = bucket.reseal(3);
     bucket.put(&again);
     let note = bucket.note(NoteKind::Extra, Some(again.key()), "orders", span(30, 40));
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();

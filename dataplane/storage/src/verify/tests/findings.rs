@@ -168,13 +168,13 @@ async fn substituted_chunk_is_classified_by_its_origin() {
     let cluster = bucket.seal("orders", &batches(10, 10), |identity| {
         identity.names = &other_names;
     });
-    let foreign_key = StreamKey::random(&bucket.entropy);
+    let unrelated_key = StreamKey::random(&bucket.entropy);
     let foreign = bucket.seal("orders", &batches(10, 10), |identity| {
         identity.names = &other_names;
-        identity.stream_key = &foreign_key;
+        identity.stream_key = &unrelated_key;
     });
     let unknown_key = bucket.seal("orders", &batches(10, 10), |identity| {
-        identity.stream_key = &foreign_key;
+        identity.stream_key = &unrelated_key;
     });
     for (what, bytes, kind) in [
         ("another stream", other_stream, Kind::Misplaced),
@@ -194,13 +194,9 @@ async fn chunk_from_another_history_breaks_the_chain() {
     let bucket = Bucket::full().await;
     let stream = &bucket.streams["orders"];
     let before = stream.chunks[1].digest_before();
-    let good = bucket.seal("orders", &batches(10, 10), |identity| {
-        identity.digest_before = before;
-        identity.intent = 110;
-    });
+    let good = bucket.reseal(1);
     let other = bucket.seal("orders", &batches(10, 10), |identity| {
         identity.digest_before = [9; 32];
-        identity.intent = 110;
     });
     let mut late = batches(10, 10);
     for batch in &mut late {
@@ -208,11 +204,10 @@ async fn chunk_from_another_history_breaks_the_chain() {
     }
     let late = bucket.seal("orders", &late, |identity| {
         identity.digest_before = before;
-        identity.intent = 110;
     });
     let old_epoch = bucket.seal("orders", &batches(10, 10), |identity| {
         identity.digest_before = before;
-        identity.intent = 110;
+
         identity.epoch = EPOCH - 1;
     });
     bucket.delete(stream.key(1)).await;
@@ -221,7 +216,7 @@ async fn chunk_from_another_history_breaks_the_chain() {
     assert!(bucket.verify().await.is_clean());
     bucket.delete(good.key()).await;
     let third = stream.key(2).clone();
-    for (what, sealed, also_behind) in [
+    for (what, sealed, breaks_next) in [
         ("a different starting digest", other, true),
         ("decreasing times", late, true),
         ("an older epoch", old_epoch, false),
@@ -230,7 +225,7 @@ async fn chunk_from_another_history_breaks_the_chain() {
         let report = bucket.verify().await;
         let mut expected =
             vec![bucket.finding(Kind::BrokenChain, Some(sealed.key()), "orders", span(10, 20))];
-        if also_behind {
+        if breaks_next {
             // The chunk ends with a different digest, so the next chunk does not link up either.
             expected.push(bucket.finding(Kind::BrokenChain, Some(&third), "orders", span(20, 30)));
         }

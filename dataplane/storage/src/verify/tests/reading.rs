@@ -32,23 +32,23 @@ use crate::{
 
 /// A store wrapper that records statistics and fails reads of the objects in `lost`.
 #[derive(Debug)]
-struct Watched {
+struct InstrumentedStore {
     store: Arc<MemoryStore>,
     lost: Vec<ObjectKey>,
     fault: StoreError,
     gets: AtomicU64,
     longest: AtomicU64,
-    at_once: AtomicUsize,
-    at_once_max: AtomicUsize,
+    in_flight: AtomicUsize,
+    in_flight_max: AtomicUsize,
     /// The time to transfer [`LINK_UNIT`] bytes over the link that all calls share.
-    part_takes: Duration,
-    line: Mutex<()>,
+    unit_time: Duration,
+    link: Mutex<()>,
 }
 
 /// The number of bytes that the simulated link transfers per step.
-const LINE_PART: u64 = 64 << 10;
+const LINK_UNIT: u64 = 64 << 10;
 
-impl Watched {
+impl InstrumentedStore {
     fn new(bucket: &Bucket, lost: Vec<ObjectKey>, fault: StoreError) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&bucket.store),
@@ -56,40 +56,40 @@ impl Watched {
             fault,
             gets: AtomicU64::new(0),
             longest: AtomicU64::new(0),
-            at_once: AtomicUsize::new(0),
-            at_once_max: AtomicUsize::new(0),
-            part_takes: Duration::ZERO,
-            line: Mutex::default(),
+            in_flight: AtomicUsize::new(0),
+            in_flight_max: AtomicUsize::new(0),
+            unit_time: Duration::ZERO,
+            link: Mutex::default(),
         })
     }
 }
 
 #[async_trait]
-impl ObjectStore for Watched {
+impl ObjectStore for InstrumentedStore {
     async fn put(&self, _: &ObjectKey, _: Bytes, _: Condition) -> Result<Version, StoreError> {
         panic!("verification must not write")
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, StoreError> {
         self.gets.fetch_add(1, Ordering::Relaxed);
-        let at_once = self.at_once.fetch_add(1, Ordering::Relaxed) + 1;
-        self.at_once_max.fetch_max(at_once, Ordering::Relaxed);
+        let in_flight = self.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
+        self.in_flight_max.fetch_max(in_flight, Ordering::Relaxed);
         self.longest.fetch_max(range.end - range.start, Ordering::Relaxed);
         // Sleep so that all permitted reads overlap.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        if !self.part_takes.is_zero() {
-            for _ in 0..(range.end - range.start) / LINE_PART {
-                let _line = self.line.lock().await;
-                tokio::time::sleep(self.part_takes).await;
+        if !self.unit_time.is_zero() {
+            for _ in 0..(range.end - range.start) / LINK_UNIT {
+                let _link = self.link.lock().await;
+                tokio::time::sleep(self.unit_time).await;
             }
         }
-        let answer = if self.lost.contains(key) {
+        let result = if self.lost.contains(key) {
             Err(self.fault.clone())
         } else {
             self.store.get(key, range).await
         };
-        self.at_once.fetch_sub(1, Ordering::Relaxed);
-        answer
+        self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        result
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, StoreError> {
@@ -111,8 +111,7 @@ impl ObjectStore for Watched {
 }
 
 fn unavailable() -> StoreError {
-    let (key, reason) = ("it".to_owned(), "busy".to_owned());
-    StoreError::Unavailable { action: "get", key, reason, wait: None }
+    StoreError::unavailable("get", "key", "busy")
 }
 
 async fn verify_on(
@@ -147,8 +146,8 @@ async fn verification_succeeds_on_a_slow_link() {
     // One piece takes about one or three minutes. In the second case, four concurrent reads time
     // out.
     for seconds in [1, 3] {
-        let mut store = Watched::new(&bucket, Vec::new(), unavailable());
-        Arc::get_mut(&mut store).unwrap().part_takes = Duration::from_secs(seconds);
+        let mut store = InstrumentedStore::new(&bucket, Vec::new(), unavailable());
+        Arc::get_mut(&mut store).unwrap().unit_time = Duration::from_secs(seconds);
         let report = verify_on(&bucket, store, &Options::default()).await.unwrap();
         assert_eq!(report.findings, [], "{seconds} s for each part");
     }
@@ -192,14 +191,10 @@ async fn random_faults_do_not_change_the_report() {
 async fn failed_read_is_unreadable_rather_than_damaged() {
     let bucket = Bucket::full().await;
     let key = bucket.streams["orders"].key(1).clone();
-    let refused = StoreError::Refused {
-        action: "get",
-        key: "it".to_owned(),
-        reason: "access denied".to_owned(),
-    };
+    let refused = StoreError::refused("get", "key", "access denied");
     for (fault, tries) in [(unavailable(), TRIES_MAX), (refused, 1)] {
         let reason = fault.to_string();
-        let store = Watched::new(&bucket, vec![key.clone()], fault);
+        let store = InstrumentedStore::new(&bucket, vec![key.clone()], fault);
         let report = verify_on(&bucket, store.clone(), &Options::default()).await.unwrap();
         let kind = Kind::Unreadable { reason };
         let expected = bucket.finding(kind, Some(&key), "orders", span(10, 20));
@@ -218,11 +213,11 @@ async fn too_many_unreadable_objects_abort_the_run() {
     let mut chunks: Vec<_> =
         bucket.streams["orders"].chunks.iter().map(|chunk| chunk.key().clone()).collect();
     chunks.truncate(usize::try_from(UNREADABLE_MAX).unwrap());
-    let store = Watched::new(&bucket, chunks.clone(), unavailable());
+    let store = InstrumentedStore::new(&bucket, chunks.clone(), unavailable());
     let error = verify_on(&bucket, store, &Options::default()).await.unwrap_err();
     assert_eq!(error, Error::GaveUp { reason: unavailable().to_string() });
     chunks.pop();
-    let store = Watched::new(&bucket, chunks, unavailable());
+    let store = InstrumentedStore::new(&bucket, chunks, unavailable());
     let report = verify_on(&bucket, store, &Options::default()).await.unwrap();
     assert_eq!(report.finding_count, UNREADABLE_MAX - 1);
 
@@ -241,19 +236,19 @@ async fn concurrency_is_bounded_and_progress_is_reported() {
     }
     let clean = bucket.verify().await;
     for parallel in [1, 3, 4] {
-        let store = Watched::new(&bucket, Vec::new(), unavailable());
+        let store = InstrumentedStore::new(&bucket, Vec::new(), unavailable());
         let options = Options { parallel, ..Options::default() };
-        let mut told = Vec::new();
-        let mut progress = |progress: Progress| told.push(progress);
+        let mut updates = Vec::new();
+        let mut progress = |progress: Progress| updates.push(progress);
         let names = &bucket.names;
         let store_dyn = Arc::clone(&store) as Arc<dyn ObjectStore>;
         let report = verify(store_dyn, names, &bucket.keks, &options, &mut progress).await;
         assert_eq!(report.as_ref(), Ok(&clean));
-        assert_eq!(store.at_once_max.load(Ordering::Relaxed), parallel);
-        assert_eq!(u64::try_from(told.len()), Ok(clean.objects));
-        assert!(told.is_sorted_by_key(|progress| (progress.objects, progress.bytes)));
+        assert_eq!(store.in_flight_max.load(Ordering::Relaxed), parallel);
+        assert_eq!(u64::try_from(updates.len()), Ok(clean.objects));
+        assert!(updates.is_sorted_by_key(|progress| (progress.objects, progress.bytes)));
         let last = Progress { objects: clean.objects, bytes: clean.bytes };
-        assert_eq!(told.last(), Some(&last));
+        assert_eq!(updates.last(), Some(&last));
     }
 }
 
@@ -271,7 +266,7 @@ async fn large_chunk_is_read_in_pieces() {
         .collect();
     let sealed = bucket.seal("large", &batches, |_| {});
     bucket.put(&sealed);
-    let store = Watched::new(&bucket, Vec::new(), unavailable());
+    let store = InstrumentedStore::new(&bucket, Vec::new(), unavailable());
     let report = verify_on(&bucket, store.clone(), &Options::default()).await.unwrap();
     assert!(report.is_clean());
     assert_eq!(counts(&report)["large"], (1, 12, 0, 12));
@@ -291,8 +286,8 @@ async fn large_chunk_is_read_in_pieces() {
 #[tokio::test]
 async fn directory_and_memory_give_the_same_report() {
     let bucket = Bucket::full().await;
-    let folder = tempfile::tempdir().unwrap();
-    let store = DirectoryStore::open(folder.path()).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = DirectoryStore::open(dir.path()).await.unwrap();
     for (key, bytes) in bucket.store.objects() {
         store.put(&key, bytes, Condition::Absent).await.unwrap();
     }
@@ -300,7 +295,7 @@ async fn directory_and_memory_give_the_same_report() {
     let report = verify_on(&bucket, store.clone(), &Options::default()).await;
     assert_eq!(report, Ok(bucket.verify().await));
     let key = bucket.streams["orders"].key(1);
-    let file = folder.path().join(key.as_str());
+    let file = dir.path().join(key.as_str());
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[300] ^= 1;
     std::fs::write(&file, bytes).unwrap();
