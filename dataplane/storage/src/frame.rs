@@ -286,6 +286,12 @@ impl Table {
         Some(start..end)
     }
 
+    /// Returns the ciphertext of a frame from the bytes of the whole object.
+    pub(crate) fn ciphertext<'a>(&self, frame: usize, object: &'a [u8]) -> Option<&'a [u8]> {
+        let Range { start, end } = self.range(frame)?;
+        object.get(usize::try_from(start).ok()?..usize::try_from(end).ok()?)
+    }
+
     /// Returns the length of the object in bytes.
     pub(crate) fn end(&self) -> u64 {
         self.positions.last().copied().unwrap_or(0)

@@ -255,7 +255,7 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 /// KEKs are loaded from a key file, or from a directory such as a mounted Secret:
 ///
 /// ```text
-/// # Anything behind '#' is a comment.
+/// # '#' starts a comment.
 /// 2026-01 = 64 lower-case hexadecimal digits
 /// 2026-11 = 64 lower-case hexadecimal digits
 /// ```

@@ -8,7 +8,7 @@
 //!  32 16 ident: stream id 8, zero 8 (stream-key); index 8, term 8 (snapshot)
 //!  48  4 frame_count   52 4 zero
 //!  56  8 plain_bytes   64 8 total_len
-//!  72 32 KEK id, zeros behind it
+//!  72 32 KEK id, padded with zeros
 //! 104 40 random key, wrapped by that KEK
 //! ```
 //!
@@ -16,8 +16,6 @@
 //! in the content, and its time and batch count are zero. Keys are derived with the labels `pyramid
 //! <kind> enc v1` and `pyramid <kind> mac v1`, and the tag context is `<kind> ‖ cluster id ‖
 //! ident`. An object therefore cannot be opened as another kind or under another name.
-
-use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use pyramid_protocol::Entropy;
@@ -160,17 +158,14 @@ pub(crate) fn open(
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
     let sealed = Sealed::open(name, object, keks)?;
-    if u64::try_from(object.len()) != Ok(sealed.total_len()) {
+    if u64::try_from(object.len()) != Ok(sealed.table.end()) {
         return Err(OpenError::Damaged);
     }
     let mut content = Zeroizing::new(Vec::with_capacity(
         usize::try_from(sealed.plain_bytes).map_err(|_| Corrupt)?,
     ));
-    for frame in 0..sealed.frame_count() {
-        let range = sealed.frame_range(frame).ok_or(Corrupt)?;
-        let start = usize::try_from(range.start).map_err(|_| Corrupt)?;
-        let end = usize::try_from(range.end).map_err(|_| Corrupt)?;
-        let ciphertext = object.get(start..end).ok_or(Corrupt)?;
+    for frame in 0..sealed.table.rows().len() {
+        let ciphertext = sealed.table.ciphertext(frame, object).ok_or(Corrupt)?;
         content.extend_from_slice(&sealed.open_frame(frame, ciphertext)?);
     }
     Ok(content)
@@ -182,7 +177,7 @@ pub(crate) fn open(
 pub(crate) struct Sealed {
     keys: FrameKeys,
     context: Vec<u8>,
-    table: Table,
+    pub(crate) table: Table,
     plain_bytes: u64,
 }
 
@@ -219,21 +214,7 @@ impl Sealed {
         frame::head_len(HEADER_LEN, Header::decode(bytes).ok()?.frame_count)
     }
 
-    /// Returns the length of the object in bytes.
-    pub(crate) fn total_len(&self) -> u64 {
-        self.table.end()
-    }
-
-    pub(crate) fn frame_count(&self) -> usize {
-        self.table.rows().len()
-    }
-
-    /// Returns the byte range of a frame's ciphertext within the object.
-    pub(crate) fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
-        self.table.range(frame)
-    }
-
-    /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`Sealed::frame_range`].
+    /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`Table::range`].
     pub(crate) fn open_frame(
         &self,
         frame: usize,
@@ -241,7 +222,7 @@ impl Sealed {
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let row = self.table.row(frame).ok_or(Corrupt)?;
         let number = u32::try_from(frame).map_err(|_| Corrupt)?;
-        let is_last = frame.checked_add(1) == Some(self.frame_count());
+        let is_last = frame.checked_add(1) == Some(self.table.rows().len());
         let is_next = row.first_offset == u64::from(number) * TARGET_LEN
             && (is_last || u64::from(row.plain_len) == TARGET_LEN);
         if !is_next || row.first_time_ms != 0 || row.batch_count != 0 {

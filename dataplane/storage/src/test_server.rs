@@ -85,7 +85,7 @@ impl Reply {
     }
 
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
-        self.headers.retain(|(known, _)| known != name);
+        self = self.without(name);
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }

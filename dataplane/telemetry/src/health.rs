@@ -22,27 +22,16 @@ pub const BEAT_EVERY: Duration = Duration::from_secs(1);
 pub type Answer = Result<(), String>;
 
 /// The health probes of a process. Implementations must not block.
+#[expect(clippy::missing_errors_doc, reason = "the result type documents the error")]
 pub trait Health: Send + Sync + 'static {
     /// Checks that startup is making progress or has finished. Repeated failures restart the
     /// process.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the probe fails.
     fn started(&self) -> Answer;
 
     /// Checks that the process is not hung. Repeated failures restart the process.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the probe fails.
     fn alive(&self) -> Answer;
 
     /// Checks that the process should receive requests.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the probe fails.
     fn ready(&self) -> Answer;
 }
 

@@ -155,8 +155,7 @@ mod tests {
 
     impl io::Write for Lines {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
-            Ok(bytes.len())
+            self.0.lock().unwrap().write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -164,18 +163,24 @@ mod tests {
         }
     }
 
+    /// Returns the log output of `emit`.
+    fn capture(filter: &str, format: LogFormat, emit: impl FnOnce()) -> String {
+        let lines = Lines::default();
+        let writer = lines.clone();
+        let subscriber = subscriber(filter, format, move || writer.clone()).unwrap();
+        tracing::subscriber::with_default(subscriber, emit);
+        String::from_utf8(lines.0.lock().unwrap().clone()).unwrap()
+    }
+
     #[test]
     fn request_dumps_are_suppressed_below_warn() {
         for filter in ["trace", "warn,aws_sigv4=trace", "info,hyper::proto=trace"] {
-            let lines = Lines::default();
-            let writer = lines.clone();
-            let subscriber = subscriber(filter, LogFormat::Text, move || writer.clone()).unwrap();
-            tracing::subscriber::with_default(subscriber, || {
+            let written = capture(filter, LogFormat::Text, || {
                 tracing::trace!(target: "aws_sigv4::http_request", "a signature");
                 tracing::info!(target: "hyper::proto::h1", "a URL");
                 tracing::warn!(target: "hyper", "connection lost");
             });
-            let written = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+
             assert!(!written.contains("a signature") && !written.contains("a URL"), "{written}");
             assert!(written.contains("connection lost"), "{written}");
         }
@@ -183,16 +188,11 @@ mod tests {
 
     /// Returns the output for one `info` and one `debug` event inside a span.
     fn written(filter: &str, format: LogFormat) -> String {
-        let lines = Lines::default();
-        let writer = lines.clone();
-        let subscriber = subscriber(filter, format, move || writer.clone()).unwrap();
-        tracing::subscriber::with_default(subscriber, || {
+        capture(filter, format, || {
             let _span = tracing::info_span!("outer", secret = "in the span").entered();
             tracing::info!(stream = 7, text = "a \"b\"\nc", "shipped");
             tracing::debug!("a step");
-        });
-        let bytes = lines.0.lock().unwrap().clone();
-        String::from_utf8(bytes).unwrap()
+        })
     }
 
     #[test]

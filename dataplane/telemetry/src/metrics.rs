@@ -62,13 +62,10 @@ pub struct Scrape<'a>(DescriptorEncoder<'a>);
 /// The labels of one series.
 type Labels<'a> = [(&'static str, &'a str)];
 
+#[expect(clippy::missing_errors_doc, reason = "every method only propagates encoder errors")]
 #[expect(clippy::needless_pass_by_value, reason = "passing values keeps call sites short")]
 impl Scrape<'_> {
     /// Writes a gauge with one series.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encoding fails.
     pub fn gauge(
         &mut self,
         name: &str,
@@ -80,10 +77,6 @@ impl Scrape<'_> {
     }
 
     /// Writes a gauge that has a series only if `value` is set.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encoding fails.
     pub fn gauge_if(
         &mut self,
         name: &str,
@@ -96,10 +89,6 @@ impl Scrape<'_> {
     }
 
     /// Writes a counter with one series.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encoding fails.
     pub fn counter(
         &mut self,
         name: &str,
@@ -112,10 +101,6 @@ impl Scrape<'_> {
     }
 
     /// Writes a gauge with one series per label set.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encoding fails.
     pub fn gauges<'l, V: EncodeGaugeValue, const N: usize>(
         &mut self,
         name: &str,
@@ -132,10 +117,6 @@ impl Scrape<'_> {
     }
 
     /// Writes a counter with one series per label set.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encoding fails.
     pub fn counters<'l, V: EncodeCounterValue, const N: usize>(
         &mut self,
         name: &str,
@@ -154,10 +135,6 @@ impl Scrape<'_> {
     }
 
     /// Writes an info metric, which exposes constant values as labels.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encoding fails.
     pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) -> fmt::Result {
         self.metric(name, None, help, MetricType::Info)?.encode_info(&labels)
     }

@@ -21,7 +21,7 @@ use crate::{
 pub struct Chunk {
     object: String,
     header: Header,
-    table: Table,
+    pub(crate) table: Table,
     keys: FrameKeys,
     context: Vec<u8>,
 }
@@ -234,10 +234,7 @@ impl Chunk {
             }
             let mut decompressor = Decompressor::default();
             for frame in 0..self.frame_count() {
-                let range = self.table.range(frame).ok_or(Corrupt)?;
-                let start = usize::try_from(range.start).map_err(|_| Corrupt)?;
-                let end = usize::try_from(range.end).map_err(|_| Corrupt)?;
-                let ciphertext = bytes.get(start..end).ok_or(Corrupt)?;
+                let ciphertext = self.table.ciphertext(frame, bytes).ok_or(Corrupt)?;
                 take(self.try_open_frame(frame, ciphertext, &mut decompressor)?);
             }
             Ok(())

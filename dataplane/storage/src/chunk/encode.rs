@@ -469,13 +469,8 @@ mod tests {
         let frames: Vec<_> = chunk.frames().collect();
         assert!(frames.len() > 10);
         for (number, frame) in frames.iter().enumerate() {
-            let opened = chunk
-                .open_frame(
-                    number,
-                    &sealed.bytes()[usize::try_from(frame.range.start).unwrap()
-                        ..usize::try_from(frame.range.end).unwrap()],
-                )
-                .unwrap();
+            let ciphertext = chunk.table.ciphertext(number, sealed.bytes()).unwrap();
+            let opened = chunk.open_frame(number, ciphertext).unwrap();
             assert_eq!(opened[0].base_offset, frame.first_offset);
             assert_eq!(opened[0].append_time_ms, frame.first_time_ms);
             assert_eq!(opened.len(), usize::try_from(frame.batch_count).unwrap());

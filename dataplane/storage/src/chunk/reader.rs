@@ -89,8 +89,7 @@ impl ChunkReader {
     /// Starts reading the chunk at a location received from a Writer. Requires a tokio runtime.
     #[must_use]
     pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: Start) -> Self {
-        let object = object_of(&location.url).to_owned();
-        Self::spawn(Source::Located { fetcher: fetcher.clone(), location }, object, start)
+        Self::spawn(Source::Located { fetcher: fetcher.clone(), location }, start)
     }
 
     /// Starts reading a chunk directly from the store. The Writer uses this to serve readers that
@@ -105,13 +104,13 @@ impl ChunkReader {
         start: Start,
         threads: Threads,
     ) -> Self {
-        let object = names.chunk_of(stream_id, &chunk).to_string();
         let (names, stream_key) = (names.clone(), stream_key.clone());
         let source = Source::Stored { store, names, stream_id, chunk, stream_key, threads };
-        Self::spawn(source, object, start)
+        Self::spawn(source, start)
     }
 
-    fn spawn(source: Source, object: String, start: Start) -> Self {
+    fn spawn(source: Source, start: Start) -> Self {
+        let object = source.object();
         // Two frames are outside the queue: one in the blocked task and one in `current`.
         let (sender, frames) = mpsc::channel(FRAMES_AHEAD_MAX - 2);
         let mut task = JoinSet::new();
@@ -243,13 +242,17 @@ impl Source {
         }
     }
 
-    fn damaged(&self) -> ReadError {
-        ReadError::Damaged(match self {
-            Self::Located { location, .. } => Damaged::new(object_of(&location.url)),
+    fn object(&self) -> String {
+        match self {
+            Self::Located { location, .. } => object_of(&location.url).to_owned(),
             Self::Stored { names, stream_id, chunk, .. } => {
-                Damaged::new(names.chunk_of(*stream_id, chunk).as_str())
+                names.chunk_of(*stream_id, chunk).to_string()
             }
-        })
+        }
+    }
+
+    fn damaged(&self) -> ReadError {
+        Damaged { object: self.object() }.into()
     }
 }
 
@@ -421,12 +424,8 @@ mod tests {
     async fn read_starts_at_batch_containing_the_offset() {
         let stored = Stored::new(MemoryStore::new()).await;
         for offset in [0, 99, 100, 101, 102, 131, 180, 258, 259, 260, 1000] {
-            let expected: Vec<_> = stored
-                .batches
-                .iter()
-                .filter(|batch| batch.next_offset().get() > offset)
-                .cloned()
-                .collect();
+            let mut expected = stored.batches.clone();
+            expected.retain(|batch| batch.next_offset().get() > offset);
             let start = Start::Offset(Offset::new(offset));
             assert_eq!(all(stored.located(start)).await, Ok(expected), "offset {offset}");
         }
@@ -436,12 +435,8 @@ mod tests {
     async fn read_starts_at_first_batch_at_or_after_the_time() {
         let stored = Stored::new(MemoryStore::new()).await;
         for time_ms in [0, 1_000, 1_001, 1_010, 1_395, 1_400, 1_790, 1_791] {
-            let expected: Vec<_> = stored
-                .batches
-                .iter()
-                .filter(|batch| batch.append_time_ms >= time_ms)
-                .cloned()
-                .collect();
+            let mut expected = stored.batches.clone();
+            expected.retain(|batch| batch.append_time_ms >= time_ms);
             assert_eq!(all(stored.located(Start::Time(time_ms))).await, Ok(expected), "{time_ms}");
         }
     }

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     cluster_id::ClusterId,
     frame::{self, ForgedFrame},
-    keys::{StreamKey, WRAPPED_KEY_LEN},
+    keys::StreamKey,
     object_names::ObjectNames,
     object_store::MemoryStore,
 };
@@ -34,14 +34,8 @@ struct Readers {
 impl Readers {
     async fn new(stream: Stream, sealed: &SealedChunk) -> Self {
         let store = MemoryStore::new();
-        let location = location(
-            &store,
-            &stream.names,
-            stream.identity().stream_id,
-            sealed.chunk_ref(),
-            &stream.key,
-            std::time::Duration::from_secs(60),
-        );
+        let (id, life) = (stream.identity().stream_id, std::time::Duration::from_secs(60));
+        let location = location(&store, &stream.names, id, sealed.chunk_ref(), &stream.key, life);
         let location = location.await.unwrap();
         Self { chunk_ref: sealed.chunk_ref().clone(), location, stream }
     }
@@ -189,7 +183,7 @@ async fn chunk_cannot_be_substituted_for_another() {
     let identity = readers.stream.identity();
     let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
     let moved = [batch(8, 1_000, &["first", "second"]), batch(10, 1_001, &["third"])];
-    let other_stream = StreamId::new(78).unwrap();
+    let (stream_id, other_stream) = (identity.stream_id, StreamId::new(78).unwrap());
     for (what, identity, batches) in [
         ("another attempt", identity, &batches),
         ("another offset", identity, &moved),
@@ -216,13 +210,7 @@ async fn chunk_cannot_be_substituted_for_another() {
             total_len: other.chunk_ref().total_len,
             ..readers.chunk_ref.clone()
         };
-        let opened = Chunk::open_ref(
-            names,
-            readers.stream.identity().stream_id,
-            &forged,
-            key,
-            other.bytes(),
-        );
+        let opened = Chunk::open_ref(names, stream_id, &forged, key, other.bytes());
         if what != "another history" {
             assert!(opened.is_err(), "{what} by a forged reference");
         }
@@ -371,24 +359,8 @@ fn packed(packed: Vec<u8>, plain_len: u32) -> ForgedFrame {
 /// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
 fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
     let stream = Stream::new(1);
-    let header = Header {
-        cluster_id: stream.names.cluster_id(),
-        epoch: 3,
-        stream_id: stream.identity().stream_id,
-        base_offset: Offset::new(7),
-        next_offset: Offset::new(10),
-        batch_count: 2,
-        frame_count: 0,
-        intent: 5,
-        generation: 0,
-        first_time_ms: 1_000,
-        last_time_ms: 1_001,
-        plain_bytes: 0,
-        total_len: 0,
-        wrapped_key: [0; WRAPPED_KEY_LEN],
-        digest_before: [0; 32],
-        digest_after: [0; 32],
-    };
+    let sealed = stream.seal(&batches());
+    let header = Header::decode(sealed.bytes()).unwrap();
     let bytes = forge_chunk(header, frames, &stream.key, &stream.entropy, change);
     Chunk::open("chunk", &stream.key, &bytes)
         .and_then(|chunk| chunk.open_all(&bytes))

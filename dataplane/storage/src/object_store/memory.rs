@@ -145,7 +145,7 @@ impl MemoryStore {
         let started = Instant::now();
         let Some(time) = self.faults.lock().begin_slow_put(key, started) else { return Ok(()) };
         tokio::time::sleep(time).await;
-        if self.faults.lock().was_shared(started, time) {
+        if self.faults.lock().inject_overlap(started, time) {
             return Err(Error::unavailable(
                 Call::Put.action(),
                 key.as_str(),
@@ -195,7 +195,7 @@ impl ObjectStore for MemoryStore {
                 return Err(Error::ConditionFailed { key: key.to_string() });
             }
             let version = content.put(key, bytes);
-            if self.faults.lock().loses(key) {
+            if self.faults.lock().inject_loss(key) {
                 content.objects.remove(key);
             }
             version
@@ -236,7 +236,7 @@ impl ObjectStore for MemoryStore {
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
         let fault = self.before(Call::Delete, key.as_str()).await?;
-        if self.faults.lock().locks(key) {
+        if self.faults.lock().inject_lock(key) {
             return Err(Error::refused(
                 Call::Delete.action(),
                 key.as_str(),
@@ -370,7 +370,7 @@ struct Faults {
 }
 
 impl Faults {
-    fn locks(&mut self, key: &ObjectKey) -> bool {
+    fn inject_lock(&mut self, key: &ObjectKey) -> bool {
         let is_locked = self.locked.as_ref() == Some(key);
         self.injected += u64::from(is_locked);
         is_locked
@@ -384,7 +384,7 @@ impl Faults {
     }
 
     /// Returns whether another slow put overlapped with the one that started at `started`.
-    fn was_shared(&mut self, started: Instant, time: Duration) -> bool {
+    fn inject_overlap(&mut self, started: Instant, time: Duration) -> bool {
         let puts = self.slow_put_starts.iter();
         let overlapping = puts.filter(|other| started.max(**other) - started.min(**other) < time);
         let is_shared = overlapping.count() > 1;
@@ -392,7 +392,7 @@ impl Faults {
         is_shared
     }
 
-    fn loses(&mut self, key: &ObjectKey) -> bool {
+    fn inject_loss(&mut self, key: &ObjectKey) -> bool {
         let is_lost = self.lost_suffix.is_some_and(|suffix| key.as_str().ends_with(suffix));
         self.injected += u64::from(is_lost);
         is_lost

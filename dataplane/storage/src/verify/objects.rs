@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::report::{Kind, StreamLabel};
 use crate::{
     chunk::{Chunk, DIGEST_LEN, DigestChain, Header},
-    frame::Corrupt,
+    frame::{Corrupt, Table},
     key_object::{KeyObject, OpenError},
     keys::{Keks, StreamKey},
     object_names::{ChunkName, ObjectNames},
@@ -65,10 +65,7 @@ pub(super) trait Framed: Send + Sync + 'static {
     fn open(&self, frame: usize, ciphertext: &[u8], state: &mut Self::State)
     -> Result<(), Corrupt>;
 
-    /// Returns the length of the object in bytes.
-    fn total_len(&self) -> u64;
-    fn frame_count(&self) -> usize;
-    fn frame_range(&self, frame: usize) -> Option<Range<u64>>;
+    fn table(&self) -> &Table;
 }
 
 /// Adjacent frames that are fetched with one request.
@@ -80,10 +77,10 @@ struct Group {
 
 /// Groups as many frames from `first` as fit in one piece, but at least one. Returns `None` after
 /// the last frame.
-fn group<O: Framed>(object: &O, first: usize) -> Option<Group> {
-    let mut range = object.frame_range(first)?;
+fn group(table: &Table, first: usize) -> Option<Group> {
+    let mut range = table.range(first)?;
     let mut end = first.checked_add(1)?;
-    while let Some(next) = object.frame_range(end) {
+    while let Some(next) = table.range(end) {
         if next.end - range.start > PIECE_LEN {
             break;
         }
@@ -121,16 +118,16 @@ pub(super) async fn open_frames<O: Framed>(
     mut state: O::State,
 ) -> Result<O::State, FrameError> {
     let mut next = 0;
-    while let Some(Group { frames, range }) = group(object.as_ref(), next) {
+    while let Some(Group { frames, range }) = group(object.table(), next) {
         let bytes = match part(front, 0, &range) {
             Some(bytes) => bytes,
-            None => read_piece(store, key, &range, object.total_len()).await?,
+            None => read_piece(store, key, &range, object.table().end()).await?,
         };
         next = frames.end;
         let object = Arc::clone(object);
         let opened = tokio::task::spawn_blocking(move || {
             for frame in frames {
-                let place = object.frame_range(frame).ok_or(Corrupt)?;
+                let place = object.table().range(frame).ok_or(Corrupt)?;
                 let ciphertext = part(&bytes, range.start, &place).ok_or(Corrupt)?;
                 object.open(frame, &ciphertext, &mut state)?;
             }
@@ -139,7 +136,7 @@ pub(super) async fn open_frames<O: Framed>(
         // A join error means that the decoder panicked, which it never should.
         state = opened.await.unwrap_or(Err(Corrupt)).map_err(|Corrupt| FrameError::Corrupt)?;
     }
-    if next == object.frame_count() { Ok(state) } else { Err(FrameError::Corrupt) }
+    if next == object.table().rows().len() { Ok(state) } else { Err(FrameError::Corrupt) }
 }
 
 async fn read_piece(
@@ -370,16 +367,8 @@ impl Framed for Chunk {
         Ok(())
     }
 
-    fn total_len(&self) -> u64 {
-        self.header().total_len
-    }
-
-    fn frame_count(&self) -> usize {
-        self.frame_count()
-    }
-
-    fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
-        self.frame_range(frame)
+    fn table(&self) -> &Table {
+        &self.table
     }
 }
 
@@ -472,7 +461,7 @@ pub(super) async fn check_snapshot(
         }
         Err(sealed_object::OpenError::Damaged) => return Some(diagnose(&name, &front)),
     };
-    if object.total_len() != total_len {
+    if object.table.end() != total_len {
         return Some(Kind::Damaged);
     }
     match open_frames(store, key, &Arc::new(object), &front, ()).await {
@@ -511,15 +500,7 @@ impl Framed for Sealed {
         self.open_frame(frame, ciphertext).map(|_content| ()).map_err(|_damaged| Corrupt)
     }
 
-    fn total_len(&self) -> u64 {
-        self.total_len()
-    }
-
-    fn frame_count(&self) -> usize {
-        self.frame_count()
-    }
-
-    fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
-        self.frame_range(frame)
+    fn table(&self) -> &Table {
+        &self.table
     }
 }

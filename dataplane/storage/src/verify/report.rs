@@ -120,7 +120,7 @@ pub enum Kind {
 impl Kind {
     /// Returns the stable name that is used in JSON output.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Self::Damaged => "damaged",
             Self::Misplaced => "misplaced",
@@ -165,7 +165,7 @@ pub enum NoteKind {
 impl NoteKind {
     /// Returns the stable name that is used in JSON output.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Self::Extra => "extra",
             Self::BadExtra { .. } => "bad_extra",

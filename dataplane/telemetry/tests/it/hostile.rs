@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::net::{Accept, Accepted, Peer};
-use pyramid_telemetry::health::{Answer, Health};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use rand::rngs::StdRng;
@@ -15,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::server::{Server, read};
+use crate::server::{FakeHealth, Server, read};
 
 #[tokio::test]
 async fn random_bytes_close_only_their_own_connection() {
@@ -76,29 +75,18 @@ impl Accept for Pipes {
     }
 }
 
-struct AlwaysHealthy;
-
-impl Health for AlwaysHealthy {
-    fn started(&self) -> Answer {
-        Ok(())
-    }
-
-    fn alive(&self) -> Answer {
-        Ok(())
-    }
-
-    fn ready(&self) -> Answer {
-        Ok(())
-    }
-}
-
 /// Starts a server that takes its connections from a channel. It stops when the task set is
 /// dropped.
 fn serve(registry: Registry) -> (mpsc::Sender<DuplexStream>, JoinSet<()>) {
     let (connections, pipes) = mpsc::channel(1);
     let pipes = Pipes(Mutex::new(pipes));
     let mut server = JoinSet::new();
-    server.spawn(ops::serve(pipes, Arc::new(AlwaysHealthy), registry, CancellationToken::new()));
+    server.spawn(ops::serve(
+        pipes,
+        Arc::new(FakeHealth::default()),
+        registry,
+        CancellationToken::new(),
+    ));
     (connections, server)
 }
 

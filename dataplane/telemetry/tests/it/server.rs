@@ -27,7 +27,7 @@ pub(crate) struct Server {
 
 /// The failure reasons of the startup, liveness and readiness probes.
 #[derive(Clone, Default)]
-struct FakeHealth(Arc<Mutex<[Option<&'static str>; 3]>>);
+pub(crate) struct FakeHealth(Arc<Mutex<[Option<&'static str>; 3]>>);
 
 impl FakeHealth {
     fn result(&self, probe: usize) -> Answer {

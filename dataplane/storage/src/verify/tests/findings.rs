@@ -169,7 +169,7 @@ async fn substituted_chunk_is_classified_by_its_origin() {
         identity.names = &other_names;
     });
     let unrelated_key = StreamKey::random(&bucket.entropy);
-    let foreign = bucket.seal("orders", &batches(10, 10), |identity| {
+    let unrelated = bucket.seal("orders", &batches(10, 10), |identity| {
         identity.names = &other_names;
         identity.stream_key = &unrelated_key;
     });
@@ -180,7 +180,7 @@ async fn substituted_chunk_is_classified_by_its_origin() {
         ("another stream", other_stream, Kind::Misplaced),
         ("another intent", intent.bytes().clone(), Kind::Misplaced),
         ("another cluster under the same key", cluster.bytes().clone(), Kind::Misplaced),
-        ("another cluster", foreign.bytes().clone(), Kind::Foreign),
+        ("another cluster", unrelated.bytes().clone(), Kind::Foreign),
         ("another key", unknown_key.bytes().clone(), Kind::Damaged),
     ] {
         bucket.store.tamper(&key, bytes);
