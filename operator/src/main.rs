@@ -79,7 +79,7 @@ fn main() -> ExitCode {
         return fail(&error);
     }
     // A pod that makes the webhook panic must not end it for others.
-    logs::tell_panics();
+    logs::log_panics();
     if let Some(Command::SelfTest(test)) = command {
         return match runtime() {
             Ok(runtime) => runtime.block_on(async { ended(test.run().await) }),

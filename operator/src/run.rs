@@ -19,7 +19,7 @@ use pyramid_crds::Subscription;
 use pyramid_protocol::net::TcpAccept;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy as _, SystemClock, SystemEntropy};
-use pyramid_telemetry::health::{Answer, Health, Monitor, Pulse, moves};
+use pyramid_telemetry::health::{Health, Monitor, ProbeResult, Pulse, check_progress};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use pyramid_tls::{Protocols, Tls};
@@ -393,15 +393,15 @@ impl Vitals {
 }
 
 impl Health for Vitals {
-    fn started(&self) -> Answer {
+    fn started(&self) -> ProbeResult {
         Ok(())
     }
 
-    fn alive(&self) -> Answer {
-        moves("the runtime", self.monitor.still_for(self.pulse.beats()))
+    fn alive(&self) -> ProbeResult {
+        check_progress("the runtime", self.monitor.stalled_for(self.pulse.beats()))
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ProbeResult {
         if self.shutdown.is_cancelled() {
             return Err("it stops".to_owned());
         }
@@ -419,15 +419,15 @@ impl Health for Vitals {
 struct Starting;
 
 impl Health for Starting {
-    fn started(&self) -> Answer {
+    fn started(&self) -> ProbeResult {
         Ok(())
     }
 
-    fn alive(&self) -> Answer {
+    fn alive(&self) -> ProbeResult {
         Ok(())
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ProbeResult {
         Err("the authority is not read yet; does the API server answer?".to_owned())
     }
 }

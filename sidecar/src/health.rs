@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::Offset;
-use pyramid_telemetry::health::{Answer, BEAT_EVERY, Health, Monitor, Pulse, moves};
+use pyramid_telemetry::health::{
+    HEARTBEAT_INTERVAL, Health, Monitor, ProbeResult, Pulse, check_progress,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -57,7 +59,7 @@ struct HealthInputs {
     was_caught_up: bool,
 }
 
-fn ready(readiness: Readiness, inputs: &HealthInputs) -> Answer {
+fn ready(readiness: Readiness, inputs: &HealthInputs) -> ProbeResult {
     if inputs.stopping {
         return Err("shutting down".to_owned());
     }
@@ -71,7 +73,7 @@ fn ready(readiness: Readiness, inputs: &HealthInputs) -> Answer {
     }
 }
 
-fn connected(inputs: &HealthInputs) -> Answer {
+fn connected(inputs: &HealthInputs) -> ProbeResult {
     let links = &inputs.links;
     let is_lost =
         |link: &&LinkStatus| link.lost_for.is_none_or(|lost_for| lost_for > ATTACH_LOSS_MAX);
@@ -85,7 +87,7 @@ fn connected(inputs: &HealthInputs) -> Answer {
     }
 }
 
-fn caught_up(inputs: &HealthInputs) -> Answer {
+fn caught_up(inputs: &HealthInputs) -> ProbeResult {
     if inputs.was_caught_up || all_caught_up(inputs) {
         return Ok(());
     }
@@ -134,7 +136,7 @@ impl Vitals {
     /// Sends runtime heartbeats forever, and samples the state so that catching up between two
     /// probes is not missed.
     pub(crate) async fn run_heartbeat(self: Arc<Self>) {
-        let mut ticks = interval(BEAT_EVERY);
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -170,7 +172,7 @@ impl Vitals {
 }
 
 impl Health for Vitals {
-    fn started(&self) -> Answer {
+    fn started(&self) -> ProbeResult {
         if self.serving.load(Ordering::Acquire) {
             Ok(())
         } else {
@@ -178,11 +180,11 @@ impl Health for Vitals {
         }
     }
 
-    fn alive(&self) -> Answer {
-        moves("the runtime", self.monitor.still_for(self.runtime.beats()))
+    fn alive(&self) -> ProbeResult {
+        check_progress("the runtime", self.monitor.stalled_for(self.runtime.beats()))
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ProbeResult {
         ready(self.readiness, &self.snapshot())
     }
 }

@@ -323,7 +323,7 @@ impl Upstreams {
 fn fetcher(writer: &str, address: &WriterAddress) -> Option<Fetcher> {
     let plain = address.object_store_http;
     let fetcher = match &address.object_store_ca {
-        Some(ca_pem) => Fetcher::new().with_http_believing(ca_pem, plain),
+        Some(ca_pem) => Fetcher::new().with_http_ca_pem(ca_pem, plain),
         None => Fetcher::new().with_http(HttpSettings { ca_file: None, allows_plain_http: plain }),
     };
     fetcher

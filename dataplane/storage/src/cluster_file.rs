@@ -143,7 +143,7 @@ impl ClusterFile {
             epoch: *epoch,
             incarnation: hex::encode(incarnation),
             holder: JsonHolder { place: hex::encode(holder.place), running: holder.running },
-            challenger: challenger.map(|id| hex::encode(id)),
+            challenger: challenger.map(hex::encode),
             format: FORMAT,
         };
         serde_json::to_vec(&json).expect("strings and numbers always serialize")

@@ -86,7 +86,7 @@ impl Fetcher {
     /// # Errors
     ///
     /// Fails if the PEM text is invalid.
-    pub fn with_http_believing(
+    pub fn with_http_ca_pem(
         self,
         ca_pem: &str,
         allows_plain_http: bool,

@@ -22,7 +22,7 @@ use crate::{
     object_names::ObjectNames,
     object_store::{MemoryStore, ObjectKey},
     sealed_object::{self, Kind, Name},
-    snapshot_object::{self, SnapshotPlace},
+    snapshot_object::{self, SnapshotId},
     transport::ContentRange,
 };
 
@@ -52,7 +52,7 @@ fn sealed(bytes: &[u8]) {
     let stream_id = StreamId::new(77).expect("77 is a valid stream id");
     let open = |object: &[u8]| KeyObject::open("k", object, CLUSTER, stream_id, &keks);
     assert!(open(bytes).is_err(), "the fuzzer cannot guess the key");
-    let place = SnapshotPlace { index: 5, term: 2 };
+    let place = SnapshotId { index: 5, term: 2 };
     assert!(snapshot_object::open("s", bytes, CLUSTER, place, &keks).is_err());
     let name = Name { kind: Kind::StreamKey, cluster_id: CLUSTER, ident: [stream_id.get(), 0] };
     let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else { return };

@@ -279,7 +279,8 @@ pub enum LoadError {
     /// The key file is missing or unreadable.
     #[error(
         "read the key file {}; encryption is mandatory, so specify a file with at least one line \
-         \"id = 64 hexadecimal digits\", or a directory with a 32-byte key in a file named \"1\"", path.display()
+         \"id = 64 hexadecimal digits\", or a directory with a 32-byte key in a file named \"1\"",
+        path.display()
     )]
     Unreadable { path: PathBuf, source: io::Error },
     /// The key file has a syntax error.

@@ -22,7 +22,7 @@ pub use self::{
     },
     directory::DirectoryStore,
     memory::{Call, Fault, FaultRates, MemoryStore},
-    retrying::PatientStore,
+    retrying::RetryingStore,
     settings::{
         Endpoint, OpenError, ProbeError, S3Options, S3Settings, SettingsError, StoreSettings, probe,
     },

@@ -16,7 +16,7 @@ use crate::{
 
 /// Identifies the last log entry that a snapshot includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotPlace {
+pub struct SnapshotId {
     pub index: u64,
     pub term: u64,
 }
@@ -25,7 +25,7 @@ pub struct SnapshotPlace {
 #[must_use]
 pub fn seal(
     cluster_id: ClusterId,
-    place: SnapshotPlace,
+    place: SnapshotId,
     image: &[u8],
     keks: &Keks,
     entropy: &dyn Entropy,
@@ -43,14 +43,14 @@ pub fn open(
     object: &str,
     bytes: &[u8],
     cluster_id: ClusterId,
-    place: SnapshotPlace,
+    place: SnapshotId,
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
     sealed_object::open(&name(cluster_id, place), bytes, keks)
         .map_err(|error| OpenError::of(object, error))
 }
 
-fn name(cluster_id: ClusterId, place: SnapshotPlace) -> Name {
+fn name(cluster_id: ClusterId, place: SnapshotId) -> Name {
     Name { kind: Kind::Snapshot, cluster_id, ident: [place.index, place.term] }
 }
 
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn snapshot_is_bound_to_cluster_and_log_entry() {
         let keks = Keks::parse(&Keks::generate("kek-1", &SystemEntropy)).unwrap();
-        let (cluster_id, place) = (ClusterId::new([1; 16]), SnapshotPlace { index: 7, term: 2 });
+        let (cluster_id, place) = (ClusterId::new([1; 16]), SnapshotId { index: 7, term: 2 });
         let image = vec![9; 600_000];
         let bytes = seal(cluster_id, place, &image, &keks, &SystemEntropy).unwrap();
         let opened = |cluster_id, place, bytes: &[u8]| {
@@ -72,7 +72,7 @@ mod tests {
         assert_eq!(opened(cluster_id, place, &bytes), Ok(image));
         let damaged = |result| matches!(result, Err(OpenError::Damaged(_)));
         assert!(damaged(opened(ClusterId::new([2; 16]), place, &bytes)));
-        assert!(damaged(opened(cluster_id, SnapshotPlace { index: 8, ..place }, &bytes)));
+        assert!(damaged(opened(cluster_id, SnapshotId { index: 8, ..place }, &bytes)));
         assert!(damaged(opened(cluster_id, place, &bytes[..bytes.len() - 1])));
         assert_eq!(seal(cluster_id, place, &[], &keks, &SystemEntropy), None);
     }

@@ -92,13 +92,13 @@ pub enum Error {
         "verification aborted after {UNREADABLE_MAX} unreadable objects, so the remaining \
          objects were not checked; last error: {reason}"
     )]
-    GaveUp { reason: String },
+    Aborted { reason: String },
     /// No readable key object belongs to a stream with this name.
     #[error("no readable key object in this cluster belongs to stream {name:?}")]
     NoStream { name: String },
     /// The cluster has no objects, so the prefix or the cluster id is probably wrong.
     #[error("no objects found under {prefix}; check the prefix and the cluster id")]
-    NothingThere { prefix: String },
+    NoObjects { prefix: String },
 }
 
 /// Verifies all objects of one cluster, starting with the key objects. `progress` is called after
@@ -368,7 +368,7 @@ impl Verifier<'_, '_> {
     async fn join_next_task(&mut self) -> Result<(), Error> {
         let Some(checked) = self.tasks.join_next().await else { return Ok(()) };
         // A task fails only if it panics or the runtime shuts down.
-        let (checked, len) = checked.map_err(|lost| Error::GaveUp { reason: lost.to_string() })?;
+        let (checked, len) = checked.map_err(|lost| Error::Aborted { reason: lost.to_string() })?;
         self.recorder.count_object(len);
         match checked {
             TaskResult::Snapshot(key, problem) => {
@@ -474,7 +474,7 @@ impl Verifier<'_, '_> {
         let Recorder { mut report, .. } = self.recorder;
         if report.objects == 0 && !has_cluster_file {
             let prefix = self.context.names.root_prefix();
-            return Err(Error::NothingThere { prefix });
+            return Err(Error::NoObjects { prefix });
         }
         sort(&mut report);
         Ok(report)
@@ -518,7 +518,7 @@ impl<'p> Recorder<'p> {
         if let Some(Kind::Unreadable { reason }) = problem {
             self.unreadable += 1;
             if self.unreadable >= UNREADABLE_MAX {
-                return Err(Error::GaveUp { reason: reason.clone() });
+                return Err(Error::Aborted { reason: reason.clone() });
             }
         }
         Ok(())

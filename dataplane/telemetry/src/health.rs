@@ -12,27 +12,27 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A thread or a startup phase is considered hung after this long without progress.
-pub const STILL_MAX: Duration = Duration::from_secs(60);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often an idle thread sends a heartbeat. It is well below [`STALL_TIMEOUT`].
-pub const BEAT_EVERY: Duration = Duration::from_secs(1);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a probe. The error is a one-line reason that must not contain stream names, keys
 /// or addresses.
-pub type Answer = Result<(), String>;
+pub type ProbeResult = Result<(), String>;
 
 /// The health probes of a process. Implementations must not block.
 #[expect(clippy::missing_errors_doc, reason = "the result type documents the error")]
 pub trait Health: Send + Sync + 'static {
     /// Checks that startup is making progress or has finished. Repeated failures restart the
     /// process.
-    fn started(&self) -> Answer;
+    fn started(&self) -> ProbeResult;
 
     /// Checks that the process is not hung. Repeated failures restart the process.
-    fn alive(&self) -> Answer;
+    fn alive(&self) -> ProbeResult;
 
     /// Checks that the process should receive requests.
-    fn ready(&self) -> Answer;
+    fn ready(&self) -> ProbeResult;
 }
 
 /// A cheap heartbeat counter for one thread or task. Clones share the counter.
@@ -54,7 +54,7 @@ impl Pulse {
     /// Records a heartbeat every [`HEARTBEAT_INTERVAL`] forever, which shows that the runtime still
     /// runs tasks and timers.
     pub async fn keep_beating(self) {
-        let mut ticks = tokio::time::interval(BEAT_EVERY);
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -83,7 +83,7 @@ impl Monitor {
 
     /// Records the current counter value and returns the time since it last changed. A change is
     /// dated when it is observed, so infrequent calls can only underestimate a stall.
-    pub fn still_for(&self, counter: u64) -> Duration {
+    pub fn stalled_for(&self, counter: u64) -> Duration {
         let mut last = self.0.lock();
         if last.counter != counter {
             *last = LastChange { counter, at: Instant::now() };
@@ -97,11 +97,11 @@ impl Monitor {
 /// # Errors
 ///
 /// Returns a message with the length of the stall.
-pub fn moves(what: &str, still_for: Duration) -> Answer {
-    if still_for <= STILL_MAX {
+pub fn check_progress(what: &str, stalled_for: Duration) -> ProbeResult {
+    if stalled_for <= STALL_TIMEOUT {
         Ok(())
     } else {
-        Err(format!("{what} has made no progress for {} s", still_for.as_secs()))
+        Err(format!("{what} has made no progress for {} s", stalled_for.as_secs()))
     }
 }
 
@@ -134,15 +134,15 @@ mod tests {
     async fn stall_is_measured_from_the_last_change() {
         let pulse = Pulse::default();
         let monitor = Monitor::new(pulse.beats());
-        let verdict = || moves("the disk", monitor.still_for(pulse.beats()));
-        advance(STILL_MAX).await;
+        let verdict = || check_progress("the disk", monitor.stalled_for(pulse.beats()));
+        advance(STALL_TIMEOUT).await;
         assert_eq!(verdict(), Ok(()));
         advance(SECOND).await;
         assert_eq!(verdict(), Err("the disk has made no progress for 61 s".to_owned()));
         pulse.beat();
         assert_eq!(verdict(), Ok(()));
         advance(SECOND).await;
-        assert_eq!(monitor.still_for(pulse.beats()), SECOND);
+        assert_eq!(monitor.stalled_for(pulse.beats()), SECOND);
     }
 
     #[tokio::test(start_paused = true)]
@@ -150,7 +150,7 @@ mod tests {
         let pulse = Pulse::default();
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(pulse.clone().keep_beating());
-        tokio::time::sleep(10 * BEAT_EVERY + BEAT_EVERY / 2).await;
+        tokio::time::sleep(10 * HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL / 2).await;
         assert_eq!(pulse.beats(), 11);
     }
 

@@ -118,7 +118,7 @@ fn is_safe_to_log(event: &Metadata<'_>) -> bool {
 
 /// Installs a hook that logs panics without aborting. It is for programs that catch panics in
 /// request handlers and supervise all other tasks.
-pub fn tell_panics() {
+pub fn log_panics() {
     set_panic_hook(false);
 }
 

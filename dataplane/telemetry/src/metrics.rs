@@ -25,7 +25,7 @@ pub use prometheus_client::{
 
 pub use self::{
     families::{
-        Counters, Family, Gauges, Held, Histogram, Histograms, Key, LATENCY_BOUNDS_US, Label,
+        Counters, Family, GaugeGuard, Gauges, Histogram, Histograms, Key, LATENCY_BOUNDS_US, Label,
     },
     reference::reference,
 };

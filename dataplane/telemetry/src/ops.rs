@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    health::{Answer, Health},
+    health::{Health, ProbeResult},
     metrics::{self, Registry},
 };
 
@@ -158,7 +158,7 @@ impl Ops {
     }
 }
 
-fn probe_response(result: Answer) -> Response<Full<Bytes>> {
+fn probe_response(result: ProbeResult) -> Response<Full<Bytes>> {
     match result {
         Ok(()) => text(StatusCode::OK, "ok\n"),
         Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, format!("no: {why}\n")),

@@ -57,7 +57,7 @@ async fn an_authority_that_signed_nothing_is_refused() {
         options.ca_file = Some(bucket.server.other_ca());
     });
     for answer in answers.await {
-        refused(&answer, &["certificate", "is signed by an authority that is not trusted here"]);
+        refused(&answer, &["certificate", "is signed by an untrusted CA"]);
     }
     // The machine's own authorities do not know the server either.
     for answer in asked(&bucket, |options| options.ca_file = None).await {
@@ -87,8 +87,8 @@ async fn who_may_only_read_cannot_write_or_delete() {
     let folder = bucket.credentials("reader", &Credentials::reader());
     let [put, get, list, delete] =
         asked(&bucket, |options| options.credentials_dir = Some(folder)).await;
-    refused(&put, &["put a is refused", "may not put in bucket", &bucket.name]);
-    refused(&delete, &["delete a is refused", &bucket.name]);
+    refused(&put, &["put a was refused", "not allowed to put in bucket", &bucket.name]);
+    refused(&delete, &["delete a was refused", &bucket.name]);
     assert_eq!([get, list], [Ok(()), Ok(())]);
     assert_eq!(bucket.open().await.get(&key("a"), 0..10).await.unwrap().bytes, bytes("content"));
 }
@@ -98,7 +98,7 @@ async fn who_has_no_right_is_refused_everything() {
     let bucket = with_object(Bucket::http().await).await;
     let folder = bucket.credentials("stranger", &Credentials::stranger());
     for answer in asked(&bucket, |options| options.credentials_dir = Some(folder)).await {
-        refused(&answer, &["is refused", &bucket.name]);
+        refused(&answer, &["was refused", &bucket.name]);
     }
 }
 
@@ -120,7 +120,7 @@ async fn a_server_that_is_down_is_asked_again_later() {
     let nobody = format!("http://127.0.0.1:{port}");
     for answer in asked(&bucket, |options| options.endpoint = Some(nobody.clone())).await {
         let Err(error @ Error::Unavailable { .. }) = answer else { panic!("{answer:?}") };
-        assert!(error.to_string().contains(&format!("nothing listens at {nobody}")), "{error}");
+        assert!(error.to_string().contains(&format!("connection refused by {nobody}")), "{error}");
     }
     // Plain HTTP to a port of HTTPS fails in each call, too, and is nobody's bucket.
     let plain = server.https().replace("https:", "http:");
@@ -199,7 +199,7 @@ async fn a_wrong_secret_is_replaced_while_the_writer_runs() {
     let mut world = World::prepare(Bucket::http().await, 42).await.unwrap();
     let folder = world.bucket.credentials("changing", &wrong);
     world.set("--s3-credentials", &folder.display().to_string());
-    serves_and_says(&mut world, "the secret key does not belong to the access key").await;
+    serves_and_says(&mut world, "the secret key does not match the access key").await;
     Credentials::admin().write_into(&folder).unwrap();
     ships(&world).await;
 }

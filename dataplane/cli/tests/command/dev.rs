@@ -360,8 +360,8 @@ fn invalid_store_flags_are_rejected() {
     for (flags, expected) in [
         (&["--object-store", "s3://No"][..], "--object-store s3://No"),
         (&["--object-store", "s3://orders", "--s3-endpoint", "orders"], "--s3-endpoint orders"),
-        (&["--object-store", "ftp://orders"], "give file:DIR"),
-        (&["--s3-region", "eu-west-1"], "--s3-region is for s3://BUCKET only"),
+        (&["--object-store", "ftp://orders"], "expected file:DIR"),
+        (&["--s3-region", "eu-west-1"], "--s3-region applies only to s3://BUCKET"),
     ] {
         let mut dev = command();
         dev.args(["dev", "--data-dir"]).arg(dir.path().join("data")).args(flags);

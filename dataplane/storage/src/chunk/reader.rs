@@ -515,7 +515,7 @@ mod tests {
         assert!(matches!(unavailable, Err(ReadError::Store(Error::Unavailable { .. }))));
         let refusing = ChunkReader::located(&Fetcher::new(), stored.location.clone(), FRONT);
         assert!(matches!(all(refusing).await, Err(ReadError::Store(Error::Refused { .. }))));
-        assert_eq!(stored.store.faults_met(), 2);
+        assert_eq!(stored.store.faults_injected(), 2);
     }
 
     /// Covers invariant I8.
@@ -527,7 +527,7 @@ mod tests {
         let fetcher = Fetcher::new().with_memory(stored.store.clone());
         let reader = ChunkReader::located(&fetcher, location, FRONT);
         assert!(matches!(all(reader).await, Err(ReadError::Damaged(_))));
-        assert_eq!(stored.store.faults_met(), 0);
+        assert_eq!(stored.store.faults_injected(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -556,7 +556,7 @@ mod tests {
             whole > 0 && failed > 0,
             "expected both outcomes: {whole} succeeded, {failed} failed"
         );
-        let met = stored.store.faults_met();
+        let met = stored.store.faults_injected();
         assert!(met > failed, "{met} faults for {failed} failures: delays must be injected too");
     }
 }

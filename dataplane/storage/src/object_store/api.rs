@@ -94,7 +94,7 @@ pub enum Error {
     },
     /// The store's volume is full. Retry after space has been freed.
     #[error("{action} {key}: no space left on the object store's volume; will retry")]
-    NoRoom { action: &'static str, key: String },
+    StorageFull { action: &'static str, key: String },
     /// The URL has expired. Request a new one from the Writer.
     #[error("the URL for {key} is no longer valid ({reason}); request a new one from the Writer")]
     Expired {

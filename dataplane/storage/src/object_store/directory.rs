@@ -361,7 +361,7 @@ impl Root {
 fn io_error(action: &'static str, key: &str, source: &io::Error) -> Error {
     let (key, reason) = (key.to_owned(), source.to_string());
     if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
-        return Error::NoRoom { action, key };
+        return Error::StorageFull { action, key };
     }
     let is_permanent = matches!(
         source.kind(),
@@ -487,7 +487,7 @@ mod tests {
     fn full_volume_is_reported_as_storage_full() {
         for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
             let error = io_error("put", "a", &kind.into());
-            assert_eq!(error, Error::NoRoom { action: "put", key: "a".to_owned() });
+            assert_eq!(error, Error::StorageFull { action: "put", key: "a".to_owned() });
         }
     }
 

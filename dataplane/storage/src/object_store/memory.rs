@@ -74,14 +74,14 @@ impl MemoryStore {
     }
 
     /// Cancels all pending and random faults.
-    pub fn mend(&self) {
+    pub fn clear_faults(&self) {
         let mut faults = self.faults.lock();
         *faults = Faults { injected: faults.injected, calls: faults.calls, ..Faults::default() };
     }
 
     /// Returns the number of injected faults, so that a test can confirm that its faults occurred.
     #[must_use]
-    pub fn faults_met(&self) -> u64 {
+    pub fn faults_injected(&self) -> u64 {
         self.faults.lock().injected
     }
 
@@ -461,7 +461,7 @@ mod tests {
         assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
         assert_eq!(store.objects(), [(key(), CONTENT)], "the timed-out put must take effect");
         assert!(matches!(put(&store).await, Err(Error::ConditionFailed { .. })));
-        assert_eq!(store.faults_met(), 2);
+        assert_eq!(store.faults_injected(), 2);
     }
 
     #[tokio::test]
@@ -469,9 +469,9 @@ mod tests {
         let store = MemoryStore::new();
         store.lose_puts("a");
         put(&store).await.unwrap();
-        assert_eq!((store.objects().len(), store.faults_met()), (0, 1));
+        assert_eq!((store.objects().len(), store.faults_injected()), (0, 1));
         store.put(&"b".parse().unwrap(), CONTENT, Condition::Absent).await.unwrap();
-        store.mend();
+        store.clear_faults();
         put(&store).await.unwrap();
         assert_eq!(store.objects().len(), 2);
         store.lose(&key());
@@ -484,7 +484,7 @@ mod tests {
         put(&store).await.unwrap();
         put(&store).await.unwrap_err();
         store.get(&key(), 0..1).await.unwrap();
-        store.mend();
+        store.clear_faults();
         assert_eq!((store.calls(), store.changes()), (3, 1));
         store.delete(&key()).await.unwrap();
         assert_eq!((store.calls(), store.changes()), (4, 2));
@@ -533,9 +533,9 @@ mod tests {
             for _ in 0..200 {
                 trace.push(store.put(&key(), CONTENT, Condition::None).await.is_ok());
             }
-            assert!((20..60).contains(&store.faults_met()), "{}", store.faults_met());
+            assert!((20..60).contains(&store.faults_injected()), "{}", store.faults_injected());
             store.fail_next(Call::Get, Fault::FailBefore);
-            store.mend();
+            store.clear_faults();
             assert!(store.get(&key(), 0..1).await.is_ok());
             traces.push(trace);
         }
@@ -550,6 +550,6 @@ mod tests {
         let start = Instant::now();
         assert!(matches!(tokio::join!(put(&store), put(&store)), (Err(_), Err(_))));
         put(&store).await.unwrap();
-        assert_eq!((start.elapsed(), store.faults_met()), (Duration::from_secs(10), 2));
+        assert_eq!((start.elapsed(), store.faults_injected()), (Duration::from_secs(10), 2));
     }
 }

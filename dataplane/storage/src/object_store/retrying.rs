@@ -32,7 +32,7 @@ const RATE_MIN: u64 = 16 << 10;
 /// A conditional put whose response was lost is retried and may then conflict with its own first
 /// attempt. Callers should therefore read the object after [`Error::ConditionFailed`].
 #[derive(Clone, Debug)]
-pub struct PatientStore {
+pub struct RetryingStore {
     store: Arc<dyn ObjectStore>,
     tries_max: u32,
     /// First attempts share this lock, and retries hold it exclusively. On a slow link, concurrent
@@ -40,7 +40,7 @@ pub struct PatientStore {
     link: Arc<RwLock<()>>,
 }
 
-impl PatientStore {
+impl RetryingStore {
     /// Attempts each call up to `tries_max` times. The total backoff is 3 seconds for six attempts
     /// and about a minute for twelve.
     #[must_use]
@@ -85,7 +85,7 @@ impl PatientStore {
 }
 
 #[async_trait]
-impl ObjectStore for PatientStore {
+impl ObjectStore for RetryingStore {
     async fn put(
         &self,
         key: &ObjectKey,
@@ -128,7 +128,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn transient_errors_are_retried_up_to_the_limit() {
         let memory = Arc::new(MemoryStore::new());
-        let (store, key) = (PatientStore::new(memory.clone(), 12), "a".parse().unwrap());
+        let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
         (0..11).for_each(|_| memory.fail_next(Call::Put, Fault::FailBefore));
         store.put(&key, Bytes::from_static(b"1"), Condition::Absent).await.unwrap();
         (0..12).for_each(|_| memory.fail_next(Call::Get, Fault::FailBefore));
@@ -140,7 +140,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn permanent_errors_are_not_retried() {
         let memory = Arc::new(MemoryStore::new());
-        let (store, key) = (PatientStore::new(memory.clone(), 12), "a".parse().unwrap());
+        let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
         let missing = store.get(&key, 0..1).await;
         assert!(matches!(missing, Err(Error::NotFound { .. })), "{missing:?}");
         memory.fail_next(Call::Get, Fault::Refuse);

@@ -271,7 +271,7 @@ impl<'a> Walk<'a> {
         };
         if expected.is_none() && start > Offset::START {
             let offsets = Span { from: Offset::START, to: Some(start) };
-            notes.push(note(NoteKind::BeginsLater, None, offsets));
+            notes.push(note(NoteKind::StartsLater, None, offsets));
         }
         let chosen: BTreeSet<usize> = self.chosen.iter().map(|chosen| chosen.place).collect();
         let mut unlinked = Vec::new();

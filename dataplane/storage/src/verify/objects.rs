@@ -13,7 +13,7 @@ use crate::{
     key_object::{KeyObject, OpenError},
     keys::{Keks, StreamKey},
     object_names::{ChunkName, ObjectNames},
-    object_store::{Error, Listing, ObjectKey, ObjectStore, PatientStore},
+    object_store::{Error, Listing, ObjectKey, ObjectStore, RetryingStore},
     sealed_object::{self, Kind as SealedKind, Name, Sealed},
 };
 
@@ -26,11 +26,11 @@ pub(super) const TRIES_MAX: u32 = 6;
 
 /// Read-only access to an object store, with retries.
 #[derive(Clone, Debug)]
-pub(super) struct StoreReader(PatientStore);
+pub(super) struct StoreReader(RetryingStore);
 
 impl StoreReader {
     pub(super) fn new(store: Arc<dyn ObjectStore>) -> Self {
-        Self(PatientStore::new(store, TRIES_MAX))
+        Self(RetryingStore::new(store, TRIES_MAX))
     }
 
     /// Returns the bytes in `range` and the object's total length, or `None` if the object does not

@@ -157,7 +157,7 @@ pub enum NoteKind {
     /// The object is invalid, but another object covers its offsets.
     BadExtra { problem: Kind },
     /// The stream starts after offset 0. Only the Writer knows whether it was trimmed.
-    BeginsLater,
+    StartsLater,
     /// The chunks belong to a deleted stream, which has no key object and is unknown to the Writer.
     DeletedStream,
 }
@@ -169,7 +169,7 @@ impl NoteKind {
         match self {
             Self::Extra => "extra",
             Self::BadExtra { .. } => "bad_extra",
-            Self::BeginsLater => "begins_later",
+            Self::StartsLater => "starts_later",
             Self::DeletedStream => "deleted_stream",
         }
     }

@@ -16,7 +16,7 @@ use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
     chunk::{DIGEST_START, DigestChain, Identity, seal},
     key_object::KeyObject,
-    snapshot_object::{self, SnapshotPlace},
+    snapshot_object::{self, SnapshotId},
 };
 
 const STREAM_ID: u64 = 0x1d_0c0f_fee0;
@@ -133,7 +133,7 @@ fn golden_key_object_round_trips() {
 
 #[test]
 fn golden_snapshot_round_trips() {
-    let (cluster_id, place) = (names().cluster_id(), SnapshotPlace { index: 0x0102_0304, term: 7 });
+    let (cluster_id, place) = (names().cluster_id(), SnapshotId { index: 0x0102_0304, term: 7 });
     let image = "what the Writer's state is; ".repeat(20_000).into_bytes();
     let sealed = snapshot_object::seal(cluster_id, place, &image, &keks(), &SeededEntropy::new(5));
     let golden = compare("snapshot_v1.pys", &sealed.unwrap());

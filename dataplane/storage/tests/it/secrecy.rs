@@ -57,8 +57,7 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let mut keys = [[0; 32]; 2];
     let again = SeededEntropy::new(1);
     keys.iter_mut().for_each(|key| pyramid_protocol::Entropy::fill(&again, key));
-    let kek_digits: String = keys[0].iter().map(|byte| format!("{byte:02x}")).collect();
-    assert!(kek_file.contains(&kek_digits), "the test must search for the keys that were used");
+    assert!(kek_file.contains(&hex::encode(keys[0])), "the reproduced KEK must match");
 
     let crc = |bytes: &[u8]| batch_crc(bytes).to_le_bytes();
     let mut secrets: Vec<(String, Vec<u8>)> = vec![

@@ -202,20 +202,20 @@ impl<K: Key> Histograms<K> {
 impl<K: Key> Gauges<K> {
     /// Increments the gauge for `key` until the returned guard is dropped.
     #[must_use]
-    pub fn hold(&self, key: K) -> Held {
+    pub fn hold(&self, key: K) -> GaugeGuard {
         let gauge = self.series(key).cloned();
         if let Some(gauge) = &gauge {
             gauge.inc();
         }
-        Held(gauge)
+        GaugeGuard(gauge)
     }
 }
 
 /// Decrements a gauge when it is dropped.
 #[derive(Debug)]
-pub struct Held(Option<Gauge>);
+pub struct GaugeGuard(Option<Gauge>);
 
-impl Drop for Held {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         if let Some(gauge) = &self.0 {
             gauge.dec();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyramid_protocol::net::TcpAccept;
-use pyramid_telemetry::health::{Answer, Health};
+use pyramid_telemetry::health::{Health, ProbeResult};
 use pyramid_telemetry::metrics::{Counter, Registry};
 use pyramid_telemetry::ops;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,21 +30,21 @@ pub(crate) struct Server {
 pub(crate) struct FakeHealth(Arc<Mutex<[Option<&'static str>; 3]>>);
 
 impl FakeHealth {
-    fn result(&self, probe: usize) -> Answer {
+    fn result(&self, probe: usize) -> ProbeResult {
         self.0.lock().unwrap()[probe].map_or(Ok(()), |why| Err(why.to_owned()))
     }
 }
 
 impl Health for FakeHealth {
-    fn started(&self) -> Answer {
+    fn started(&self) -> ProbeResult {
         self.result(0)
     }
 
-    fn alive(&self) -> Answer {
+    fn alive(&self) -> ProbeResult {
         self.result(1)
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ProbeResult {
         self.result(2)
     }
 }

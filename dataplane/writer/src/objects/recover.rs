@@ -28,7 +28,7 @@ use pyramid_protocol::{Entropy, Priority, StreamId, Threads};
 use pyramid_storage::cluster_file;
 use pyramid_storage::key_object::OpenError;
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_store::{self, PatientStore};
+use pyramid_storage::object_store::{self, RetryingStore};
 use pyramid_storage::verify::WriterView;
 use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore};
 use tokio::sync::{Semaphore, watch};
@@ -256,7 +256,7 @@ impl Recovery {
     ) -> Result<Self, Error> {
         let Source { store, names, keks, entropy, threads } = source;
         let chunks = Chunks {
-            store: Arc::new(PatientStore::new(store, TRIES_MAX)),
+            store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
             names,
             keks: HeldKeks::new(keks),
             url_life: Duration::ZERO,

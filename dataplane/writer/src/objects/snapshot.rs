@@ -16,7 +16,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Entropy, Priority};
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, ObjectStore, key_object};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
@@ -218,7 +218,7 @@ async fn seal(
 ) -> Result<Bytes, Error> {
     let (keks, entropy) = (chunks.keks.now(), Arc::clone(entropy));
     let cluster_id = chunks.names.cluster_id();
-    let place = SnapshotPlace { index: applied.index, term: applied.term };
+    let place = SnapshotId { index: applied.index, term: applied.term };
     let sealing = chunks.threads.spawn_background(priority, move || {
         let image = state.encode();
         let sealed = snapshot_object::seal(cluster_id, place, &image, &keks, &*entropy)

@@ -6,7 +6,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use pyramid_telemetry::health::{Answer, BEAT_EVERY, Health, LastTrue, Monitor, Pulse, moves};
+use pyramid_telemetry::health::{
+    HEARTBEAT_INTERVAL, Health, LastTrue, Monitor, ProbeResult, Pulse, check_progress,
+};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -53,20 +55,20 @@ struct Seen {
     behind: u64,
 }
 
-fn started(seen: &Seen) -> Answer {
+fn started(seen: &Seen) -> ProbeResult {
     match seen.stage {
-        Stage::Recovering => moves("the start", seen.recovery_still),
+        Stage::Recovering => check_progress("the start", seen.recovery_still),
         Stage::Empty | Stage::Recovered | Stage::Serving | Stage::Stopping => Ok(()),
     }
 }
 
-fn alive(seen: &Seen) -> Answer {
-    moves("the runtime", seen.runtime_still)?;
-    moves("the thread of Raft", seen.raft_still.unwrap_or_default())?;
-    moves("the thread of the write-ahead log", seen.disk_still.unwrap_or_default())
+fn alive(seen: &Seen) -> ProbeResult {
+    check_progress("the runtime", seen.runtime_still)?;
+    check_progress("the thread of Raft", seen.raft_still.unwrap_or_default())?;
+    check_progress("the thread of the write-ahead log", seen.disk_still.unwrap_or_default())
 }
 
-fn ready(seen: &Seen) -> Answer {
+fn ready(seen: &Seen) -> ProbeResult {
     match seen.stage {
         Stage::Empty => {
             Err("it holds no data and waits to be founded (Admin.Bootstrap)".to_owned())
@@ -115,8 +117,8 @@ impl Beating {
         Self { monitor: Monitor::new(pulse.beats()), pulse }
     }
 
-    fn still_for(&self) -> Duration {
-        self.monitor.still_for(self.pulse.beats())
+    fn stalled_for(&self) -> Duration {
+        self.monitor.stalled_for(self.pulse.beats())
     }
 }
 
@@ -162,7 +164,7 @@ impl Vitals {
 
     /// Shows for ever that the runtime runs, and looks at what must not be missed between probes.
     pub(crate) async fn keep_looking(self: Arc<Self>) {
-        let mut ticks = interval(BEAT_EVERY);
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -201,10 +203,10 @@ impl Vitals {
             // A scan reads; what is applied moves also while it comes from memory.
             recovery_still: self
                 .recovery
-                .still_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
-            runtime_still: self.runtime.still_for(),
-            raft_still: self.raft.get().map(|(_, raft)| raft.still_for()),
-            disk_still: opened.map(|opened| opened.disk.still_for()),
+                .stalled_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
+            runtime_still: self.runtime.stalled_for(),
+            raft_still: self.raft.get().map(|(_, raft)| raft.stalled_for()),
+            disk_still: opened.map(|opened| opened.disk.stalled_for()),
             leader_lost: self.leader.lost_for(knows_leader),
             behind: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
         }
@@ -212,22 +214,22 @@ impl Vitals {
 }
 
 impl Health for Vitals {
-    fn started(&self) -> Answer {
+    fn started(&self) -> ProbeResult {
         started(&self.seen())
     }
 
-    fn alive(&self) -> Answer {
+    fn alive(&self) -> ProbeResult {
         alive(&self.seen())
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ProbeResult {
         ready(&self.seen())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pyramid_telemetry::health::STILL_MAX;
+    use pyramid_telemetry::health::STALL_TIMEOUT;
 
     use super::*;
 
@@ -277,29 +279,29 @@ mod tests {
     #[test]
     fn a_start_counts_while_it_moves_and_once_it_is_over() {
         let still = |stage, recovery_still| started(&Seen { stage, recovery_still, ..WELL });
-        assert_eq!(still(Stage::Recovering, STILL_MAX), Ok(()));
-        let expected = Err("the start has not moved for 61 s".to_owned());
-        assert_eq!(still(Stage::Recovering, STILL_MAX + SECOND), expected);
+        assert_eq!(still(Stage::Recovering, STALL_TIMEOUT), Ok(()));
+        let expected = Err("the start has made no progress for 61 s".to_owned());
+        assert_eq!(still(Stage::Recovering, STALL_TIMEOUT + SECOND), expected);
         for stage in [Stage::Empty, Stage::Recovered, Stage::Serving, Stage::Stopping] {
-            assert_eq!(still(stage, STILL_MAX + SECOND), Ok(()), "{stage:?}");
+            assert_eq!(still(stage, STALL_TIMEOUT + SECOND), Ok(()), "{stage:?}");
         }
     }
 
     #[test]
     fn a_thread_that_is_still_for_too_long_is_dead() {
-        let late = STILL_MAX + SECOND;
+        let late = STALL_TIMEOUT + SECOND;
         let parts = [
             ("the runtime", Seen { runtime_still: late, ..WELL }),
             ("the thread of Raft", Seen { raft_still: Some(late), ..WELL }),
             ("the thread of the write-ahead log", Seen { disk_still: Some(late), ..WELL }),
         ];
         for (part, seen) in parts {
-            assert_eq!(alive(&seen), Err(format!("{part} has not moved for 61 s")));
+            assert_eq!(alive(&seen), Err(format!("{part} has made no progress for 61 s")));
         }
         let just = Seen {
-            runtime_still: STILL_MAX,
-            raft_still: Some(STILL_MAX),
-            disk_still: Some(STILL_MAX),
+            runtime_still: STALL_TIMEOUT,
+            raft_still: Some(STALL_TIMEOUT),
+            disk_still: Some(STALL_TIMEOUT),
             ..WELL
         };
         assert_eq!(alive(&just), Ok(()));

@@ -122,7 +122,7 @@ impl ObservedStore {
             Err(Error::NotFound { .. }) => StoreResult::NotFound,
             Err(Error::ConditionFailed { .. }) => StoreResult::ConditionFailed,
             // Only a reader of URLs meets one that has expired; asking anew helps.
-            Err(Error::Unavailable { .. } | Error::NoRoom { .. } | Error::Expired { .. }) => {
+            Err(Error::Unavailable { .. } | Error::StorageFull { .. } | Error::Expired { .. }) => {
                 StoreResult::Unavailable
             }
             Err(Error::Refused { .. }) => StoreResult::Refused,

@@ -167,7 +167,7 @@ async fn a_running_writer_answers_a_copy_over_a_slow_line() {
         }
     }
     assert_eq!(told(try_start(&copy).await), in_use());
-    machine.store.mend();
+    machine.store.clear_faults();
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -235,7 +235,7 @@ async fn a_wait_for_an_answer_starts_again_after_an_outage_of_the_object_store()
         sleep(Duration::from_secs(15)).await;
         machine.store.fail_at_random(AWAY, 1);
         sleep(Duration::from_secs(10)).await;
-        machine.store.mend();
+        machine.store.clear_faults();
     };
     // The Writer serves during the outage.
     let (writer, ()) = tokio::join!(machine.start(&[]), outage);
@@ -259,7 +259,7 @@ async fn single_reads_that_fail_do_not_prolong_the_wait_for_an_answer() {
     let mut writer = machine.start(&[]).await;
     let took = began.elapsed().as_secs();
     assert!((20..30).contains(&took), "{took} s");
-    machine.store.mend();
+    machine.store.clear_faults();
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -320,7 +320,7 @@ async fn a_lost_answer_to_any_change_of_cluster_json_is_made_up_for() {
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["1"]).await;
         writer.stop().await;
-        assert_eq!(machine.store.faults_met(), changes_before + 1);
+        assert_eq!(machine.store.faults_injected(), changes_before + 1);
         let mut writer = machine.start(&[]).await;
         writer.seal("a").await;
         assert_eq!(writer.values("a", 0).await.len(), 2);
@@ -337,7 +337,7 @@ async fn a_lost_answer_to_a_challenge_and_to_its_removal_changes_no_holder() {
         machine.store.fail_next(Call::Put, Fault::TimeoutAfter);
     }
     assert_eq!(told(try_start(&copy).await), in_use());
-    assert_eq!(machine.store.faults_met(), 2);
+    assert_eq!(machine.store.faults_injected(), 2);
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -510,7 +510,7 @@ async fn without_its_object_store_a_writer_serves_and_looks_before_its_first_upl
     // What it has written since does not hide it.
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 1).await.len(), 3);
-    machine.store.mend();
+    machine.store.clear_faults();
     let (code, text) = told(writer.ended().await);
     assert!(code == 75 && text.contains("the volume was set back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
@@ -535,8 +535,8 @@ async fn a_wait_for_another_writer_is_not_reported_as_trouble_of_the_object_stor
     machine.disk = machine.disk.copy(1);
     machine.store.fail_at_random(AWAY, 1);
     let writer = machine.start(&[]).await;
-    complains(&writer, "refused by a fault").await;
-    machine.store.mend();
+    complains(&writer, "injected failure").await;
+    machine.store.clear_faults();
     for _ in 0..60 {
         let error = shipping_error(&writer).await;
         assert!(!error.contains("wait for an answer"), "{error}");
@@ -595,7 +595,7 @@ async fn a_long_deletion_ends_when_cluster_json_is_gone() {
     sleep(Duration::from_secs(100)).await;
     assert!(left() > 0, "they may belong to another Writer");
     machine.store.tamper(&key, file);
-    machine.store.mend();
+    machine.store.clear_faults();
     eventually("the other deletions", || async { (left() == 0).then_some(()) }).await;
     writer.stop().await;
 }
@@ -619,7 +619,7 @@ async fn what_is_no_cluster_file_of_this_cluster_is_left_alone_and_records_wait(
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
-        complains(&writer, "is not a cluster file of this cluster and format 2").await;
+        complains(&writer, "is not a format 2 cluster file for this cluster").await;
         assert_eq!(machine.store.objects(), objects);
         assert_eq!(writer.info("a").await.shipped_offset, next);
         machine.store.tamper(&key, good.clone());
@@ -661,7 +661,7 @@ async fn a_bit_that_changes_on_its_way_does_not_look_like_another_writer() {
     let bit = u64::try_from((start + digit) * 8).unwrap();
     machine.store.fail_next(Call::Get, Fault::WrongBit { bit });
     let mut writer = machine.start(&[]).await;
-    assert_eq!(machine.store.faults_met(), 1);
+    assert_eq!(machine.store.faults_injected(), 1);
     writer.seal("a").await;
     writer.stop().await;
 }

@@ -208,7 +208,7 @@ async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
     assert_eq!(writer.trim("b", 1).await, Ok(1));
     assert_eq!(writer.seal_only("a").await, expected.len() as u64);
     writer.delete_stream("b").await;
-    assert!(store.faults_met() > 0, "the store fails");
+    assert!(store.faults_injected() > 0, "the store fails");
     writer.stop().await;
 
     // A restart does not make it worse; a larger budget, or a store that works, mends it.
@@ -216,7 +216,7 @@ async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
     check_full(&writer.session().await.append(append("a", &["x"])).await.unwrap_err());
     assert_eq!(writer.values("a", 0).await, expected);
     writer.stop().await;
-    store.mend();
+    store.clear_faults();
     let mut writer = machine.start(&SMALL_BUDGET).await;
     let taken = async {
         while let Err(refusal) = writer.session().await.append(append("a", &["x"])).await {
@@ -348,7 +348,7 @@ impl ObjectStore for SameVolume {
         condition: Condition,
     ) -> Result<Version, Error> {
         if self.ahead.check().is_err() && spares(&*self.disk) > 0 {
-            return Err(Error::NoRoom { action: "put", key: key.to_string() });
+            return Err(Error::StorageFull { action: "put", key: key.to_string() });
         }
         self.store.put(key, bytes, condition).await
     }

@@ -70,9 +70,9 @@ async fn without_keys_nothing_starts() {
     fs::remove_file(&kek).unwrap();
     let (code, printed) = ends(program(folder.path(), &[])).await;
     let expected = line(format_args!(
-        "--kek-file {0}: read the key file {0}; nothing is stored without encryption, so name a \
-         file with at least one line \"id = 64 hexadecimal digits\", or a directory with a key of 32 \
-         bytes in the file \"1\": No such file or directory (os error 2)",
+        "--kek-file {0}: read the key file {0}; encryption is mandatory, so specify a \
+         file with at least one line \"id = 64 hexadecimal digits\", or a directory with a 32-byte \
+         key in a file named \"1\": No such file or directory (os error 2)",
         kek.display()
     ));
     assert_eq!((code, printed), (Some(78), expected));
@@ -123,9 +123,7 @@ async fn what_is_no_object_store_is_named() {
     let folder = Folder::new();
     for url in ["gs://bucket", "file:"] {
         let (code, printed) = ends(program(folder.path(), &["--object-store", url])).await;
-        let expected = line(format_args!(
-            "--object-store {url}: give file:DIR with a directory for the objects, or s3://BUCKET"
-        ));
+        let expected = line(format_args!("--object-store {url}: expected file:DIR or s3://BUCKET"));
         assert_eq!((code, printed), (Some(78), expected));
     }
 }

@@ -250,7 +250,7 @@ async fn what_cannot_be_recovered_changes_no_object() {
         let other = Keks::generate("kek-1", &SystemEntropy);
         std::fs::write(stranger.folder.path().join("kek"), other.as_bytes()).unwrap();
         let text = refusal(&stranger, TAKE_OVER).await;
-        assert!(text.contains("the key \"kek-1\" of the key file does not open"), "{text}");
+        assert!(text.contains("key \"kek-1\" in the key file cannot decrypt"), "{text}");
     }
     let empty = Machine::new();
     let text = refusal(&empty, TAKE_OVER).await;
@@ -591,9 +591,9 @@ async fn a_store_that_fails_a_third_of_all_calls_delays_a_recovery() {
         let next = next(&machine);
         let report = recover(&next, TAKE_OVER).await.unwrap();
         assert_eq!(ranges(&report), [("a", 0, 3, vec![])], "seed {seed}");
-        machine.store.mend();
+        machine.store.clear_faults();
     }
-    assert!(machine.store.faults_met() > 50);
+    assert!(machine.store.faults_injected() > 50);
 }
 
 /// A store as one process sees it.

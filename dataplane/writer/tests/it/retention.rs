@@ -8,7 +8,7 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::{Entropy, Offset, Records, SeededEntropy, StreamId, SystemEntropy};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{Call, Condition, Fault};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
 use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep, timeout};
@@ -262,7 +262,7 @@ async fn an_object_that_cannot_be_deleted_does_not_keep_others() {
         (bases(store).len() == 3 && !has_orphan).then_some(())
     })
     .await;
-    store.mend();
+    store.clear_faults();
     until_bases_are(store, &[1, 1]).await;
     writer.stop().await;
 }
@@ -303,11 +303,11 @@ async fn a_store_that_is_away_gets_few_calls_to_delete_objects() {
         store.tamper(&names().key_object(a, r), Bytes::from_static(b"orphan"));
         store.fail_next(Call::Delete, Fault::FailBefore);
     }
-    let met = store.faults_met();
+    let met = store.faults_injected();
     sleep(Duration::from_secs(60)).await;
-    let calls = store.faults_met() - met;
+    let calls = store.faults_injected() - met;
     assert!((1..200).contains(&calls), "{calls} calls");
-    store.mend();
+    store.clear_faults();
     eventually("all orphans leave", || async { (store.objects().len() == objects).then_some(()) })
         .await;
     writer.stop().await;
@@ -427,14 +427,14 @@ async fn a_deletion_goes_on_after_a_restart_and_whatever_the_store_does() {
     assert_eq!(objects_of(store, a).len(), 3);
     // Another bucket than the one with the chunks, then one that refuses and one that is away.
     let mut writer = machine.start(&DELETION_FLAGS).await;
-    let met = store.faults_met();
+    let met = store.faults_injected();
     store.fail_next(Call::Get, Fault::NotFound);
     store.fail_next(Call::List, Fault::FailBefore);
     store.fail_next(Call::Delete, Fault::Refuse);
     store.fail_next(Call::Delete, Fault::TimeoutAfter);
     assert!(left(&mut writer, "a", a).await > 0);
     gone(&mut writer, "a", a).await;
-    assert_eq!(store.faults_met() - met, 4);
+    assert_eq!(store.faults_injected() - met, 4);
     assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
     writer.stop().await;
@@ -475,7 +475,7 @@ async fn nothing_that_is_left_opens_the_chunks_of_a_deleted_stream() {
     for (key, bytes) in store.objects() {
         assert_ne!(names().parse_key_object(&key), Some(id(a)));
         let Some(SnapshotName { index, term, .. }) = names().parse_snapshot(&key) else { continue };
-        let place = SnapshotPlace { index, term };
+        let place = SnapshotId { index, term };
         let image = snapshot_object::open(key.as_str(), &bytes, names().cluster_id(), place, &keks);
         let state = State::decode(&image.unwrap().to_vec().into()).unwrap();
         assert!(state.stream(id(a)).is_none(), "{key} has the stream's key");

@@ -15,7 +15,7 @@ use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_store::{
     Call, Condition, Error, Fault, FaultRates, Listing, Object, Version,
 };
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
 };
@@ -186,8 +186,8 @@ async fn a_faulty_store_costs_time_and_nothing_else() {
         let info = writer.shipped(stream).await;
         assert!(info.chunk_count > 1, "too quiet: {info:?}");
     }
-    assert!(store.faults_met() >= 5, "too quiet: {}", store.faults_met());
-    store.mend();
+    assert!(store.faults_injected() >= 5, "too quiet: {}", store.faults_injected());
+    store.clear_faults();
     for stream in ["a", "b", "c"] {
         assert_eq!(writer.values(stream, 0).await, expected);
     }
@@ -206,7 +206,7 @@ async fn a_store_that_asks_for_a_wait_is_left_alone_for_it() {
     machine.store.fail_next(Call::Put, Fault::Busy(wait));
     let began = Instant::now();
     writer.seal("a").await;
-    assert_eq!(machine.store.faults_met(), 1);
+    assert_eq!(machine.store.faults_injected(), 1);
     assert!(began.elapsed() >= wait, "{:?}", began.elapsed());
     writer.stop().await;
 }
@@ -228,7 +228,7 @@ async fn chunks_go_one_after_the_other_over_a_line_too_slow_for_two() {
     for stream in streams {
         assert_eq!(writer.shipped(stream).await.chunk_count, 1);
     }
-    assert!(machine.store.faults_met() >= 4, "all of them began at once");
+    assert!(machine.store.faults_injected() >= 4, "all of them began at once");
     writer.stop().await;
 }
 
@@ -242,7 +242,8 @@ async fn a_chunk_is_uploaded_once_however_long_the_log_waits_for_its_disk() {
     writer.append("a", &["1"]).await;
     machine.store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(1)));
     writer.seal_only("a").await;
-    eventually("the upload", || async { (machine.store.faults_met() == 1).then_some(()) }).await;
+    eventually("the upload", || async { (machine.store.faults_injected() == 1).then_some(()) })
+        .await;
     machine.disk.set_stalled(true);
     // Longer than any call of the object store may take.
     sleep(Duration::from_secs(400)).await;
@@ -267,7 +268,7 @@ async fn the_next_chunks_are_built_while_one_is_uploaded() {
 
     assert_eq!(writer.shipped("a").await.chunk_count, 3);
     assert_eq!(stored_bases(&machine.store), [0, 1, 2]);
-    assert_eq!(machine.store.faults_met(), 0, "a stream has one upload at a time");
+    assert_eq!(machine.store.faults_injected(), 0, "a stream has one upload at a time");
     writer.stop().await;
 }
 
@@ -284,7 +285,7 @@ async fn an_upload_that_a_stop_cut_off_is_taken_up_again() {
     assert_eq!(writer.seal_only("a").await, 3);
     writer.append("a", &["3"]).await;
     assert_eq!(writer.seal_only("a").await, 4);
-    eventually("the hanging put", || async { (store.faults_met() == 1).then_some(()) }).await;
+    eventually("the hanging put", || async { (store.faults_injected() == 1).then_some(()) }).await;
     assert_eq!((open_seals(&writer).await, stored_bases(&store)), (2, vec![0]));
     assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends go on");
     writer.stop().await;
@@ -649,7 +650,7 @@ async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotD
     let key = names.snapshot(epoch, index, term, r);
     let object = store.get(&key, 0..size).await.unwrap();
     let keks = Keks::load(&from.path().join("kek")).unwrap();
-    let place = SnapshotPlace { index, term };
+    let place = SnapshotId { index, term };
     let image =
         snapshot_object::open(key.as_str(), &object.bytes, names.cluster_id(), place, &keks);
     let state = State::decode(&image.unwrap().to_vec().into()).unwrap();

@@ -77,7 +77,7 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<Churned> {
     for _ in 0..STEPS {
         churn.step().await?;
     }
-    churn.machine.store.mend();
+    churn.machine.store.clear_faults();
     churn.pass(SETTLED_WITHIN).await?;
     idle::idle(&mut churn.machine).await.context("after streams came and went")?;
     churn.forget_old_keks().await?;
@@ -116,7 +116,7 @@ impl Churn {
                 self.machine.store.fail_at_random(rates, self.rng.random());
             }
             94..96 => self.machine.key_file.rotate(self.rng.random())?,
-            _ => self.machine.store.mend(),
+            _ => self.machine.store.clear_faults(),
         }
         let pause = self.pause();
         self.pass(pause).await

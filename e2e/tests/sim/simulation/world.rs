@@ -264,7 +264,7 @@ impl World {
             }
             Next::StartApplication => self.application.start(),
             Next::RoomOnDisk => self.machine.disk.set_capacity(None),
-            Next::StoreIsWell => self.machine.store.mend(),
+            Next::StoreIsWell => self.machine.store.clear_faults(),
         }
         Ok(())
     }
@@ -649,7 +649,7 @@ impl World {
             self.rng.random(),
         );
         self.pass(OUTAGE).await?;
-        store.mend();
+        store.clear_faults();
         self.refuses(&mut copy).await?;
 
         if self.rng.random() {
@@ -720,7 +720,7 @@ impl World {
         }
         let recovering = self.machine.recover()?;
         let report = self.meanwhile(RECOVERED_WITHIN, "it is recovered", recovering).await?;
-        self.machine.store.mend();
+        self.machine.store.clear_faults();
         ensure!(report.is_whole(), "something is missing in the object store: {report:?}");
         let mut loss = Loss::default();
         for stream in &report.streams {

@@ -43,7 +43,9 @@ fn reason(error: &Error) -> &str {
         Error::Unavailable { reason, .. }
         | Error::Refused { reason, .. }
         | Error::Expired { reason, .. } => reason,
-        Error::NotFound { key } | Error::ConditionFailed { key } | Error::NoRoom { key, .. } => key,
+        Error::NotFound { key }
+        | Error::ConditionFailed { key }
+        | Error::StorageFull { key, .. } => key,
     }
 }
 
@@ -438,7 +440,7 @@ fn invalid_ca_file_is_rejected_up_front() {
         fs::write(&path, &text).unwrap();
         let settings = HttpSettings { ca_file: Some(path), ..HttpSettings::default() };
         assert_eq!(Fetcher::new().with_http(settings).is_ok(), is_good, "{text}");
-        assert_eq!(Fetcher::new().with_http_believing(&text, false).is_ok(), is_good, "{text}");
+        assert_eq!(Fetcher::new().with_http_ca_pem(&text, false).is_ok(), is_good, "{text}");
     }
     let absent = Some(dir.path().join("absent"));
     let settings = HttpSettings { ca_file: absent, ..HttpSettings::default() };

@@ -605,8 +605,8 @@ mod tests {
             let error =
                 classify(&response(404, "NoSuchBucket"), &context(action, &Source::Ambient));
             let expected = format!(
-                "{action} dev/a was refused: the bucket chunks does not exist at {LOCATION}; create \
-                 it or change --object-store"
+                "{action} dev/a was refused: the bucket chunks does not exist at {LOCATION}; \
+                 create it or change --object-store"
             );
             assert_eq!(error.to_string(), expected);
         }

@@ -136,7 +136,7 @@ async fn missing_start_is_a_note_and_missing_end_is_undetected() {
     bucket.delete(bucket.streams["clicks"].key(1)).await;
     let report = bucket.verify().await;
     assert!(report.is_clean());
-    assert_eq!(report.notes, [bucket.note(NoteKind::BeginsLater, None, "orders", span(0, 10))]);
+    assert_eq!(report.notes, [bucket.note(NoteKind::StartsLater, None, "orders", span(0, 10))]);
     assert_eq!(counts(&report)["orders"], (3, 30, 10, 40));
     assert_eq!(counts(&report)["clicks"], (1, 10, 0, 10));
 }

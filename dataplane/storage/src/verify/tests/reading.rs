@@ -131,11 +131,11 @@ async fn transient_store_failures_are_retried() {
             for _ in 1..TRIES_MAX {
                 bucket.store.fail_next(call, fault.clone());
             }
-            let before = bucket.store.faults_met();
+            let before = bucket.store.faults_injected();
             // Read sequentially, so that all faults hit the same call.
             let options = Options { parallel: 1, ..Options::default() };
             assert_eq!(bucket.verify_with(&options).await.as_ref(), Ok(&clean), "{fault:?}");
-            assert_eq!(bucket.store.faults_met() - before, u64::from(TRIES_MAX - 1));
+            assert_eq!(bucket.store.faults_injected() - before, u64::from(TRIES_MAX - 1));
         }
     }
 }
@@ -184,7 +184,7 @@ async fn random_faults_do_not_change_the_report() {
     for _ in 0..20 {
         assert_eq!(bucket.verify().await, clean);
     }
-    assert!(bucket.store.faults_met() > 50);
+    assert!(bucket.store.faults_injected() > 50);
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,7 +215,7 @@ async fn too_many_unreadable_objects_abort_the_run() {
     chunks.truncate(usize::try_from(UNREADABLE_MAX).unwrap());
     let store = InstrumentedStore::new(&bucket, chunks.clone(), unavailable());
     let error = verify_on(&bucket, store, &Options::default()).await.unwrap_err();
-    assert_eq!(error, Error::GaveUp { reason: unavailable().to_string() });
+    assert_eq!(error, Error::Aborted { reason: unavailable().to_string() });
     chunks.pop();
     let store = InstrumentedStore::new(&bucket, chunks, unavailable());
     let report = verify_on(&bucket, store, &Options::default()).await.unwrap();

@@ -12,7 +12,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, TryLockErr
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use pyramid_telemetry::health::{BEAT_EVERY, Pulse};
+use pyramid_telemetry::health::{HEARTBEAT_INTERVAL, Pulse};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
@@ -465,7 +465,8 @@ impl Seat {
             let Turn::Idle(wake_at) = drive(&mut driver) else { return };
             // Also an idle thread shows now and then that it lives.
             let now = opened_at.elapsed();
-            let wait = wake_at.map_or(BEAT_EVERY, |at| at.saturating_sub(now).min(BEAT_EVERY));
+            let wait = wake_at
+                .map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
             let mut inner = shared.inner();
             inner.looks_at = now + wait;
             // Not before: whoever drives next may have to be looked after earlier.

@@ -13,7 +13,7 @@ use pyramid_storage::chunk::{self, Chunk};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, Listed, Object};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, StreamKey};
 
 use super::chain::Link;
@@ -172,7 +172,7 @@ impl Recovery {
     ) -> Result<Result<Snapshot, OpenError>, Error> {
         let (key, cluster_id) = (&object.key, self.chunks.names.cluster_id());
         let (place, keks) =
-            (SnapshotPlace { index: name.index, term: name.term }, self.chunks.keks.now());
+            (SnapshotId { index: name.index, term: name.term }, self.chunks.keks.now());
         let mut reads = 1;
         loop {
             let bytes =
