@@ -294,10 +294,10 @@ async fn stored_bytes(
 
 fn explain(error: verify::Error) -> anyhow::Error {
     match error {
-        verify::Error::Store(_) | verify::Error::GaveUp { .. } => {
+        verify::Error::Store(_) | verify::Error::Aborted { .. } => {
             anyhow::Error::from(error).context(Unreadable)
         }
-        verify::Error::NoStream { .. } | verify::Error::NothingThere { .. } => error.into(),
+        verify::Error::NoStream { .. } | verify::Error::NoObjects { .. } => error.into(),
     }
 }
 
@@ -534,7 +534,7 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
     }
     lines.push(String::new());
     for finding in report.findings.iter().take(SHOWN_MAX) {
-        lines.push(format!("{}: {}", finding.kind.word(), describe_finding(finding)));
+        lines.push(format!("{}: {}", finding.kind.as_str(), describe_finding(finding)));
         lines.push(format!("  {}", advice(&finding.kind)));
     }
     lines.extend(overflow_line(report.finding_count, "finding"));
@@ -649,10 +649,10 @@ fn note_text(note: &Note) -> String {
         NoteKind::BadExtra { problem } => {
             format!(
                 "{location}: {}, but not needed, because another object replaces it",
-                problem.word()
+                problem.as_str()
             )
         }
-        NoteKind::BeginsLater => {
+        NoteKind::StartsLater => {
             format!("{location}: not present, which is expected if they were trimmed")
         }
         NoteKind::DeletedStream => {
@@ -677,15 +677,15 @@ fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Value {
     });
     let findings = report.findings.iter().map(|finding| {
         let Finding { kind, object, stream, offsets } = finding;
-        let mut json = finding_json(kind.word(), stream.as_ref(), *offsets, object.as_ref());
+        let mut json = finding_json(kind.as_str(), stream.as_ref(), *offsets, object.as_ref());
         json.insert("advice".to_owned(), advice(kind).into());
         Value::Object(json)
     });
     let notes = report.notes.iter().map(|note| {
         let Note { kind, object, stream, offsets } = note;
-        let mut json = finding_json(kind.word(), stream.as_ref(), *offsets, object.as_ref());
+        let mut json = finding_json(kind.as_str(), stream.as_ref(), *offsets, object.as_ref());
         if let NoteKind::BadExtra { problem } = kind {
-            json.insert("problem".to_owned(), problem.word().into());
+            json.insert("problem".to_owned(), problem.as_str().into());
         }
         Value::Object(json)
     });

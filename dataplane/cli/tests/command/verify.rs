@@ -137,7 +137,7 @@ fn missing_last_chunk_is_only_found_with_a_writer() {
     assert_eq!(report(&verify(&dev), 0)["streams"][0]["next_offset"], json!(4));
     take(0);
     let found = report(&verify(&dev), 0);
-    assert_eq!(kinds_and_offsets(&found["notes"]), [(json!("begins_later"), json!(0), json!(2))]);
+    assert_eq!(kinds_and_offsets(&found["notes"]), [(json!("starts_later"), json!(0), json!(2))]);
 }
 
 #[test]
@@ -191,9 +191,9 @@ fn backup_is_verified_without_the_data_directory() {
     let cluster = dev.ready["cluster_id"].as_str().unwrap();
     assert_eq!(report(&on_copy(&["--cluster", cluster, "--stream", "orders"]), 0)["objects"], 5);
     let error = on_copy(&["--stream", "clicks"]).failed(1);
-    assert!(error.contains("is that of a stream \"clicks\""), "{error}");
+    assert!(error.contains("belongs to stream \"clicks\""), "{error}");
     let error = on_copy(&["--cluster", &cluster.replace(|_: char| true, "0")]).failed(1);
-    assert!(error.contains("there is no object of the cluster"), "{error}");
+    assert!(error.contains("no objects found under"), "{error}");
     let error = on_copy(&["--object-prefix", "eu"]).failed(1);
     assert!(error.contains("under eu/ contains no Pyramid objects"), "{error}");
     let dir = copy.join("0".repeat(32));
@@ -236,9 +236,12 @@ fn invalid_arguments_are_rejected() {
     fs::write(&kek, format!("k = {}\n", "0f".repeat(32))).unwrap();
     let missing = format!("file:{}/missing", dir.path().display());
     for (flags, expected) in [
-        (&["--object-store", "ftp://x"][..], "give file:DIR"),
+        (&["--object-store", "ftp://x"][..], "expected file:DIR"),
         (&["--object-store", &missing], "check --object-store"),
-        (&["--object-store", &missing, "--s3-region", "eu"], "--s3-region is for s3://BUCKET only"),
+        (
+            &["--object-store", &missing, "--s3-region", "eu"],
+            "--s3-region applies only to s3://BUCKET",
+        ),
     ] {
         let mut command = command();
         let error = run(command.args(["verify", "--kek-file", text(&kek)]).args(flags)).failed(1);
