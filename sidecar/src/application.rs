@@ -22,45 +22,28 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a push got no valid gRPC response. All of these errors are retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     /// The application is not listening, or the connection broke.
     #[error(
         "the application at {address} cannot be reached: {message}; start it, or configure \
          the port on which it receives pushes"
     )]
-    Unreachable {
-        /// The application's address.
-        address: String,
-        /// The network error.
-        message: String,
-    },
+    Unreachable { address: String, message: String },
     /// The push timed out. The application may still apply it; its position check prevents
     /// duplicates.
     #[error(
         "the application at {address} did not respond within {deadline:?}; check what is \
          blocking it, or increase the push timeout"
     )]
-    Timeout {
-        /// The application's address.
-        address: String,
-        /// The timeout that was exceeded.
-        deadline: Duration,
-    },
+    Timeout { address: String, deadline: Duration },
     /// The application returned a gRPC error status.
     #[error("the application at {address} returned {code:?}: {message}; see the application's log")]
-    Failed {
-        /// The application's address.
-        address: String,
-        /// The status code.
-        code: Code,
-        /// The status message, truncated.
-        message: String,
-    },
+    Failed { address: String, code: Code, message: String },
 }
 
 /// A client for one application. Clones share the connection.
 #[derive(Clone, Debug)]
-pub struct Application {
+pub(crate) struct Application {
     calls: ConsumerClient<Channel>,
     address: Arc<str>,
     disconnects: watch::Receiver<u64>,
@@ -68,11 +51,11 @@ pub struct Application {
 
 impl Application {
     /// Creates a client for `address` that connects on the first push.
-    ///
-    /// # Errors
-    ///
     /// Fails if the address is not a valid `host:port`.
-    pub fn new(connect: Arc<dyn Connect>, address: &str) -> Result<Self, tonic::transport::Error> {
+    pub(crate) fn new(
+        connect: Arc<dyn Connect>,
+        address: &str,
+    ) -> Result<Self, tonic::transport::Error> {
         let (counter, disconnects) = watch::channel(0);
         let counter = Arc::new(counter);
         // Keep-alive pings are disabled: some gRPC servers close idle connections that ping them,
@@ -96,17 +79,13 @@ impl Application {
 
     /// Returns a counter of lost connections. After each loss, the application may be a new process
     /// with a different database, so its position must be checked again.
-    #[must_use]
-    pub fn disconnects(&self) -> watch::Receiver<u64> {
+    pub(crate) fn disconnects(&self) -> watch::Receiver<u64> {
         self.disconnects.clone()
     }
 
     /// Sends one push.
-    ///
-    /// # Errors
-    ///
     /// Fails if there is no response. The application may have accepted the push nevertheless.
-    pub async fn push(
+    pub(crate) async fn push(
         &self,
         request: pb::PushRequest,
         deadline: Duration,

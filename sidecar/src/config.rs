@@ -165,22 +165,13 @@ pub enum Error {
     #[error(
         "invalid subscription {text:?}; expected NAME or NAME=PORT, with a name of 1 to 256 bytes"
     )]
-    Subscription {
-        /// The invalid value.
-        text: String,
-    },
+    Subscription { text: String },
     /// A subscription is listed twice, so two tasks would push the same streams.
     #[error("duplicate subscription {name:?}")]
-    Duplicate {
-        /// The name of the subscription.
-        name: String,
-    },
+    Duplicate { name: String },
     /// There are too many subscriptions.
     #[error("too many subscriptions: {given}, but the limit per pod is {SUBSCRIPTIONS_MAX}")]
-    TooMany {
-        /// The number of subscriptions.
-        given: usize,
-    },
+    TooMany { given: usize },
     /// The push concurrency is zero.
     #[error("--pushes-max must be at least 1")]
     ZeroPushes,

@@ -101,20 +101,10 @@ pub struct Args {
 pub enum Error {
     /// The call failed. The pusher may have exited already or may listen on another port.
     #[error("failed to drain the pusher at {address}: {message}")]
-    Refused {
-        /// The pusher's address.
-        address: SocketAddr,
-        /// The error from the pusher or the network.
-        message: String,
-    },
+    Refused { address: SocketAddr, message: String },
     /// The call timed out. The drain continues in the background.
     #[error("the pusher at {address} did not drain within {waited:?}")]
-    Timeout {
-        /// The pusher's address.
-        address: SocketAddr,
-        /// The timeout that was exceeded.
-        waited: Duration,
-    },
+    Timeout { address: SocketAddr, waited: Duration },
 }
 
 /// Drains the pusher in this pod and waits for it to finish.

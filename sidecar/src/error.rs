@@ -21,41 +21,22 @@ pub enum Error {
         "{address} is not a loopback address; set --tls to a directory with the key, \
          certificate and trust bundle"
     )]
-    NoTls {
-        /// The Writer's address.
-        address: String,
-    },
+    NoTls { address: String },
     /// The CA file for the object store is invalid.
     #[error("--object-store-ca")]
     ObjectStoreCa(#[source] TrustError),
     /// An application's address is invalid.
     #[error("invalid application address {address:?}; expected host:port")]
-    Application {
-        /// The invalid address.
-        address: String,
-    },
+    Application { address: String },
     /// The `Local` service has no authentication, so it must not be reachable from other hosts.
     #[error("the local service must listen on a loopback address, not on {address}")]
-    NotLoopback {
-        /// The configured address.
-        address: SocketAddr,
-    },
+    NotLoopback { address: SocketAddr },
     /// A port could not be bound.
     #[error("listen on {address}")]
-    Listen {
-        /// The configured address.
-        address: SocketAddr,
-        /// The operating system's error.
-        source: io::Error,
-    },
+    Listen { address: SocketAddr, source: io::Error },
     /// The `Local` service failed.
     #[error("serve on {address}")]
-    Serve {
-        /// The address of the service.
-        address: SocketAddr,
-        /// The transport error.
-        source: tonic::transport::Error,
-    },
+    Serve { address: SocketAddr, source: tonic::transport::Error },
     /// A task panicked, which is a bug. The pusher must be restarted.
     #[error("a pusher task failed")]
     Task(#[source] JoinError),

@@ -3,7 +3,7 @@
 //! The [`pusher`] attaches to each of its subscriptions and runs one `stream_worker` per stream. A
 //! worker queries the application's position, reads from there (`source`: chunks from the object
 //! store while it lags, live batches from the Writer after that), and sends one push at a time. The
-//! [`application`] compares and stores its position in its own transaction, and [`negotiation`]
+//! `application` compares and stores its position in its own transaction, and `negotiation`
 //! interprets its response. After a failed push, the next one is smaller (`push_size`). The `local`
 //! service lets the application append and read through the same pusher.
 //!
@@ -14,7 +14,7 @@
 //!
 //! The pusher deliberately stores no state. After a restart, it queries the application.
 
-pub mod application;
+mod application;
 mod attachment;
 pub mod config;
 pub mod drain;
@@ -24,8 +24,8 @@ pub mod fuzz;
 pub mod health;
 mod lease;
 mod local;
-pub mod metrics;
-pub mod negotiation;
+mod metrics;
+mod negotiation;
 pub mod pod;
 mod push_size;
 pub mod pusher;

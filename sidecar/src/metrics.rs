@@ -17,14 +17,14 @@ use crate::negotiation::{ProtocolViolation, Pushed, Step, next_step};
 use crate::status::Board;
 
 /// The prefix of all metric names.
-pub const PREFIX: &str = "pyramid_pusher";
+const PREFIX: &str = "pyramid_pusher";
 
 /// The maximum number of per-stream series for one metric. Beyond it, only totals are exported.
 const SERIES_MAX: usize = 1_000;
 
 /// The outcome of a push that the application responded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushOutcome {
+pub(crate) enum PushOutcome {
     /// The application stored a position within the push.
     Accepted,
     /// The application is at a different position.
@@ -68,7 +68,7 @@ impl From<Option<&Answer>> for PushOutcome {
 
 /// The reason why a push got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushFailure {
+pub(crate) enum PushFailure {
     /// The application is not listening, or the connection broke.
     Unreachable,
     /// The push timed out.
@@ -102,10 +102,8 @@ impl From<&application::Error> for PushFailure {
 
 /// The source from which batches were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadFrom {
-    /// The Writer.
+enum ReadFrom {
     Writer,
-    /// A chunk in the object store.
     Chunk,
 }
 

@@ -17,7 +17,6 @@ use pyramid_protocol::{Canary, Offset, Position, StreamId};
 const REASON_BYTES_MAX: usize = 700;
 
 /// Truncates an error text from the application, which is reported and logged repeatedly.
-#[must_use]
 pub(crate) fn truncate_reason(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
     text
@@ -25,25 +24,23 @@ pub(crate) fn truncate_reason(mut text: String) -> String {
 
 /// A summary of a push that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pushed {
+pub(crate) struct Pushed {
     /// The position that the application last reported, or `None` in a first push.
-    pub base: Option<Position>,
+    pub(crate) base: Option<Position>,
     /// The position that the application stores if it accepts the whole push.
-    pub next: Position,
+    pub(crate) next: Position,
     /// The number of records. A position check has none.
-    pub records: u64,
+    pub(crate) records: u64,
 }
 
 impl Pushed {
     /// Returns the offset of the first record.
-    #[must_use]
-    pub fn first(&self) -> Offset {
+    pub(crate) fn first(&self) -> Offset {
         Offset::new(self.next.offset.get().saturating_sub(self.records))
     }
 
     /// Prefixes an error with the offsets of the pushed records.
-    #[must_use]
-    pub fn describe(&self, error: &str) -> String {
+    pub(crate) fn describe(&self, error: &str) -> String {
         let (first, last) = (self.first(), self.next.offset.get().saturating_sub(1));
         match self.records {
             0 => error.to_owned(),
@@ -55,7 +52,7 @@ impl Pushed {
 
 /// The action to take after a push response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// The application stored this position. Continue from there.
     Accepted(Position),
     /// The application accepted none of the records. Retry them after a backoff.
@@ -75,7 +72,7 @@ pub enum Step {
 
 /// A response that violates the push protocol, which indicates a bug in the application.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProtocolViolation {
+pub(crate) enum ProtocolViolation {
     /// The response has no variant set.
     #[error(
         "the application sent an empty response; set one of accepted, wrong_offset, \
@@ -90,78 +87,57 @@ pub enum ProtocolViolation {
         "the application accepted {accepted}, which is not between `base` and `next` = \
          {next}; return the position it stored"
     )]
-    AcceptedOutside {
-        /// The position in the response.
-        accepted: Position,
-        /// The end of the push.
-        next: Position,
-    },
+    AcceptedOutside { accepted: Position, next: Position },
     /// `WrongOffset` has an invalid position.
     #[error(
         "the application's stored position has the invalid stream id {stream_id}; store all \
          three fields of `next`"
     )]
-    InvalidPosition {
-        /// The stream id in the response.
-        stream_id: u64,
-    },
+    InvalidPosition { stream_id: u64 },
     /// `WrongOffset` has the same position as the base of the push.
     #[error(
         "the application returned WrongOffset, but its stored position equals `base` = \
          {base}; compare stream_id, epoch and offset with the stored values"
     )]
-    OffsetNotWrong {
-        /// The base of the push.
-        base: Position,
-    },
+    OffsetNotWrong { base: Position },
     /// `WrongOffset` has no position, although the push had no base.
     #[error(
         "the application has no position and did not store `next` = {next}; it must store \
          `next` when `base` is unset"
     )]
-    FirstNotStored {
-        /// The position that the application should have stored.
-        next: Position,
-    },
+    FirstNotStored { next: Position },
     /// `Rejected` refers to a record outside the push.
     #[error(
         "the application rejected offset {offset}, which was not pushed; return the offset of \
          the record that cannot be processed"
     )]
-    RejectedOutside {
-        /// The offset in the response.
-        offset: Offset,
-    },
+    RejectedOutside { offset: Offset },
 }
 
 /// The reason why a stream is halted until a user intervenes. A halt ends when the application's
 /// stored position changes. The pusher never skips records or resets the position by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Halt {
+pub(crate) enum Halt {
     /// The name now belongs to a different stream, as confirmed by the leader.
     StreamReplaced {
-        /// The application's stored position.
         stored: Position,
         /// The id of the stream that now has the name.
         now: StreamId,
     },
     /// The Writer was recovered with data loss, and the application is past the surviving records.
     EpochChanged {
-        /// The application's stored position.
         stored: Position,
         /// The offset up to which the older epoch is still valid, if known.
         safe: Option<Offset>,
     },
     /// The next record that the application needs has been trimmed.
     Trimmed {
-        /// The application's stored position.
         stored: Position,
         /// The offset of the oldest retained record, if known.
         first: Option<Offset>,
     },
     /// The stored offset is past the end of the stream, as confirmed by the leader.
     AheadOfStream {
-        /// The application's stored position.
         stored: Position,
         /// The end of the stream.
         next: Offset,
@@ -177,8 +153,7 @@ pub enum Halt {
 
 impl Halt {
     /// Returns the state to report for this halt.
-    #[must_use]
-    pub fn state(&self) -> PushState {
+    pub(crate) fn state(&self) -> PushState {
         match self {
             Self::StreamReplaced { .. } => PushState::HaltedStreamReplaced,
             Self::EpochChanged { .. } => PushState::HaltedEpochChanged,
@@ -229,11 +204,11 @@ impl fmt::Display for Halt {
 }
 
 /// Interprets the response to a push.
-///
-/// # Errors
-///
 /// Fails if the response violates the push protocol.
-pub fn next_step(pushed: &Pushed, answer: Option<Answer>) -> Result<Step, ProtocolViolation> {
+pub(crate) fn next_step(
+    pushed: &Pushed,
+    answer: Option<Answer>,
+) -> Result<Step, ProtocolViolation> {
     match answer.ok_or(ProtocolViolation::Empty)? {
         Answer::Accepted(pb::Accepted { next }) => accepted(pushed, next),
         Answer::WrongOffset(pb::WrongOffset { stored }) => wrong_offset(pushed, stored),
@@ -295,8 +270,7 @@ fn wrong_offset(pushed: &Pushed, stored: Option<pb::Position>) -> Result<Step, P
 }
 
 /// Returns the start position for an application that has no stored position.
-#[must_use]
-pub fn first_position(start_from: StartFrom, stream: Stream) -> Position {
+pub(crate) fn first_position(start_from: StartFrom, stream: Stream) -> Position {
     let offset = match start_from {
         StartFrom::Unspecified | StartFrom::Earliest if Canary::SkipsAtFirstPush.is_planted() => {
             stream.next_offset
@@ -309,15 +283,15 @@ pub fn first_position(start_from: StartFrom, stream: Stream) -> Position {
 
 /// The leader's view of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stream {
+pub(crate) struct Stream {
     /// The id of the stream that currently has the name.
-    pub stream_id: StreamId,
+    pub(crate) stream_id: StreamId,
     /// The current epoch.
-    pub epoch: u32,
+    pub(crate) epoch: u32,
     /// The offset of the oldest retained record.
-    pub first_offset: Offset,
+    pub(crate) first_offset: Offset,
     /// The offset of the next record.
-    pub next_offset: Offset,
+    pub(crate) next_offset: Offset,
 }
 
 impl TryFrom<&pb::StreamInfo> for Stream {
@@ -337,7 +311,7 @@ impl TryFrom<&pb::StreamInfo> for Stream {
 
 /// The action to take after a read at the application's position was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Halt the stream.
     Halt(Halt),
     /// The refusal may come from a stale replica. Query the leader and use [`check_against_leader`].
@@ -347,8 +321,7 @@ pub enum Verdict {
 }
 
 /// Decides how to handle a read that was refused at `stored`.
-#[must_use]
-pub fn classify_refused_read(stored: Position, refusal: &Refusal) -> Verdict {
+pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Verdict {
     match refusal.reason() {
         Reason::Trimmed => {
             let first = match refusal.detail {
@@ -391,8 +364,7 @@ pub fn classify_refused_read(stored: Position, refusal: &Refusal) -> Verdict {
 }
 
 /// Checks a stored position against the leader's view, and returns the resulting halt, if any.
-#[must_use]
-pub fn check_against_leader(stored: Position, stream: Stream) -> Option<Halt> {
+pub(crate) fn check_against_leader(stored: Position, stream: Stream) -> Option<Halt> {
     if stored.stream_id != stream.stream_id && !Canary::IgnoresStreamId.is_planted() {
         return Some(Halt::StreamReplaced { stored, now: stream.stream_id });
     }

@@ -1,7 +1,6 @@
 //! [`Routes`]: the current mapping from streams and subscriptions to Writers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use pyramid_client::Client;
@@ -45,21 +44,12 @@ pub(crate) struct Routes {
     waiting_for: Option<String>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 enum Streams {
     /// One Writer serves all streams, under the names that the application uses.
     Single(Arc<Upstream>),
     /// The streams that a namespace may use, keyed as in the bootstrap configuration.
     Namespace { namespace: String, upstreams: BTreeMap<String, Arc<Upstream>> },
-}
-
-impl fmt::Debug for Streams {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Single(_) => f.write_str("all"),
-            Self::Namespace { upstreams, .. } => f.debug_set().entries(upstreams.keys()).finish(),
-        }
-    }
 }
 
 impl Routes {

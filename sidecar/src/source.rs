@@ -214,9 +214,6 @@ impl Source {
 
     /// Returns the batches for the next push: at least one, then whole batches up to `bytes_max`.
     /// The last batch is shortened to stay within `records_max`.
-    ///
-    /// # Errors
-    ///
     /// Fails if a batch that must be shortened was corrupted in memory.
     pub(crate) fn load(
         &self,

@@ -604,24 +604,18 @@ impl StreamWorker {
             read::Error::Refused(refusal) => *refusal,
             read::Error::NoAnswer { last } => return self.back_off(last).await.map(drop),
         };
-        match classify_refused_read(stored, &refusal) {
-            Verdict::Halt(halt) => {
-                self.halt(halt);
-                Ok(())
-            }
+        let halt = match classify_refused_read(stored, &refusal) {
+            Verdict::Halt(halt) => Some(halt),
             Verdict::QueryLeader => {
                 let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
                 self.set_stream_next(stream.next_offset);
-                match check_against_leader(stored, stream) {
-                    Some(halt) => {
-                        self.halt(halt);
-                        Ok(())
-                    }
-                    None => self.back_off(refusal.message).await.map(drop),
-                }
+                check_against_leader(stored, stream)
             }
-            Verdict::Retry => self.back_off(refusal.message).await.map(drop),
-        }
+            Verdict::Retry => None,
+        };
+        let Some(halt) = halt else { return self.back_off(refusal.message).await.map(drop) };
+        self.halt(halt);
+        Ok(())
     }
 
     /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.

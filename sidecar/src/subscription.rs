@@ -45,9 +45,6 @@ pub(crate) struct SubscriptionTask {
 
 impl SubscriptionTask {
     /// Runs until pushes stop. Waits for a route, and restarts whenever the route changes.
-    ///
-    /// # Errors
-    ///
     /// Returns [`Error::Application`] or [`Error::Task`].
     pub(crate) async fn run(mut self) -> Result<(), Error> {
         let stop = self.drain.pushing().clone();
@@ -55,21 +52,16 @@ impl SubscriptionTask {
             let delivery = self.routes.borrow_and_update().delivery(&self.name).cloned();
             if let Some(delivery) = delivery {
                 self.follow(&delivery, &stop).await?;
-            } else if !self.wait_for_route_change(&stop).await {
-                break;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                changed = self.routes.changed() => if changed.is_err() { break },
             }
         }
         self.drain.ended();
         Ok(())
-    }
-
-    /// Waits for the routes to change. Returns false on shutdown.
-    async fn wait_for_route_change(&mut self, stop: &CancellationToken) -> bool {
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => false,
-            changed = self.routes.changed() => changed.is_ok(),
-        }
     }
 
     /// Delivers until pushes stop or the route changes.

@@ -142,36 +142,19 @@ pub enum Error {
         "invalid Subscription name {text:?}; expected comma-separated names in the pod's \
          namespace"
     )]
-    Subscription {
-        /// The invalid value.
-        text: String,
-    },
+    Subscription { text: String },
     /// A stream name is invalid.
     #[error("invalid stream {text:?}; expected comma-separated NAME or NAMESPACE/NAME, or *")]
-    Append {
-        /// The invalid value.
-        text: String,
-    },
+    Append { text: String },
     /// A name is listed twice.
     #[error("duplicate name {name:?}")]
-    Duplicate {
-        /// The repeated name.
-        name: String,
-    },
+    Duplicate { name: String },
     /// A list has too many names.
     #[error("too many names: {given}, but the limit per pod is {max}")]
-    TooMany {
-        /// The number of names.
-        given: usize,
-        /// The maximum number of names.
-        max: usize,
-    },
+    TooMany { given: usize, max: usize },
     /// The pod's name or namespace is invalid. The injector sets both.
     #[error("PYRAMID_POD_NAME and PYRAMID_POD_NAMESPACE must be valid names, not {text:?}")]
-    Pod {
-        /// The invalid value.
-        text: String,
-    },
+    Pod { text: String },
 }
 
 impl TryFrom<Args> for Config {

@@ -10,7 +10,9 @@ use tokio_util::sync::CancellationToken;
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::{FakeWriter, refusal};
 use crate::local::local;
-use crate::{Pusher, config, reported, set_push_timeout, start_all, writer_with_a};
+use crate::{
+    Pusher, config, reported, set_push_timeout, start_all, wait_for_report, writer_with_a,
+};
 
 /// A timeout that test pushes exceed on purpose.
 const SHORT: Duration = Duration::from_millis(300);
@@ -76,15 +78,12 @@ async fn single_record_gets_more_time_after_a_timeout() {
     config.timing.push_timeout = SHORT;
     let _pusher = Pusher::start_with(&writer, config).await;
     let first_limit = format!("did not respond within {SHORT:?};");
-    writer
-        .wait_for("a longer time limit", |writer| {
-            writer.reports.values().any(|report| {
-                report.message.starts_with("record at offset 0: ")
-                    && report.message.contains("did not respond within")
-                    && !report.message.contains(&first_limit)
-            })
-        })
-        .await;
+    wait_for_report(&writer, "a", "a longer time limit", |report| {
+        report.message.starts_with("record at offset 0: ")
+            && report.message.contains("did not respond within")
+            && !report.message.contains(&first_limit)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -92,16 +91,12 @@ async fn poison_record_is_isolated_and_reported() {
     let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::FailsAt(17)));
     let pusher = Pusher::start(&writer, &application).await;
-    let key = ("s".to_owned(), "a".to_owned());
-    writer
-        .wait_for("a push of this record alone", |writer| {
-            writer.reports.get(&key).is_some_and(|report| {
-                report.state() == PushState::Retrying
-                    && report.push_records == 1
-                    && report.message.starts_with("record at offset 17: the application at ")
-            })
-        })
-        .await;
+    wait_for_report(&writer, "a", "a push of this record alone", |report| {
+        report.state() == PushState::Retrying
+            && report.push_records == 1
+            && report.message.starts_with("record at offset 17: the application at ")
+    })
+    .await;
     assert_eq!(application.values("a"), writer.values("a")[..17]);
 
     // The error is still reported during the retry, even after a successful position check.
@@ -132,15 +127,11 @@ async fn record_is_still_reported_after_it_caused_a_crash() {
     writer.append("a", &["crashes"]);
     application.wait_for("its push", |state| state.pushes["a"] > pushes).await;
     application.stop().await;
-    let key = ("s".to_owned(), "a".to_owned());
-    writer
-        .wait_for("the record and the connection error", |writer| {
-            writer.reports.get(&key).is_some_and(|report| {
-                report.message.starts_with("record at offset 40: the application at ")
-                    && report.message.contains("refused")
-            })
-        })
-        .await;
+    wait_for_report(&writer, "a", "the record and the connection error", |report| {
+        report.message.starts_with("record at offset 40: the application at ")
+            && report.message.contains("refused")
+    })
+    .await;
     application.set_fault("a", None);
     application.restart().await;
     application.wait_for_values("a", &writer.values("a")).await;

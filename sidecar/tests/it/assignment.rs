@@ -1,21 +1,18 @@
 //! Tests assignments and exclusive leases that change while the pusher runs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{TcpConnect, channel};
-use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::{self as pb, DeliveryMode, PushState, Reason, Refusal};
 use pyramid_sidecar::Config;
 use pyramid_sidecar::health::Readiness;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 
 use crate::fake_application::{FakeApplication, Fault};
-use crate::fake_writer::{DEADLINE, FakeWriter};
+use crate::fake_writer::FakeWriter;
+use crate::local::{local, status};
 use crate::ops::wait_for_response;
-use crate::{LONG, POLL_INTERVAL, Pusher, config, reported, start_all, writer_with_a};
+use crate::{LONG, Pusher, config, eventually, reported, start_all, writer_with_a};
 
 #[tokio::test]
 async fn streams_are_added_and_removed_without_a_restart() {
@@ -67,14 +64,9 @@ async fn unassigned_missing_stream_loses_its_status() {
     let pusher = Pusher::start(&writer, &application).await;
     reported(&writer, "missing", PushState::Retrying).await;
     writer.assign("s", &["a"]);
-    let address = pusher.local.to_string();
-    let mut local = LocalClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
-    let removed = async {
-        while local.status(pb::StatusRequest {}).await.unwrap().into_inner().streams.len() > 1 {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(DEADLINE, removed).await.expect("only the other stream has a status");
+    let mut local = local(&pusher).await;
+    eventually("the status to be removed", async || status(&mut local).await.streams.len() <= 1)
+        .await;
     application.check();
     pusher.stop().await;
 }
@@ -137,30 +129,19 @@ async fn leader_is_followed() {
     application.check();
 }
 
-async fn is_connected(local: &mut LocalClient<Channel>) -> bool {
-    local.status(pb::StatusRequest {}).await.unwrap().into_inner().connected
-}
-
 #[tokio::test]
 async fn revoked_subscription_stops_until_it_is_restored() {
     let (writer, application, pusher) = start_all().await;
-    let address = pusher.local.to_string();
-    let mut local = LocalClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
+    let mut local = local(&pusher).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    assert!(is_connected(&mut local).await);
+    assert!(status(&mut local).await.connected);
     let before = application.values("a");
     writer.change(|state| state.assignments.remove("s"));
-    let stopped = async {
-        let request = pb::StatusRequest {};
-        loop {
-            let status = local.status(request).await.unwrap().into_inner();
-            if !status.connected && status.streams.is_empty() {
-                return;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(DEADLINE, stopped).await.expect("the pusher reports that it is detached");
+    eventually("the pusher to detach", async || {
+        let status = status(&mut local).await;
+        !status.connected && status.streams.is_empty()
+    })
+    .await;
     writer.append("a", &["without permission"]);
     let refused = writer.inspect(|state| state.refused_attachments);
     writer
@@ -169,7 +150,7 @@ async fn revoked_subscription_stops_until_it_is_restored() {
     assert_eq!(application.values("a"), before);
     writer.assign("s", &["a"]);
     application.wait_for_values("a", &writer.values("a")).await;
-    assert!(is_connected(&mut local).await);
+    assert!(status(&mut local).await.connected);
     application.check();
     pusher.stop().await;
 }

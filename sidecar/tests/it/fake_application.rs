@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::net::{self, TcpAccept};
@@ -13,26 +13,19 @@ use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Batch, Offset};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::fake_writer::{DEADLINE, KillableAccept, Network, value};
+use crate::fake_writer::{KillableAccept, Shared, value};
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,
-    network: Network,
-    shared: Shared,
+    shared: Arc<Shared<State>>,
     server: JoinSet<()>,
 }
 
-#[derive(Clone)]
-struct Shared {
-    state: Arc<Mutex<State>>,
-    changed: watch::Sender<u64>,
-}
+struct Service(Arc<Shared<State>>);
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -79,13 +72,8 @@ pub(crate) enum Fault {
 
 impl FakeApplication {
     pub(crate) async fn start() -> Self {
-        let shared = Shared { state: Arc::default(), changed: watch::Sender::new(0) };
-        let mut application = Self {
-            address: "127.0.0.1:0".parse().unwrap(),
-            network: Network::default(),
-            shared,
-            server: JoinSet::new(),
-        };
+        let address = "127.0.0.1:0".parse().unwrap();
+        let mut application = Self { address, shared: Arc::default(), server: JoinSet::new() };
         application.serve().await;
         application
     }
@@ -93,9 +81,9 @@ impl FakeApplication {
     async fn serve(&mut self) {
         let accept = TcpAccept::bind(self.address).await.unwrap();
         self.address = accept.local_address().unwrap();
-        let accept = KillableAccept { inner: accept, network: self.network.clone() };
+        let accept = KillableAccept { inner: accept, network: self.shared.network.clone() };
         // Use the default server limits, as an unconfigured application would.
-        let service = ConsumerServer::new(self.shared.clone());
+        let service = ConsumerServer::new(Service(Arc::clone(&self.shared)));
         self.server.spawn(async move {
             let serving = tonic::transport::Server::builder().add_service(service);
             serving.serve_with_incoming(net::incoming(accept)).await.unwrap();
@@ -104,7 +92,7 @@ impl FakeApplication {
 
     /// Simulates a crash: connections break, but the database survives.
     pub(crate) async fn stop(&mut self) {
-        self.network.break_connections();
+        self.shared.network.break_connections();
         self.server.shutdown().await;
         self.change(|state| state.in_flight.clear());
     }
@@ -119,7 +107,7 @@ impl FakeApplication {
     }
 
     pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
-        inspect(&self.shared.state.lock().unwrap())
+        inspect(&self.shared.lock())
     }
 
     pub(crate) fn set_fault(&self, stream: &str, fault: Option<Fault>) {
@@ -135,17 +123,7 @@ impl FakeApplication {
     }
 
     pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&State) -> bool) {
-        let mut changed = self.shared.changed.subscribe();
-        let waited = timeout(DEADLINE, async {
-            loop {
-                changed.mark_unchanged();
-                if predicate(&self.shared.state.lock().unwrap()) {
-                    return;
-                }
-                changed.changed().await.unwrap();
-            }
-        });
-        assert!(waited.await.is_ok(), "timed out waiting for the application: {what}");
+        self.shared.wait_for(what, predicate).await;
     }
 
     /// Waits until exactly these values have been applied, in order.
@@ -220,16 +198,8 @@ impl State {
     }
 }
 
-impl Shared {
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = change(&mut self.state.lock().unwrap());
-        self.changed.send_modify(|version| *version += 1);
-        result
-    }
-}
-
 /// Counts a push as finished when dropped, even if the caller disconnected.
-struct InFlight(Shared, String);
+struct InFlight(Arc<Shared<State>>, String);
 
 impl Drop for InFlight {
     fn drop(&mut self) {
@@ -242,7 +212,7 @@ impl Drop for InFlight {
 }
 
 #[tonic::async_trait]
-impl Consumer for Shared {
+impl Consumer for Service {
     async fn push(
         &self,
         request: Request<pb::PushRequest>,
@@ -251,19 +221,19 @@ impl Consumer for Shared {
         let batches: Vec<_> =
             request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();
         let stream = request.stream.clone();
-        let _in_flight = InFlight(self.clone(), stream.clone());
-        let fault = self.change(|state| {
+        let _in_flight = InFlight(Arc::clone(&self.0), stream.clone());
+        let fault = self.0.change(|state| {
             state.check_rules(&request, &batches);
             state.faults.get(&stream).cloned()
         });
         let all = |state: &mut State| state.transact(&request, &batches, u64::MAX);
         let start = request.base.map_or(0, |base| base.offset);
         let answer = match fault {
-            None => Some(self.change(all)),
+            None => Some(self.0.change(all)),
             Some(Fault::Hang | Fault::Gate(_) | Fault::HangAfterwards) if batches.is_empty() => {
-                Some(self.change(all))
+                Some(self.0.change(all))
             }
-            Some(Fault::Partial(records)) => Some(self.change(|state| {
+            Some(Fault::Partial(records)) => Some(self.0.change(|state| {
                 let up_to = if batches.is_empty() { u64::MAX } else { start + records };
                 state.transact(&request, &batches, up_to)
             })),
@@ -276,14 +246,14 @@ impl Consumer for Shared {
                 if pushed > records {
                     std::future::pending::<()>().await;
                 }
-                Some(self.change(all))
+                Some(self.0.change(all))
             }
             Some(Fault::Gate(opened)) => {
                 opened.cancelled().await;
-                Some(self.change(all))
+                Some(self.0.change(all))
             }
             Some(Fault::HangAfterwards) => {
-                self.change(all);
+                self.0.change(all);
                 std::future::pending().await
             }
             Some(Fault::Rejects(offset)) => {
@@ -291,14 +261,14 @@ impl Consumer for Shared {
                 Some(if pushed.contains(&offset) {
                     Answer::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
                 } else {
-                    self.change(all)
+                    self.0.change(all)
                 })
             }
             Some(Fault::FailsAt(offset)) => {
                 if (start..request.next.unwrap().offset).contains(&offset) {
                     return Err(Status::internal("injected"));
                 }
-                Some(self.change(all))
+                Some(self.0.change(all))
             }
             Some(Fault::Responds(answer)) => *answer,
             Some(Fault::Fails) => return Err(Status::internal("injected")),

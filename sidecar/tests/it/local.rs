@@ -25,12 +25,16 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use crate::fake_application::{FakeApplication, Fault};
-use crate::fake_writer::{DEADLINE, FakeWriter, records, value};
+use crate::fake_writer::{DEADLINE, FakeWriter, request, value};
 use crate::ops::wait_for_response;
 use crate::{Pusher, config, reported, start_all, writer_with_a};
 
 pub(crate) async fn local(pusher: &Pusher) -> LocalClient<Channel> {
     LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()
+}
+
+pub(crate) async fn status(local: &mut LocalClient<Channel>) -> pb::StatusResponse {
+    local.status(pb::StatusRequest {}).await.unwrap().into_inner()
 }
 
 pub(crate) async fn append(
@@ -46,15 +50,6 @@ pub(crate) async fn append(
         });
     }
     all
-}
-
-/// Returns a request that appends one record without a producer.
-pub(crate) fn request(stream: &str, value: &str) -> pb::AppendRequest {
-    pb::AppendRequest {
-        stream: stream.to_owned(),
-        records: records(&[value]).bytes().clone(),
-        ..pb::AppendRequest::default()
-    }
 }
 
 #[tokio::test]

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::net::TcpConnect;
-use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::pb::v1::{PushState, StreamReport};
 use pyramid_sidecar::config::{Subscription, Timing};
 use pyramid_sidecar::health::Readiness;
 use pyramid_sidecar::{Config, Environment, Error, Ports, Ready, run_with};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::FakeApplication;
@@ -114,14 +114,31 @@ impl Pusher {
 
 /// Waits until a stream of subscription `s` is reported in this state, and returns the message.
 async fn reported(writer: &FakeWriter, stream: &str, state: PushState) -> String {
+    wait_for_report(writer, stream, state.as_str_name(), |report| report.state() == state)
+        .await
+        .message
+}
+
+/// Waits until the report on a stream of subscription `s` satisfies the predicate, and returns it.
+async fn wait_for_report(
+    writer: &FakeWriter,
+    stream: &str,
+    what: &str,
+    predicate: impl Fn(&StreamReport) -> bool,
+) -> StreamReport {
     let key = ("s".to_owned(), stream.to_owned());
-    let what = format!("{stream} is {}", state.as_str_name());
-    writer
-        .wait_for(&what, |writer| {
-            writer.reports.get(&key).is_some_and(|report| report.state() == state)
-        })
-        .await;
-    writer.inspect(|writer| writer.reports[&key].message.clone())
+    writer.wait_for(what, |writer| writer.reports.get(&key).is_some_and(&predicate)).await;
+    writer.inspect(|writer| writer.reports[&key].clone())
+}
+
+/// Polls until the condition holds.
+async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !condition().await {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    assert!(timeout(DEADLINE, polling).await.is_ok(), "timed out waiting for {what}");
 }
 
 /// Sets the push timeout of `s`, where 0 is the pusher's default. Stream `a` is paused during the

@@ -11,14 +11,13 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_sidecar::health::Readiness;
 use pyramid_sidecar::pod;
 use pyramid_tls::bundle;
-use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use self::world::{FakeIssuer, TOKEN, TRUST_DOMAIN, World, authority};
-use crate::POLL_INTERVAL;
+use crate::eventually;
 use crate::fake_application::FakeApplication;
-use crate::fake_writer::{DEADLINE, FakeWriter};
-use crate::local::{append, local, request};
+use crate::fake_writer::{FakeWriter, request};
+use crate::local::{append, local};
 use crate::ops::wait_for_response;
 
 const OK: (u16, &str) = (200, "ok\n");
@@ -31,6 +30,15 @@ async fn writer_with_orders(world: &mut World, application: &FakeApplication) ->
     writer.append(ORDERS, &["1", "2", "3"]);
     world.subscription("projector", "default", application.address);
     writer
+}
+
+/// Starts an application, a Writer and an issuer, and publishes their configuration.
+async fn published_world() -> (World, FakeApplication, FakeWriter, FakeIssuer) {
+    let (mut world, application) = (World::new(), FakeApplication::start().await);
+    let writer = writer_with_orders(&mut world, &application).await;
+    let issuer = FakeIssuer::start(&mut world).await;
+    world.publish();
+    (world, application, writer, issuer)
 }
 
 #[tokio::test]
@@ -74,10 +82,7 @@ fn get(stream: &str) -> pb::GetStreamRequest {
 
 #[tokio::test]
 async fn restarted_container_needs_no_issuer() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
-    let writer = writer_with_orders(&mut world, &application).await;
-    let issuer = FakeIssuer::start(&mut world).await;
-    world.publish();
+    let (world, application, writer, issuer) = published_world().await;
     let pusher = world.pusher(world.config(&["projector"])).await;
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
     pusher.stop().await;
@@ -94,10 +99,7 @@ async fn restarted_container_needs_no_issuer() {
 
 #[tokio::test]
 async fn certificate_is_renewed_at_half_its_lifetime() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
-    let writer = writer_with_orders(&mut world, &application).await;
-    let issuer = FakeIssuer::start(&mut world).await;
-    world.publish();
+    let (world, application, writer, issuer) = published_world().await;
     let pusher = world.pusher(world.config(&["projector"])).await;
     application.wait_for_values(ORDERS, &writer.values(ORDERS)).await;
     let first = world.stored().unwrap();
@@ -179,10 +181,7 @@ async fn certificate_untrusted_by_a_new_bundle_is_replaced() {
 
 #[tokio::test]
 async fn token_that_is_refused_is_read_again() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
-    let writer = writer_with_orders(&mut world, &application).await;
-    let issuer = FakeIssuer::start(&mut world).await;
-    world.publish();
+    let (world, application, writer, issuer) = published_world().await;
     fs::write(world.path("token"), "of another cluster\n").unwrap();
     let pusher = world.pusher(world.config(&["projector"])).await;
     issuer.wait_for_requests("of another cluster", 2).await;
@@ -203,16 +202,10 @@ async fn token_is_only_sent_to_the_operator() {
     world.publish();
     let pusher = world.pusher(world.config(&[])).await;
     let mut local = local(&pusher).await;
-    let refused = async {
-        loop {
-            let status = local.get_stream(get("orders")).await.unwrap_err();
-            if status.message().contains("no certificate") {
-                return;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(DEADLINE, refused).await.unwrap();
+    eventually("the configuration to load", async || {
+        local.get_stream(get("orders")).await.unwrap_err().message().contains("no certificate")
+    })
+    .await;
     world.bootstrap.issuer = good;
     world.publish();
     operator.wait_for_requests(TOKEN, 1).await;
@@ -287,12 +280,7 @@ async fn unknown_stream_stays_refused_until_a_new_session() {
 
     let writer = world.writer("default", &[ORDERS]).await;
     world.publish();
-    let known = async {
-        while local.get_stream(get("orders")).await.is_err() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(DEADLINE, known).await.unwrap();
+    eventually("the stream", async || local.get_stream(get("orders")).await.is_ok()).await;
     sender.send(request("1")).await.unwrap();
     assert_eq!(reason(session.message().await.unwrap()), Some(Reason::SessionBroken));
     assert_eq!(append(&mut local, vec![request("2")]).await, [Ok(0)]);

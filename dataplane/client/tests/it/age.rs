@@ -37,7 +37,7 @@ async fn append_until(
     let mut values = Vec::new();
     while !is_enough(writer.inspect(|state| state.sessions)) {
         let value = values.len().to_string();
-        let request = crate::append::request("a", &value);
+        let request = crate::fake_writer::request("a", &value);
         values.push(value);
         pending.push_back(session.append(request).await);
         if pending.len() >= IN_FLIGHT {

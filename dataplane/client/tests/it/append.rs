@@ -4,19 +4,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pyramid_client::append::{AppendResult, AppendSession, Options};
-use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
+use pyramid_protocol::pb::v1::{Effect, Reason};
 
 use crate::abandoned_call::in_memory;
-use crate::fake_writer::{FakeWriter, records, refusal};
+use crate::fake_writer::{FakeWriter, refusal, request};
 use crate::{append_options, client};
-
-pub(crate) fn request(stream: &str, value: &str) -> pb::AppendRequest {
-    pb::AppendRequest {
-        stream: stream.to_owned(),
-        records: records(&[value]).bytes().clone(),
-        ..pb::AppendRequest::default()
-    }
-}
 
 fn session(writer: &FakeWriter) -> AppendSession {
     AppendSession::new(client(writer), append_options())
@@ -42,8 +34,7 @@ fn refused(result: &AppendResult) -> (Reason, Effect) {
 
 #[tokio::test]
 async fn pipelined_appends_are_written_in_order() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     let values: Vec<_> = (0..500).map(|n| n.to_string()).collect();
     let appends: Vec<_> = values.iter().map(|value| ("a", value.as_str())).collect();
     let session = session(&writer);
@@ -56,9 +47,7 @@ async fn pipelined_appends_are_written_in_order() {
 
 #[tokio::test]
 async fn interrupted_append_without_producer_is_not_resent() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
-    writer.create("b");
+    let writer = FakeWriter::with_streams(&["a", "b"]).await;
     writer.change(|state| state.lose_response_after = Some(1));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "lost response")]).await;
@@ -96,8 +85,7 @@ async fn unsent_append_times_out_without_effect() {
 
 #[tokio::test]
 async fn transient_refusals_are_retried_in_order() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     for reason in [Reason::ResourceExhausted, Reason::Dropped, Reason::StaleRevision] {
         writer.change(|state| state.refuse_appends.push_back(refusal(reason)));
     }
@@ -110,8 +98,7 @@ async fn transient_refusals_are_retried_in_order() {
 
 #[tokio::test]
 async fn appends_of_a_refused_session_are_sent_again() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     writer.change(|state| state.refuse_sessions.push_back(refusal(Reason::ResourceExhausted)));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
@@ -121,9 +108,7 @@ async fn appends_of_a_refused_session_are_sent_again() {
 
 #[tokio::test]
 async fn refusal_blocks_later_appends_to_the_stream() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
-    writer.create("b");
+    let writer = FakeWriter::with_streams(&["a", "b"]).await;
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::Closed)));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "1"), ("a", "2"), ("b", "3")]).await;

@@ -64,28 +64,43 @@ pub(crate) struct FakeWriter {
     pub(crate) address: SocketAddr,
     pub(crate) network: Network,
     pub(crate) store: Arc<MemoryStore>,
-    shared: Shared,
+    shared: Arc<Shared>,
     names: ObjectNames,
     entropy: SeededEntropy,
     server: JoinSet<()>,
 }
 
-#[derive(Clone)]
-pub(crate) struct Shared {
-    pub(crate) state: Arc<Mutex<State>>,
+/// The state of a fake server, with change notifications that tests can wait for.
+#[derive(Default)]
+pub(crate) struct Shared<S = State> {
+    state: Mutex<S>,
     pub(crate) changed: watch::Sender<u64>,
     pub(crate) network: Network,
 }
 
-impl Shared {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+impl<S> Shared<S> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, S> {
         self.state.lock().unwrap()
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
         let result = change(&mut self.lock());
         self.changed.send_modify(|version| *version += 1);
         result
+    }
+
+    /// Waits until the state satisfies the predicate.
+    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&S) -> bool) {
+        let mut changed = self.changed.subscribe();
+        let satisfied = async {
+            while !predicate(&self.lock()) {
+                changed.changed().await.unwrap();
+            }
+        };
+        assert!(
+            tokio::time::timeout(DEADLINE, satisfied).await.is_ok(),
+            "timed out waiting for {what}"
+        );
     }
 }
 
@@ -187,9 +202,19 @@ pub(crate) fn records<T: AsRef<str>>(values: &[T]) -> Records {
     Records::encode(&records).unwrap()
 }
 
+/// Returns a request that appends one record without a producer.
+pub(crate) fn request(stream: &str, value: &str) -> pb::AppendRequest {
+    let records = records(&[value]).bytes().clone();
+    pb::AppendRequest { stream: stream.to_owned(), records, ..pb::AppendRequest::default() }
+}
+
 impl FakeWriter {
     pub(crate) async fn start() -> Self {
-        Self::start_at("127.0.0.1:0".parse().unwrap(), &[]).await
+        Self::with_streams(&[]).await
+    }
+
+    pub(crate) async fn with_streams(streams: &[&str]) -> Self {
+        Self::start_at("127.0.0.1:0".parse().unwrap(), streams).await
     }
 
     /// Starts a Writer that has these streams before it accepts connections.
@@ -211,13 +236,9 @@ impl FakeWriter {
         streams: &[&str],
         age: Age,
     ) -> Self {
-        let network = Network::default();
-        let shared = Shared {
-            state: Arc::default(),
-            changed: watch::Sender::new(0),
-            network: network.clone(),
-        };
-        let service = WriterServer::new(Service(shared.clone()))
+        let shared: Arc<Shared> = Arc::default();
+        let network = shared.network.clone();
+        let service = WriterServer::new(Service(Arc::clone(&shared)))
             .max_decoding_message_size(4 << 20)
             .max_encoding_message_size(4 << 20);
         let accept = KillableAccept { inner: accept, network: network.clone() };
@@ -400,17 +421,7 @@ impl FakeWriter {
 
     /// Waits until the Writer's state satisfies the predicate.
     pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&State) -> bool) {
-        let mut changed = self.shared.changed.subscribe();
-        let waited = tokio::time::timeout(DEADLINE, async {
-            loop {
-                changed.mark_unchanged();
-                if predicate(&self.shared.lock()) {
-                    return;
-                }
-                changed.changed().await.unwrap();
-            }
-        });
-        assert!(waited.await.is_ok(), "timed out waiting for the Writer: {what}");
+        self.shared.wait_for(what, predicate).await;
     }
 }
 

@@ -15,8 +15,7 @@ async fn open(writer: &FakeWriter, resume: Resume) -> Result<Producer, Error> {
 
 #[tokio::test]
 async fn each_append_is_written_once_while_connections_break() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     let mut producer = open(&writer, Resume::New).await.unwrap();
     let mut pending = Vec::new();
     let mut expected = Vec::new();
@@ -41,8 +40,7 @@ async fn each_append_is_written_once_while_connections_break() {
 
 #[tokio::test]
 async fn producer_that_was_taken_over_is_fenced() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     let mut old = open(&writer, Resume::New).await.unwrap();
     old.append(&records(&["1"])).await.await.unwrap();
     let mut new = open(&writer, Resume::From(1)).await.unwrap();
@@ -55,8 +53,7 @@ async fn producer_that_was_taken_over_is_fenced() {
 
 #[tokio::test]
 async fn unknown_producer_cannot_be_resumed() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     let Err(Error::Refused(refusal)) = open(&writer, Resume::From(0)).await else {
         panic!("an unknown producer was resumed");
     };

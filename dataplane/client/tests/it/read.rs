@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use pyramid_client::read::{Error, Item, Options, Start};
+use pyramid_client::read::{Batches, Error, Item, Options, Start};
 use pyramid_client::{ByteBudget, Reader};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use pyramid_protocol::{Offset, Position, StreamId};
+use pyramid_protocol::{Batch, Offset, Position, StreamId};
 use pyramid_storage::Fetcher;
 use pyramid_storage::object_store::{Call, Fault};
 use tokio::time::timeout;
@@ -31,17 +31,17 @@ async fn next(reader: &mut Reader) -> Option<Result<Item, Error>> {
     timeout(DEADLINE, reader.next()).await.unwrap()
 }
 
+fn numbered_records(batches: &Batches) -> impl Iterator<Item = (u64, String)> {
+    let records = batches.batches.iter().flat_map(Batch::iter).map(Result::unwrap);
+    records.map(|(offset, record)| (offset.get(), value(&record)))
+}
+
 /// Reads at least `count` records and returns them with their offsets.
 async fn take(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
     let mut taken = Vec::new();
     while taken.len() < count {
         if let Item::Batches(batches) = next(reader).await.unwrap().unwrap() {
-            for batch in &batches.batches {
-                for record in batch.iter() {
-                    let (offset, record) = record.unwrap();
-                    taken.push((offset.get(), value(&record)));
-                }
-            }
+            taken.extend(numbered_records(&batches));
         }
     }
     taken
@@ -63,10 +63,15 @@ fn numbered(writer: &FakeWriter, from: u64) -> Vec<(u64, String)> {
     (0..).zip(writer.values("a")).skip(from).collect()
 }
 
+/// Asserts that the reader returns all records from offset `from` on.
+async fn assert_reads_from(reader: &mut Reader, writer: &FakeWriter, from: u64) {
+    let expected = numbered(writer, from);
+    assert_eq!(take(reader, expected.len()).await, expected, "from {from}");
+}
+
 /// Starts a Writer with `chunks` chunks of four three-record batches, plus two live batches.
 async fn filled(chunks: u64) -> FakeWriter {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     for chunk in 0..chunks {
         for batch in 0..4 {
             let values: Vec<_> = (0..3).map(|n| format!("{chunk}.{batch}.{n}")).collect();
@@ -84,8 +89,7 @@ async fn read_switches_from_chunks_to_live_records() {
     // This is more chunks than one call returns.
     let writer = filled(20).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
-    let all = numbered(&writer, 0);
-    assert_eq!(take(&mut reader, all.len()).await, all);
+    assert_reads_from(&mut reader, &writer, 0).await;
     writer.append("a", &["appended later"]);
     assert_eq!(take(&mut reader, 1).await, [(243, "appended later".to_owned())]);
     assert_eq!(writer.inspect(|state| (state.locations, state.reads)), (20, 2));
@@ -113,8 +117,7 @@ async fn read_can_start_inside_a_batch() {
             &writer,
             Options { start: Start::Offset(Offset::new(start)), ..options(&writer) },
         );
-        let rest = numbered(&writer, start);
-        assert_eq!(take(&mut reader, rest.len()).await, rest, "from {start}");
+        assert_reads_from(&mut reader, &writer, start).await;
         assert_eq!(to_end(&mut reader).await, None);
     }
 }
@@ -123,8 +126,7 @@ async fn read_can_start_inside_a_batch() {
 async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
     let writer = filled(2).await;
     let mut reader = reader(&writer, Options { fetcher: None, ..options(&writer) });
-    let all = numbered(&writer, 0);
-    assert_eq!(take(&mut reader, all.len()).await, all);
+    assert_reads_from(&mut reader, &writer, 0).await;
     assert_eq!(to_end(&mut reader).await, None);
     assert_eq!(writer.inspect(|state| state.locations), 0);
 }
@@ -138,8 +140,7 @@ async fn reader_falls_back_to_the_writer_for_chunks() {
     assert!(matches!(to_end(&mut strict).await, Some(Error::NoAnswer { .. })));
     let before = writer.inspect(|state| state.locations);
     let mut reader = reader(&writer, Options { falls_back: true, ..opens_nothing });
-    let all = numbered(&writer, 0);
-    assert_eq!(take(&mut reader, all.len()).await, all);
+    assert_reads_from(&mut reader, &writer, 0).await;
     assert_eq!(to_end(&mut reader).await, None);
     // The reader received the locations of one call and requested no more.
     let reported = writer.inspect(|state| state.locations) - before;
@@ -150,8 +151,7 @@ async fn reader_falls_back_to_the_writer_for_chunks() {
 async fn reader_that_can_open_chunks_does_not_fall_back() {
     let writer = filled(3).await;
     let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });
-    let all = numbered(&writer, 0);
-    assert_eq!(take(&mut reader, all.len()).await, all);
+    assert_reads_from(&mut reader, &writer, 0).await;
     assert_eq!(writer.inspect(|state| state.locations), 3);
 }
 
@@ -185,8 +185,7 @@ async fn read_can_start_at_a_time_or_near_the_end() {
             panic!("{start:?} did not start");
         };
         assert_eq!(position.offset.get(), offset, "{start:?}");
-        let rest = numbered(&writer, offset);
-        assert_eq!(take(&mut reader, rest.len()).await, rest, "{start:?}");
+        assert_reads_from(&mut reader, &writer, offset).await;
     }
 }
 
@@ -231,8 +230,7 @@ async fn refused_read_ends_with_the_reason() {
 
 #[tokio::test]
 async fn reader_above_the_safe_offset_of_its_epoch_stops() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     for n in 0..4 {
         writer.append("a", &[n.to_string()]);
     }
@@ -249,8 +247,7 @@ async fn reader_above_the_safe_offset_of_its_epoch_stops() {
 
 #[tokio::test]
 async fn reader_below_the_safe_offset_enters_the_new_epoch() {
-    let writer = FakeWriter::start().await;
-    writer.create("a");
+    let writer = FakeWriter::with_streams(&["a"]).await;
     for n in 0..4 {
         writer.append("a", &[n.to_string()]);
     }
@@ -282,8 +279,7 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
     assert!(message.contains("damage") || message.contains("chunk"), "{message}");
     // The read continues once the chunk is repaired.
     writer.store.tamper(&key, good);
-    let all = numbered(&writer, 0);
-    assert_eq!(take(&mut reader, all.len()).await, all);
+    assert_reads_from(&mut reader, &writer, 0).await;
 }
 
 #[tokio::test]
@@ -296,12 +292,7 @@ async fn expired_location_is_refreshed() {
     writer.store.fail_next(Call::Get, Fault::Expire);
     while taken.len() < all.len() {
         match next(&mut reader).await.unwrap().unwrap() {
-            Item::Batches(batches) => {
-                for record in batches.batches.iter().flat_map(|batch| batch.iter()) {
-                    let (offset, record) = record.unwrap();
-                    taken.push((offset.get(), value(&record)));
-                }
-            }
+            Item::Batches(batches) => taken.extend(numbered_records(&batches)),
             Item::Started { .. } | Item::CaughtUp(_) => {}
             Item::Interrupted(message) => panic!("the location was not refreshed: {message}"),
         }
@@ -339,8 +330,7 @@ async fn transient_refusals_are_retried() {
         state.refuse_reads.push_back(Refusal::new(Reason::ResourceExhausted, "test"));
     });
     let mut reader = reader(&writer, options(&writer));
-    let all = numbered(&writer, 0);
-    assert_eq!(take(&mut reader, all.len()).await, all);
+    assert_reads_from(&mut reader, &writer, 0).await;
 }
 
 #[tokio::test]

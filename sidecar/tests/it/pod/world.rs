@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::fake_writer::{DEADLINE, FakeWriter};
-use crate::{FREE, POLL_INTERVAL, Pusher, TIMING};
+use crate::{FREE, POLL_INTERVAL, Pusher, TIMING, eventually};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const TOKEN: &str = "the token of shop/projector";
@@ -301,15 +301,7 @@ impl FakeIssuer {
     }
 
     pub(crate) async fn wait_for_requests(&self, token: &str, times: usize) {
-        let requests_with = async {
-            while self.requests_with(token) < times {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        assert!(
-            timeout(DEADLINE, requests_with).await.is_ok(),
-            "{token} was not presented {times} times"
-        );
+        eventually(token, async || self.requests_with(token) >= times).await;
     }
 
     pub(crate) async fn stop(mut self) {

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use futures::{Stream, StreamExt, stream};
 use pyramid_protocol::limits::{LOCATIONS_PER_READ_MAX, PRODUCER_BATCHES_MAX};
@@ -17,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{FakeProducer, FakeStream, Shared, State, TIME_MS, refusal};
 
-pub(crate) struct Service(pub(crate) Shared);
+pub(crate) struct Service(pub(crate) Arc<Shared>);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -65,7 +66,7 @@ impl Writer for Service {
             request.get_mut().message().await?;
             return Err(refusal.into());
         }
-        let session = Session { number, shared: self.0.clone(), broken: HashSet::new() };
+        let session = Session { number, shared: Arc::clone(&self.0), broken: HashSet::new() };
         let responses = stream::unfold(
             (request.into_inner(), session),
             |(mut requests, mut session)| async move {
@@ -85,7 +86,7 @@ impl Writer for Service {
         self.0.lock().reads += 1;
         let read = Read {
             changed: self.0.changed.subscribe(),
-            shared: self.0.clone(),
+            shared: Arc::clone(&self.0),
             request: request.into_inner(),
             cursor: None,
             locations: 0,
@@ -107,7 +108,7 @@ impl Writer for Service {
     ) -> Result<Response<Self::WatchStream>, Status> {
         ensure_leader(&self.0.lock())?;
         let names = request.into_inner().streams;
-        let shared = self.0.clone();
+        let shared = Arc::clone(&self.0);
         let messages = tokio_stream::wrappers::WatchStream::new(self.0.changed.subscribe());
         let messages = messages.map(move |_| {
             let state = shared.lock();
@@ -145,7 +146,7 @@ impl Writer for Service {
             state.hellos.insert(hello.subscription.clone(), hello.clone());
         });
         let attached = Attached {
-            shared: self.0.clone(),
+            shared: Arc::clone(&self.0),
             subscription: hello.subscription,
             requests,
             changed,
@@ -173,10 +174,7 @@ impl Writer for Service {
         &self,
         _request: Request<pb::ListStreamsRequest>,
     ) -> Result<Response<pb::ListStreamsResponse>, Status> {
-        let state = self.0.lock();
-        ensure_leader(&state)?;
-        let streams = state.streams.iter().map(|(name, stream)| info(name, stream)).collect();
-        Ok(Response::new(pb::ListStreamsResponse { streams, more: false }))
+        Err(refusal(Reason::Unimplemented).into())
     }
 
     async fn init_producer(
@@ -209,14 +207,9 @@ impl Writer for Service {
 
     async fn trim(
         &self,
-        request: Request<pb::TrimRequest>,
+        _request: Request<pb::TrimRequest>,
     ) -> Result<Response<pb::TrimResponse>, Status> {
-        let pb::TrimRequest { stream, first_offset, .. } = request.into_inner();
-        self.0.change(|state| {
-            let stream = state.streams.get_mut(&stream).ok_or(refusal(Reason::NotFound))?;
-            stream.first = stream.first.max(first_offset);
-            Ok(Response::new(pb::TrimResponse { first_offset: stream.first }))
-        })
+        Err(refusal(Reason::Unimplemented).into())
     }
 
     async fn seal(
@@ -230,7 +223,7 @@ impl Writer for Service {
 struct Session {
     /// The one-based number of this `Append` call.
     number: usize,
-    shared: Shared,
+    shared: Arc<Shared>,
     broken: HashSet<String>,
 }
 
@@ -330,7 +323,7 @@ fn write(state: &mut State, request: pb::AppendRequest) -> Result<pb::Appended, 
 }
 
 struct Read {
-    shared: Shared,
+    shared: Arc<Shared>,
     changed: watch::Receiver<u64>,
     request: pb::ReadRequest,
     cursor: Option<(u64, u64)>,
@@ -374,7 +367,6 @@ impl Read {
         if let Some(refusal) = state.refuse_reads.pop_front() {
             return Err(refusal);
         }
-        let mut locations = state.locations;
         let stream = state.streams.get(&self.request.stream).ok_or(refusal(Reason::NotFound))?;
         let Some((id, cursor)) = self.cursor else {
             let cursor = start_offset(&self.request, stream)?;
@@ -405,8 +397,7 @@ impl Read {
             let chunk = stream.chunks.iter().find(|chunk| cursor < chunk.next_offset).unwrap();
             let chunk = chunk.clone();
             self.locations += 1;
-            locations += 1;
-            state.locations = locations;
+            state.locations += 1;
             self.records += chunk.next_offset - cursor;
             self.cursor = Some((id, chunk.next_offset));
             return Ok(Next::Item(Item::Chunk(chunk)));
@@ -464,7 +455,7 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
 }
 
 struct Attached {
-    shared: Shared,
+    shared: Arc<Shared>,
     subscription: String,
     requests: Streaming<pb::AttachRequest>,
     changed: watch::Receiver<u64>,
