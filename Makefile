@@ -270,7 +270,7 @@ lint: $(BUF) ## check format, lints and documentation; changes nothing
 
 # Each suite writes the table of its own program.
 metrics: ## regenerate the tables in docs/metrics.md
-	PYRAMID_WRITE_DOCS=1 $(CARGO) test --workspace --locked the_reference_of_metrics_is_current
+	PYRAMID_WRITE_DOCS=1 $(CARGO) test --workspace --locked metrics_reference_is_current
 
 fmt: ## format the code
 	$(CARGO) fmt --all

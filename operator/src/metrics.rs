@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_of_metrics_is_current() {
+    fn metrics_reference_is_current() {
         let text = text(&Metrics::default());
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
         let written = std::fs::read_to_string(path).unwrap();

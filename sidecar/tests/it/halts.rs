@@ -33,14 +33,14 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     writer.create("a");
-    writer.append("a", &["of another stream"]);
+    writer.append("a", &["from the new stream"]);
     let message = reported(&writer, "a", PushState::HaltedStreamReplaced).await;
     assert!(message.contains("recreated with id 2"), "{message}");
     assert_halted(&writer, &application).await;
     store(&application, position(&writer, 1, 0));
     application
         .wait_for("the other stream", |state| {
-            state.values("a").ends_with(&["of another stream".into(), "not pushed".into()])
+            state.values("a").ends_with(&["from the new stream".into(), "not pushed".into()])
         })
         .await;
     application.check();

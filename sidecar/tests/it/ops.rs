@@ -192,7 +192,7 @@ async fn failing_record_is_exported_with_offset_and_reason() {
 }
 
 #[tokio::test]
-async fn metrics_reference_is_up_to_date() {
+async fn metrics_reference_is_current() {
     let (_writer, _application, pusher) = start_all().await;
     let (_, text) = get(pusher.ops, "/metrics").await;
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");

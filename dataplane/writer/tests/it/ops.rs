@@ -350,7 +350,7 @@ async fn above_a_thousand_streams_only_totals_are_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_reference_of_metrics_is_current() {
+async fn metrics_reference_is_current() {
     let folder = Folder::new();
     let writer = folder.found(&[]).await;
     let (_, text) = get(&writer.ops, "/metrics").await.unwrap();
