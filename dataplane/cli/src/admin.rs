@@ -126,6 +126,17 @@ impl Admin {
         results.into_iter().map(put).collect()
     }
 
+    /// Creates or updates subscriptions. Returns the refusal of each one, in request order.
+    pub(crate) async fn put_subscriptions(
+        &mut self,
+        subscriptions: Vec<pb::PutSubscription>,
+    ) -> anyhow::Result<Vec<Option<Refusal>>> {
+        let request =
+            pb::PutSubscriptionsRequest { cluster_id: self.cluster_id.clone(), subscriptions };
+        let response = self.rpc.put_subscriptions(request).await.map_err(status_error)?;
+        Ok(response.into_inner().results.into_iter().map(|result| result.refused).collect())
+    }
+
     /// Deletes a stream and returns the number of its objects that remain in the object store.
     pub(crate) async fn delete_stream(
         &mut self,
@@ -162,6 +173,23 @@ pub(crate) fn create_request(
         settings: Some(settings),
         rights: Some(rights),
         expected: Some(pb::ObjectRef::default()),
+    }
+}
+
+/// Builds a subscription that pushes a whole stream to every pusher of these identities.
+pub(crate) fn subscription_request(
+    name: String,
+    stream: &StreamName,
+    service_accounts: Vec<String>,
+) -> pb::PutSubscription {
+    pb::PutSubscription {
+        object: Some(pb::ObjectRef { uid: name.clone(), generation: 1, ..Default::default() }),
+        name,
+        streams: vec![stream.to_string()],
+        start_from: pb::StartFrom::Earliest.into(),
+        mode: pb::DeliveryMode::Broadcast.into(),
+        service_accounts,
+        ..pb::PutSubscription::default()
     }
 }
 

@@ -442,8 +442,8 @@ mod tests {
 
     #[test]
     fn unreachable_server_is_reported_with_its_context() {
-        let status_error = std::io::Error::from(ErrorKind::ConnectionRefused);
-        let error = kube::Error::Service(Box::new(status_error));
+        let refused = std::io::Error::from(ErrorKind::ConnectionRefused);
+        let error = kube::Error::Service(Box::new(refused));
         let expected =
             "cannot reach the API server https://10.0.0.1:6443 (context old): connection refused";
         assert_eq!(unreachable_text("https://10.0.0.1:6443 (context old)", &error), expected);

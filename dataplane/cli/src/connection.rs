@@ -56,7 +56,8 @@ pub(crate) struct Args {
 
     /// Address (host:port) of the Writer's Admin service. Required with --writer to create or
     /// remove streams and to change permissions.
-    #[arg(long, global = true, env = "PYRAMID_ADMIN", value_name = "ADDRESS", help_heading = HEADING)]
+    #[arg(long, global = true, env = "PYRAMID_ADMIN", value_name = "ADDRESS",
+          help_heading = HEADING)]
     admin: Option<String>,
 
     /// Client certificate for --writer: a directory with tls.key, tls.crt and ca.crt, or the tls
@@ -65,11 +66,13 @@ pub(crate) struct Args {
     tls: Option<PathBuf>,
 
     /// Data directory of a running `pyramid dev`. Default: ./.pyramid.
-    #[arg(long, global = true, env = "PYRAMID_DATA_DIR", value_name = "DIR", help_heading = HEADING)]
+    #[arg(long, global = true, env = "PYRAMID_DATA_DIR", value_name = "DIR",
+          help_heading = HEADING)]
     pub(crate) data_dir: Option<PathBuf>,
 
     /// URL of the pusher that handles appends and reads inside a Kubernetes pod.
-    #[arg(long, global = true, env = "PYRAMID_APPEND_ENDPOINT", value_name = "URL", help_heading = HEADING)]
+    #[arg(long, global = true, env = "PYRAMID_APPEND_ENDPOINT", value_name = "URL",
+          help_heading = HEADING)]
     pusher: Option<String>,
 
     /// The API server address, which Kubernetes sets in every container. For an init container, it

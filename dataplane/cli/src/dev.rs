@@ -36,7 +36,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::{
-    Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error, update_request,
+    Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error,
+    subscription_request, update_request,
 };
 use crate::dev_dir::certificates::{self, Certificates};
 use crate::dev_dir::store::{self, Store};
@@ -320,7 +321,7 @@ impl Startup<'_> {
         let caller = Caller::Dev { user: certificates::user(&trust_domain)? };
         let connect = Arc::new(operator.connect(Arc::new(TcpConnect)));
         let client = Admin::open(connect, &admin.to_string(), caller).await?;
-        let declared = provision(client, dir, &trust_domain, subscribe).await?;
+        let provisioned = provision(client, dir, &trust_domain, subscribe).await?;
         let config = pyramid_sidecar::Config {
             writers: vec![writer.to_string()],
             subscriptions: subscribe
@@ -354,7 +355,7 @@ impl Startup<'_> {
         };
         let running = DevInfo {
             pid: std::process::id(),
-            cluster_id: declared.cluster_id.to_string(),
+            cluster_id: provisioned.cluster_id.to_string(),
             writer,
             admin,
             local,
@@ -375,7 +376,7 @@ impl Startup<'_> {
                 running.tls.display()
             ));
         }
-        match output.print(&banner(&running, dir, subscribe, &declared), &running) {
+        match output.print(&banner(&running, dir, subscribe, &provisioned), &running) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
             printed => printed,
@@ -488,7 +489,7 @@ impl Components {
 }
 
 /// The result of provisioning.
-struct Declared {
+struct Provisioned {
     cluster_id: ClusterId,
     /// The streams that were newly created.
     created: Vec<StreamName>,
@@ -501,7 +502,7 @@ async fn provision(
     dir: &DevDir,
     trust_domain: &str,
     subscribe: &[SubscribeArg],
-) -> anyhow::Result<Declared> {
+) -> anyhow::Result<Provisioned> {
     if admin.cluster_id.is_empty() {
         // The identity file is written last and atomically. After a crash the directory is either
         // bootstrapped or still empty, in which case any new id works.
@@ -528,31 +529,19 @@ async fn provision(
         }
     }
     if subscribe.is_empty() {
-        return Ok(Declared { cluster_id, created });
+        return Ok(Provisioned { cluster_id, created });
     }
     let pusher = certificates::pusher(trust_domain)?.as_str().to_owned();
-    let subscriptions = subscribe.iter().map(|subscribed| pb::PutSubscription {
-        object: Some(pb::ObjectRef { uid: subscribed.name(), generation: 1, ..Default::default() }),
-        name: subscribed.name(),
-        streams: vec![subscribed.stream.to_string()],
-        start_from: pb::StartFrom::Earliest.into(),
-        paused: false,
-        mode: pb::DeliveryMode::Broadcast.into(),
-        ack_timeout_ms: 0,
-        service_accounts: vec![pusher.clone()],
-    });
-    let request = pb::PutSubscriptionsRequest {
-        cluster_id: admin.cluster_id.clone(),
-        subscriptions: subscriptions.collect(),
-    };
-    let put = admin.rpc.put_subscriptions(request).await.map_err(status_error)?.into_inner();
-    for (subscribed, result) in subscribe.iter().zip(put.results) {
-        if let Some(refusal) = result.refused {
+    let request =
+        |arg: &SubscribeArg| subscription_request(arg.name(), &arg.stream, vec![pusher.clone()]);
+    let refusals = admin.put_subscriptions(subscribe.iter().map(request).collect()).await?;
+    for (subscribed, refusal) in subscribe.iter().zip(refusals) {
+        if let Some(refusal) = refusal {
             let error = anyhow!(refusal.message);
             return Err(error.context(format!("--subscribe {}", subscribed.stream)));
         }
     }
-    Ok(Declared { cluster_id, created })
+    Ok(Provisioned { cluster_id, created })
 }
 
 /// Returns whether the stream was created. An existing stream keeps its settings and permissions.
@@ -591,7 +580,7 @@ fn banner(
     running: &DevInfo,
     dir: &DevDir,
     subscribe: &[SubscribeArg],
-    declared: &Declared,
+    provisioned: &Provisioned,
 ) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
@@ -609,7 +598,8 @@ fn banner(
     row("Data", &format!("{data}  (log, encryption key in kek, certificates in tls/)"));
     row("Chunks", &running.object_store);
     for subscribed in subscribe {
-        let created = if declared.created.contains(&subscribed.stream) { ", created" } else { "" };
+        let created =
+            if provisioned.created.contains(&subscribed.stream) { ", created" } else { "" };
         let value = format!("stream {}{created} → {}", subscribed.stream, subscribed.application());
         row("Push", &value);
     }

@@ -42,7 +42,7 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
   pyramid keys status
 
 An unused key no longer decrypts anything in the object store. Remove it from the key file once no

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::admin::{Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error};
+use crate::admin::{
+    Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error, subscription_request,
+};
 use crate::connection::Target;
 use crate::output::Progress;
 
@@ -242,29 +244,13 @@ impl TempStream {
 
     /// Creates a subscription to the stream that a pusher with the caller's identity can attach to.
     pub(super) async fn subscribe(&mut self) -> anyhow::Result<()> {
-        let name = self.stream.to_string();
-        let object = pb::ObjectRef { uid: name.clone(), generation: 1, ..Default::default() };
         let service_accounts = match self.admin.caller() {
             Caller::Anonymous => Vec::new(),
             Caller::Dev { user } | Caller::Certificate { user } => vec![user.as_str().to_owned()],
         };
-        let subscription = pb::PutSubscription {
-            object: Some(object.clone()),
-            name: name.clone(),
-            streams: vec![name],
-            start_from: pb::StartFrom::Earliest.into(),
-            mode: pb::DeliveryMode::Broadcast.into(),
-            service_accounts,
-            ..pb::PutSubscription::default()
-        };
-        let request = pb::PutSubscriptionsRequest {
-            cluster_id: self.admin.cluster_id.clone(),
-            subscriptions: vec![subscription],
-        };
-        self.subscription = Some(object);
-        let put =
-            self.admin.rpc.put_subscriptions(request).await.map_err(status_error)?.into_inner();
-        match put.results.into_iter().find_map(|result| result.refused) {
+        let request = subscription_request(self.stream.to_string(), &self.stream, service_accounts);
+        self.subscription = request.object.clone();
+        match self.admin.put_subscriptions(vec![request]).await?.pop().flatten() {
             Some(refusal) => Err(anyhow!(refusal.message).context("create subscription")),
             None => Ok(()),
         }

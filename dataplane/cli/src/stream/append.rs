@@ -230,7 +230,8 @@ async fn append_all(
             }
             () = sleep_until(notice_at.unwrap_or(start)), if notice_at.is_some() => {
                 notice_at = None;
-                let records = waiting.iter().map(|(batch, _)| u64::from(batch.records.count())).sum();
+                let records =
+                    waiting.iter().map(|(batch, _)| u64::from(batch.records.count())).sum();
                 print_notice(&format!(
                     "waiting for {} to be acknowledged; press Ctrl-C again to exit immediately",
                     pluralize(records, "record")

@@ -176,7 +176,7 @@ pub(super) async fn get_stream(
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
   pyramid stream seal orders --wait")]
 pub(super) struct SealArgs {
     /// The name of the stream.
@@ -241,7 +241,7 @@ pub(crate) async fn seal_stream(
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
   pyramid stream trim orders 1000              # Discard records 0 to 999
 
 Trimming cannot be undone. A chunk that contains only trimmed records is deleted from the object
@@ -281,7 +281,7 @@ pub(super) async fn trim(
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
   pyramid stream rm orders --yes
 
 Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object
@@ -377,7 +377,7 @@ fn row(info: &pb::StreamInfo) -> Vec<String> {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
   pyramid stream info orders")]
 pub(super) struct InfoArgs {
     /// The name of the stream.

@@ -107,11 +107,10 @@ impl Input {
                 // A pipe or other special file can only be read once.
                 if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
                     let first = File::open(&path).with_context(|| format!("open {name}"))?;
-                    let named = name.clone();
                     let validated = tokio::task::spawn_blocking(move || validate_all(first, rules));
                     validated
                         .await?
-                        .with_context(|| format!("read {named}; no records were appended"))?;
+                        .with_context(|| format!("read {name}; no records were appended"))?;
                 }
                 Box::new(move || send(file, &name, rules, &sender))
             }
