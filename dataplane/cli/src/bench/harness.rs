@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use pyramid_client::append::{Answer, Options};
+use pyramid_client::append::{AppendResult, Options};
 use pyramid_client::{AppendSession, Client};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Entropy, Records, StreamName, SystemEntropy};
@@ -124,7 +124,7 @@ fn share(appends: u64, producers: u32, number: u32) -> u64 {
 
 impl AppendStats {
     /// Records the response and returns whether the append succeeded.
-    fn record(&mut self, response: Answer, elapsed: Duration) -> bool {
+    fn record(&mut self, response: AppendResult, elapsed: Duration) -> bool {
         match response {
             Ok(_) => self.latencies.push(elapsed),
             Err(refusal) => {

@@ -175,7 +175,7 @@ async fn append_all(
         tokio::select! {
             biased;
             Some((response, elapsed)) = pending.next() => {
-                let response: append::Answer = response;
+                let response: append::AppendResult = response;
                 response.map_err(|refusal| anyhow!("append refused: {}", refusal.message))?;
                 times.push(elapsed);
                 progress.add(1);

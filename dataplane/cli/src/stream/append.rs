@@ -258,7 +258,7 @@ async fn send(appender: &mut Appender, batch: Option<&Batch>) -> Pending {
 }
 
 /// Waits for the response to the oldest pending append.
-async fn oldest_response(waiting: &mut VecDeque<(Batch, Pending)>) -> append::Answer {
+async fn oldest_response(waiting: &mut VecDeque<(Batch, Pending)>) -> append::AppendResult {
     match waiting.front_mut() {
         Some((_, pending)) => pending.await,
         None => std::future::pending().await,
