@@ -142,7 +142,7 @@ impl Row {
 /// Panics if the frame exceeds 4 GiB. Callers enforce much lower limits.
 pub(crate) fn seal(
     plain: &PlainFrame<'_>,
-    place: &FrameBinding<'_>,
+    binding: &FrameBinding<'_>,
     compressor: &mut Compressor,
     entropy: &dyn Entropy,
     object: &mut Vec<u8>,
@@ -162,31 +162,36 @@ pub(crate) fn seal(
         iv,
         tag: [0; TAG_LEN],
     };
-    seal_packed(row, packed_bytes, place, object)
+    seal_packed(row, packed_bytes, binding, object)
 }
 
 /// Encrypts already compressed bytes and stores the tag in the row.
-fn seal_packed(mut row: Row, packed: &[u8], place: &FrameBinding<'_>, object: &mut Vec<u8>) -> Row {
+fn seal_packed(
+    mut row: Row,
+    packed: &[u8],
+    binding: &FrameBinding<'_>,
+    object: &mut Vec<u8>,
+) -> Row {
     let start = object.len();
-    pyramid_cipher::encrypt(place.keys.encryption(), &row.iv, packed, object);
+    pyramid_cipher::encrypt(binding.keys.encryption(), &row.iv, packed, object);
     let (_, ciphertext) = object.split_at(start);
-    row.tag = tag(&row, place, ciphertext).finish();
+    row.tag = tag(&row, binding, ciphertext).finish();
     row
 }
 
 /// Authenticates, decrypts and decompresses one frame.
 pub(crate) fn open(
     row: &Row,
-    place: &FrameBinding<'_>,
+    binding: &FrameBinding<'_>,
     ciphertext: &[u8],
     decompressor: &mut Decompressor,
 ) -> Result<Vec<u8>, Corrupt> {
     if u64::try_from(ciphertext.len()) != Ok(row.cipher_len()) {
         return Err(Corrupt);
     }
-    tag(row, place, ciphertext).verify(&row.tag)?;
+    tag(row, binding, ciphertext).verify(&row.tag)?;
     decompressor.with_buffer(ciphertext.len(), |buffer, decompressor| {
-        let key = place.keys.encryption();
+        let key = binding.keys.encryption();
         let packed = pyramid_cipher::decrypt(key, &row.iv, ciphertext, buffer).ok_or(Corrupt)?;
         if u32::try_from(packed.len()) != Ok(row.packed_len) {
             return Err(Corrupt);
@@ -199,14 +204,14 @@ pub(crate) fn open(
     })
 }
 
-fn tag(row: &Row, place: &FrameBinding<'_>, ciphertext: &[u8]) -> Mac {
+fn tag(row: &Row, binding: &FrameBinding<'_>, ciphertext: &[u8]) -> Mac {
     let mut covered = Vec::with_capacity(ROW_LEN);
     row.encode_without_tag_to(&mut covered);
-    let mut mac = Mac::new(place.keys.mac());
+    let mut mac = Mac::new(binding.keys.mac());
     mac.update(ciphertext);
     mac.update(&covered);
-    mac.update(&place.number.to_le_bytes());
-    mac.update(place.context);
+    mac.update(&binding.number.to_le_bytes());
+    mac.update(binding.context);
     mac.update(b"PYRF1");
     mac
 }
@@ -484,7 +489,7 @@ pub(crate) struct ForgedFrame {
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn seal_forged(
     forged: &ForgedFrame,
-    place: &FrameBinding<'_>,
+    binding: &FrameBinding<'_>,
     object: &mut Vec<u8>,
 ) -> Row {
     let len = u32::try_from(forged.packed.len()).expect("a frame is below 4 GiB");
@@ -498,7 +503,7 @@ pub(crate) fn seal_forged(
         iv: [7; IV_LEN],
         tag: [0; TAG_LEN],
     };
-    seal_packed(row, &forged.packed, place, object)
+    seal_packed(row, &forged.packed, binding, object)
 }
 
 #[cfg(test)]
@@ -549,17 +554,17 @@ mod tests {
         ChunkKey::random(&SeededEntropy::new(seed)).frame_keys("chunk")
     }
 
-    fn sealed(plain: &PlainFrame<'_>, place: &FrameBinding<'_>) -> (Row, Vec<u8>) {
+    fn sealed(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (Row, Vec<u8>) {
         let mut ciphertext = Vec::new();
         let entropy = SeededEntropy::new(9);
-        let row = seal(plain, place, &mut Compressor::new(), &entropy, &mut ciphertext);
+        let row = seal(plain, binding, &mut Compressor::new(), &entropy, &mut ciphertext);
         (row, ciphertext)
     }
 
     #[test]
     fn frames_round_trip_at_block_boundaries() {
         let keys = keys(1);
-        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         for len in (1..=65).chain([TARGET_LEN - 1, TARGET_LEN, TARGET_LEN + 1]) {
             for fill in [true, false] {
                 let mut bytes = vec![0; len];
@@ -567,9 +572,9 @@ mod tests {
                     Entropy::fill(&SeededEntropy::new(2), &mut bytes);
                 }
                 let plain = PlainFrame { bytes: &bytes, ..PlainFrame::default() };
-                let (row, ciphertext) = sealed(&plain, &place);
+                let (row, ciphertext) = sealed(&plain, &binding);
                 assert_eq!(u64::try_from(ciphertext.len()), Ok(row.cipher_len()), "length {len}");
-                let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
+                let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 assert_eq!(opened, Ok(bytes), "length {len}");
             }
         }
@@ -580,21 +585,21 @@ mod tests {
     fn frame_is_bound_to_its_position_and_keys() {
         let (keys, other) = (keys(1), keys(2));
         let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
-        let place = FrameBinding { number: 3, context: b"here", keys: &keys };
+        let binding = FrameBinding { number: 3, context: b"here", keys: &keys };
         let plain = PlainFrame { bytes: b"secret", ..PlainFrame::default() };
-        let (row, ciphertext) = sealed(&plain, &place);
+        let (row, ciphertext) = sealed(&plain, &binding);
         for elsewhere in [
-            FrameBinding { number: 2, ..place },
-            FrameBinding { number: 4, ..place },
-            FrameBinding { context: b"there", ..place },
-            FrameBinding { context: b"", ..place },
-            FrameBinding { keys: &other, ..place },
+            FrameBinding { number: 2, ..binding },
+            FrameBinding { number: 4, ..binding },
+            FrameBinding { context: b"there", ..binding },
+            FrameBinding { context: b"", ..binding },
+            FrameBinding { keys: &other, ..binding },
         ] {
             let opened = open(&row, &elsewhere, &ciphertext, &mut Decompressor::default());
             assert_eq!(opened, Err(Corrupt), "{elsewhere:?}");
         }
         // A valid tag with the wrong encryption key does not reveal the plaintext.
-        let wrong = FrameBinding { keys: &mixed, ..place };
+        let wrong = FrameBinding { keys: &mixed, ..binding };
         let opened = open(&row, &wrong, &ciphertext, &mut Decompressor::default());
         assert_ne!(opened, Ok(plain.bytes.to_vec()));
     }
@@ -603,10 +608,10 @@ mod tests {
     #[test]
     fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
-        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         let plain =
             PlainFrame { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
-        let (row, _) = sealed(&plain, &place);
+        let (row, _) = sealed(&plain, &binding);
         let encode = |row: &Row| {
             let mut bytes = Vec::new();
             row.encode_to(&mut bytes);
@@ -633,17 +638,17 @@ mod tests {
     }
 
     /// Encrypts blocks without adding padding and computes a valid tag, which requires the keys.
-    fn sealed_blocks(blocks: &[u8], packed_len: u32, place: &FrameBinding<'_>) -> (Row, Vec<u8>) {
+    fn sealed_blocks(blocks: &[u8], packed_len: u32, binding: &FrameBinding<'_>) -> (Row, Vec<u8>) {
         let plain = PlainFrame { bytes: &[0; 15], ..PlainFrame::default() };
-        let (mut row, _) = sealed(&plain, place);
+        let (mut row, _) = sealed(&plain, binding);
         row.packed_len = packed_len;
         row.plain_len = packed_len;
         row.compressed = false;
         let mut ciphertext = blocks.to_vec();
-        cbc::Encryptor::<Aes256>::new(place.keys.encryption().into(), &row.iv.into())
+        cbc::Encryptor::<Aes256>::new(binding.keys.encryption().into(), &row.iv.into())
             .encrypt_padded::<NoPadding>(&mut ciphertext, blocks.len())
             .unwrap();
-        row.tag = tag(&row, place, &ciphertext).finish();
+        row.tag = tag(&row, binding, &ciphertext).finish();
         (row, ciphertext)
     }
 
@@ -652,7 +657,7 @@ mod tests {
     #[test]
     fn all_padding_errors_are_indistinguishable() {
         let keys = keys(1);
-        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         for (content_len, right) in [(15, 1), (11, 5), (0, 16), (16 + 3, 13)] {
             let blocks_len = (content_len / 16 + 1) * 16;
             for last in 0..=u8::MAX {
@@ -661,8 +666,8 @@ mod tests {
                 blocks.resize(blocks_len, right);
                 blocks[blocks_len - 1] = last;
                 let packed_len = u32::try_from(content_len).unwrap();
-                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &place);
-                let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
+                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
+                let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 let expected =
                     if last == right { Ok(vec![0xaa; content_len]) } else { Err(Corrupt) };
                 assert_eq!(opened, expected, "{content_len} bytes, last byte {last}");
@@ -672,8 +677,8 @@ mod tests {
                 let mut blocks = vec![0xaa; blocks_len - usize::from(other)];
                 blocks.resize(blocks_len, other);
                 let packed_len = u32::try_from(content_len).unwrap();
-                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &place);
-                let opened = open(&row, &place, &ciphertext, &mut Decompressor::default());
+                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
+                let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 assert_eq!(opened, Err(Corrupt), "{content_len} bytes, padding {other}");
             }
         }
@@ -683,11 +688,11 @@ mod tests {
     #[test]
     fn modified_iv_or_ciphertext_is_rejected() {
         let keys = keys(1);
-        let place = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         let plain = PlainFrame { bytes: &[b'x'; 64], ..PlainFrame::default() };
-        let (row, ciphertext) = sealed(&plain, &place);
+        let (row, ciphertext) = sealed(&plain, &binding);
         let open = |row: &Row, ciphertext: &[u8]| {
-            open(row, &place, ciphertext, &mut Decompressor::default())
+            open(row, &binding, ciphertext, &mut Decompressor::default())
         };
         assert_eq!(open(&row, &ciphertext), Ok(plain.bytes.to_vec()));
         for at in 0..16 {

@@ -52,8 +52,8 @@ fn sealed(bytes: &[u8]) {
     let stream_id = StreamId::new(77).expect("77 is a valid stream id");
     let open = |object: &[u8]| KeyObject::open("k", object, CLUSTER, stream_id, &keks);
     assert!(open(bytes).is_err(), "the fuzzer cannot guess the key");
-    let place = SnapshotId { index: 5, term: 2 };
-    assert!(snapshot_object::open("s", bytes, CLUSTER, place, &keks).is_err());
+    let id = SnapshotId { index: 5, term: 2 };
+    assert!(snapshot_object::open("s", bytes, CLUSTER, id, &keks).is_err());
     let name = Name { kind: Kind::StreamKey, cluster_id: CLUSTER, ident: [stream_id.get(), 0] };
     let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else { return };
     assert_eq!(sealed_object::peek_header(&object), Some((name, "k1".to_owned())));

@@ -310,10 +310,10 @@ mod tests {
         assert_eq!(names().parse_snapshot(&key), Some(name));
         assert!(key.as_str().starts_with(&names().snapshots_prefix()));
         let good = key.to_string();
-        let place = "0000000001-00000000000000000500-00000000000000000002";
+        let id = "0000000001-00000000000000000500-00000000000000000002";
         assert_eq!(
             good,
-            format!("dev/a/abababababababababababababababab/s/{place}-000000000000001f.pys")
+            format!("dev/a/abababababababababababababababab/s/{id}-000000000000001f.pys")
         );
         for bad in [
             good.replace("/s/", "/k/"),
@@ -331,8 +331,8 @@ mod tests {
 
     #[test]
     fn newest_snapshot_sorts_last() {
-        let places = [(1, 9, 7), (1, 10, 7), (2, 3, 1), (10, 1, 1), (10, u64::MAX, 1)];
-        let keys = places.map(|(epoch, index, term)| names().snapshot(epoch, index, term, 5));
+        let ids = [(1, 9, 7), (1, 10, 7), (2, 3, 1), (10, 1, 1), (10, u64::MAX, 1)];
+        let keys = ids.map(|(epoch, index, term)| names().snapshot(epoch, index, term, 5));
         assert!(keys.is_sorted());
         assert!(keys.iter().map(|key| names().parse_snapshot(key).unwrap()).is_sorted());
     }

@@ -134,8 +134,8 @@ pub(crate) fn seal(
     let (mut rows, mut first_offset) = (Vec::with_capacity(frames.len()), 0);
     for (number, bytes) in (0..).zip(frames) {
         let plain = PlainFrame { first_offset, bytes, ..PlainFrame::default() };
-        let place = FrameBinding { number, context: &context, keys: &keys };
-        rows.push(frame::seal(&plain, &place, &mut compressor, entropy, &mut object));
+        let binding = FrameBinding { number, context: &context, keys: &keys };
+        rows.push(frame::seal(&plain, &binding, &mut compressor, entropy, &mut object));
         first_offset += TARGET_LEN;
     }
     let (kek_id, wrapped_key) = keks.wrap_chunk_key(&key);
@@ -228,8 +228,8 @@ impl Sealed {
         if !is_next || row.first_time_ms != 0 || row.batch_count != 0 {
             return Err(OpenError::Damaged);
         }
-        let place = FrameBinding { number, context: &self.context, keys: &self.keys };
-        Ok(Zeroizing::new(frame::open(row, &place, ciphertext, &mut Decompressor::default())?))
+        let binding = FrameBinding { number, context: &self.context, keys: &self.keys };
+        Ok(Zeroizing::new(frame::open(row, &binding, ciphertext, &mut Decompressor::default())?))
     }
 }
 

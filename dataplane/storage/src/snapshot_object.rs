@@ -25,15 +25,15 @@ pub struct SnapshotId {
 #[must_use]
 pub fn seal(
     cluster_id: ClusterId,
-    place: SnapshotId,
+    id: SnapshotId,
     image: &[u8],
     keks: &Keks,
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
-    sealed_object::seal(&name(cluster_id, place), image, keks, entropy)
+    sealed_object::seal(&name(cluster_id, id), image, keks, entropy)
 }
 
-/// Opens the snapshot taken at `place`. `object` is its object key, for error messages.
+/// Opens the snapshot `id`. `object` is its object key, for error messages.
 ///
 /// # Errors
 ///
@@ -43,15 +43,15 @@ pub fn open(
     object: &str,
     bytes: &[u8],
     cluster_id: ClusterId,
-    place: SnapshotId,
+    id: SnapshotId,
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-    sealed_object::open(&name(cluster_id, place), bytes, keks)
+    sealed_object::open(&name(cluster_id, id), bytes, keks)
         .map_err(|error| OpenError::of(object, error))
 }
 
-fn name(cluster_id: ClusterId, place: SnapshotId) -> Name {
-    Name { kind: Kind::Snapshot, cluster_id, ident: [place.index, place.term] }
+fn name(cluster_id: ClusterId, id: SnapshotId) -> Name {
+    Name { kind: Kind::Snapshot, cluster_id, ident: [id.index, id.term] }
 }
 
 #[cfg(test)]
@@ -63,17 +63,17 @@ mod tests {
     #[test]
     fn snapshot_is_bound_to_cluster_and_log_entry() {
         let keks = Keks::parse(&Keks::generate("kek-1", &SystemEntropy)).unwrap();
-        let (cluster_id, place) = (ClusterId::new([1; 16]), SnapshotId { index: 7, term: 2 });
+        let (cluster_id, id) = (ClusterId::new([1; 16]), SnapshotId { index: 7, term: 2 });
         let image = vec![9; 600_000];
-        let bytes = seal(cluster_id, place, &image, &keks, &SystemEntropy).unwrap();
-        let opened = |cluster_id, place, bytes: &[u8]| {
-            open("s/1", bytes, cluster_id, place, &keks).map(|image| image.to_vec())
+        let bytes = seal(cluster_id, id, &image, &keks, &SystemEntropy).unwrap();
+        let opened = |cluster_id, id, bytes: &[u8]| {
+            open("s/1", bytes, cluster_id, id, &keks).map(|image| image.to_vec())
         };
-        assert_eq!(opened(cluster_id, place, &bytes), Ok(image));
+        assert_eq!(opened(cluster_id, id, &bytes), Ok(image));
         let damaged = |result| matches!(result, Err(OpenError::Damaged(_)));
-        assert!(damaged(opened(ClusterId::new([2; 16]), place, &bytes)));
-        assert!(damaged(opened(cluster_id, SnapshotId { index: 8, ..place }, &bytes)));
-        assert!(damaged(opened(cluster_id, place, &bytes[..bytes.len() - 1])));
-        assert_eq!(seal(cluster_id, place, &[], &keks, &SystemEntropy), None);
+        assert!(damaged(opened(ClusterId::new([2; 16]), id, &bytes)));
+        assert!(damaged(opened(cluster_id, SnapshotId { index: 8, ..id }, &bytes)));
+        assert!(damaged(opened(cluster_id, id, &bytes[..bytes.len() - 1])));
+        assert_eq!(seal(cluster_id, id, &[], &keks, &SystemEntropy), None);
     }
 }

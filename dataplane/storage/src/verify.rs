@@ -345,13 +345,13 @@ impl Verifier<'_, '_> {
         Ok(())
     }
 
-    async fn snapshot(&mut self, listed: Listed, place: (u64, u64)) -> Result<(), Error> {
+    async fn snapshot(&mut self, listed: Listed, id: (u64, u64)) -> Result<(), Error> {
         let Listed { key, len } = listed;
         self.wait_for_slot().await?;
         let (context, keks) = (Arc::clone(&self.context), self.keks.clone());
         self.tasks.spawn(async move {
             let Context { store, names, .. } = &*context;
-            let problem = check_snapshot(store, names, &keks, &key, place).await;
+            let problem = check_snapshot(store, names, &keks, &key, id).await;
             (TaskResult::Snapshot(key, problem), len)
         });
         Ok(())
@@ -574,17 +574,17 @@ impl<'p> Recorder<'p> {
 fn sort(report: &mut Report) {
     report.streams.sort_by_key(|stream| stream.stream_id);
     report.findings.sort_by(|a, b| {
-        place(&a.stream, a.offsets, &a.object).cmp(&place(&b.stream, b.offsets, &b.object))
+        sort_key(&a.stream, a.offsets, &a.object).cmp(&sort_key(&b.stream, b.offsets, &b.object))
     });
     report.notes.sort_by(|a, b| {
-        place(&a.stream, a.offsets, &a.object).cmp(&place(&b.stream, b.offsets, &b.object))
+        sort_key(&a.stream, a.offsets, &a.object).cmp(&sort_key(&b.stream, b.offsets, &b.object))
     });
 }
 
 type SortKey<'a> = (Option<StreamId>, Option<Offset>, Option<&'a str>);
 
 /// Returns the sort key of a finding or note.
-fn place<'a>(
+fn sort_key<'a>(
     stream: &Option<StreamLabel>,
     offsets: Option<Span>,
     object: &'a Option<String>,

@@ -250,8 +250,8 @@ impl Chunk {
     ) -> Result<Vec<Batch>, Corrupt> {
         let row = self.table.row(frame).ok_or(Corrupt)?;
         let number = u32::try_from(frame).map_err(|_| Corrupt)?;
-        let place = FrameBinding { number, context: &self.context, keys: &self.keys };
-        let plain = frame::open(row, &place, ciphertext, decompressor)?;
+        let binding = FrameBinding { number, context: &self.context, keys: &self.keys };
+        let plain = frame::open(row, &binding, ciphertext, decompressor)?;
         let batches = decode_batches(plain.into())?;
         if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(Corrupt) }
     }

@@ -110,8 +110,8 @@ pub fn seal(
     let mut object = frame::reserve(head_len, frames.len(), plain_len);
     for (number, batches) in (0..).zip(frames) {
         let plain = encode_frame(batches, &mut buffer)?;
-        let place = FrameBinding { number, context: &context, keys: &keys };
-        rows.push(frame::seal(&plain, &place, &mut compressor, entropy, &mut object));
+        let binding = FrameBinding { number, context: &context, keys: &keys };
+        rows.push(frame::seal(&plain, &binding, &mut compressor, entropy, &mut object));
     }
 
     let header = Header {

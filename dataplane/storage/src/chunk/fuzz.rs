@@ -141,8 +141,8 @@ pub(super) fn forge_chunk(
     let rows: Vec<_> = (0..)
         .zip(frames)
         .map(|(number, frame)| {
-            let place = FrameBinding { number, context: &context, keys: &keys };
-            frame::seal_forged(frame, &place, &mut ciphertext)
+            let binding = FrameBinding { number, context: &context, keys: &keys };
+            frame::seal_forged(frame, &binding, &mut ciphertext)
         })
         .collect();
     header.frame_count = u32::try_from(frames.len()).expect("the frame count is small");

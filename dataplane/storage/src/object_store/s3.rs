@@ -69,7 +69,7 @@ pub struct S3Store {
     client: Client,
     bucket: String,
     /// The endpoint or AWS region, for error messages.
-    location: String,
+    server: String,
     has_endpoint: bool,
     has_tls: bool,
     credentials: credentials::Source,
@@ -80,7 +80,7 @@ pub struct S3Store {
 
 impl fmt::Debug for S3Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "bucket {} at {}", self.bucket, self.location)
+        write!(f, "bucket {} at {}", self.bucket, self.server)
     }
 }
 
@@ -91,12 +91,12 @@ impl S3Store {
     ///
     /// Fails if the CA file is invalid or no region can be determined.
     pub async fn open(settings: &S3Settings) -> Result<Self, OpenError> {
-        let client::ConfiguredClient { client, location, credentials } =
+        let client::ConfiguredClient { client, server, credentials } =
             client::open(settings).await?;
         Ok(Self {
             client,
             bucket: settings.bucket.clone(),
-            location,
+            server,
             has_endpoint: settings.endpoint.is_some(),
             has_tls: settings.endpoint.as_ref().is_none_or(Endpoint::is_https),
             credentials,
@@ -152,7 +152,7 @@ impl S3Store {
                 action,
                 key,
                 bucket: &self.bucket,
-                location: &self.location,
+                server: &self.server,
                 has_endpoint: self.has_endpoint,
                 credentials: &self.credentials,
                 now_ms: self.clock.wall_ms(),
@@ -207,7 +207,7 @@ impl S3Store {
             Err(cause) => Err(Error::unavailable(
                 "get",
                 key.as_str(),
-                cause.text(&self.location, failure::CA_SETTING),
+                cause.text(&self.server, failure::CA_SETTING),
             )),
         }
     }

@@ -70,7 +70,7 @@ struct Paths<'a> {
 #[derive(Clone, Copy)]
 struct Link<'a> {
     /// The index into the candidates.
-    place: usize,
+    index: usize,
     base_offset: Offset,
     info: &'a ChunkInfo,
     score: Score,
@@ -105,7 +105,7 @@ impl<'a> Paths<'a> {
     fn new(candidates: &'a [Candidate], expected: Option<&Expected>) -> Self {
         let mut paths = Self { links: BTreeMap::new() };
         // Iterate backwards, because a chunk's score depends on its successors.
-        for (place, candidate) in candidates.iter().enumerate().rev() {
+        for (index, candidate) in candidates.iter().enumerate().rev() {
             let Some(info) = &candidate.info else { continue };
             let base_offset = candidate.name.base_offset;
             let is_referenced = expected.is_none_or(|expected| {
@@ -126,7 +126,7 @@ impl<'a> Paths<'a> {
                 generation: info.generation,
                 intent: candidate.name.intent,
             };
-            let link = Link { place, base_offset, info, score };
+            let link = Link { index, base_offset, info, score };
             paths.links.entry(base_offset).or_default().push(link);
         }
         paths
@@ -166,7 +166,7 @@ impl<'a> Walk<'a> {
                 self.choose(next);
                 (cursor, end) = (next.info.next_offset, ChainTip::of(next.info));
             } else if let Some(unlinked) = self.paths.best(cursor, |_| true) {
-                self.blame(unlinked.place, Kind::BrokenChain, Some(unlinked.info.next_offset));
+                self.blame(unlinked.index, Kind::BrokenChain, Some(unlinked.info.next_offset));
                 self.choose(unlinked);
                 (cursor, end) = (unlinked.info.next_offset, ChainTip::of(unlinked.info));
             } else if let Some(next) = self.paths.next_base(cursor) {
@@ -179,9 +179,9 @@ impl<'a> Walk<'a> {
     }
 
     fn choose(&mut self, link: Link<'a>) {
-        let problem = self.candidates.get(link.place).and_then(|found| found.problem.clone());
+        let problem = self.candidates.get(link.index).and_then(|found| found.problem.clone());
         if let Some(problem) = problem {
-            self.blame(link.place, problem, Some(link.info.next_offset));
+            self.blame(link.index, problem, Some(link.info.next_offset));
         }
         self.chosen.push(link);
     }
@@ -201,12 +201,12 @@ impl<'a> Walk<'a> {
             .filter(|(_, found)| found.info.is_none())
             .collect();
         let mut reached = from;
-        for (index, &(place, candidate)) in bad.iter().enumerate() {
+        for (position, &(index, candidate)) in bad.iter().enumerate() {
             let base = candidate.name.base_offset;
             if reached < base {
                 self.missing(reached, base);
             }
-            let next_bad = bad.iter().skip(index).map(|(_, other)| other.name.base_offset);
+            let next_bad = bad.iter().skip(position).map(|(_, other)| other.name.base_offset);
             let limit = next_bad.into_iter().find(|other| *other > base).or(until);
             let claimed = candidate.claimed_next.filter(|next| *next > base);
             let end = match (claimed, limit) {
@@ -214,7 +214,7 @@ impl<'a> Walk<'a> {
                 (claimed, limit) => claimed.or(limit),
             };
             let problem = candidate.problem.clone().unwrap_or(Kind::Damaged);
-            self.blame(place, problem, end);
+            self.blame(index, problem, end);
             reached = reached.max(end.unwrap_or(base));
         }
         if let Some(until) = until
@@ -233,9 +233,9 @@ impl<'a> Walk<'a> {
         });
     }
 
-    fn blame(&mut self, place: usize, kind: Kind, to: Option<Offset>) {
-        let Some(candidate) = self.candidates.get(place) else { return };
-        self.blamed.insert(place);
+    fn blame(&mut self, index: usize, kind: Kind, to: Option<Offset>) {
+        let Some(candidate) = self.candidates.get(index) else { return };
+        self.blamed.insert(index);
         self.findings.push(Finding {
             kind,
             object: Some(candidate.key.to_string()),
@@ -247,7 +247,7 @@ impl<'a> Walk<'a> {
     /// Returns whether the chosen chunks cover this range or supersede it with a newer epoch.
     fn is_covered(&self, base: Offset, info: &ChunkInfo) -> bool {
         let after = self.chosen.partition_point(|chosen| chosen.base_offset <= base);
-        let holder = after.checked_sub(1).and_then(|place| self.chosen.get(place));
+        let holder = after.checked_sub(1).and_then(|index| self.chosen.get(index));
         let Some(holder) = holder.filter(|holder| base < holder.info.next_offset) else {
             return false;
         };
@@ -273,10 +273,10 @@ impl<'a> Walk<'a> {
             let offsets = Span { from: Offset::START, to: Some(start) };
             notes.push(note(NoteKind::StartsLater, None, offsets));
         }
-        let chosen: BTreeSet<usize> = self.chosen.iter().map(|chosen| chosen.place).collect();
+        let chosen: BTreeSet<usize> = self.chosen.iter().map(|chosen| chosen.index).collect();
         let mut unlinked = Vec::new();
-        for (place, candidate) in self.candidates.iter().enumerate() {
-            if chosen.contains(&place) || self.blamed.contains(&place) {
+        for (index, candidate) in self.candidates.iter().enumerate() {
+            if chosen.contains(&index) || self.blamed.contains(&index) {
                 continue;
             }
             let base = candidate.name.base_offset;
@@ -285,7 +285,7 @@ impl<'a> Walk<'a> {
             let is_extra = expected.is_some()
                 || candidate.info.as_ref().is_none_or(|info| self.is_covered(base, info));
             if !is_extra {
-                unlinked.push((place, candidate.problem.clone(), to));
+                unlinked.push((index, candidate.problem.clone(), to));
                 continue;
             }
             let kind = match &candidate.problem {
@@ -294,8 +294,8 @@ impl<'a> Walk<'a> {
             };
             notes.push(note(kind, Some(candidate), Span { from: base, to }));
         }
-        for (place, problem, to) in unlinked {
-            self.blame(place, problem.unwrap_or(Kind::BrokenChain), to);
+        for (index, problem, to) in unlinked {
+            self.blame(index, problem.unwrap_or(Kind::BrokenChain), to);
         }
         let total = self.total(start);
         ChainReport { total, findings: self.findings, notes }
@@ -303,7 +303,7 @@ impl<'a> Walk<'a> {
 
     fn total(&self, start: Offset) -> StreamTotal {
         let good = self.chosen.iter().filter(|chosen| {
-            self.candidates.get(chosen.place).is_some_and(|found| found.problem.is_none())
+            self.candidates.get(chosen.index).is_some_and(|found| found.problem.is_none())
         });
         let mut total = StreamTotal {
             stream_id: self.stream.id,
@@ -372,8 +372,8 @@ impl Expected {
     }
 
     pub(super) fn refers_to(&self, base: Offset, next: Offset, head_sha256: &[u8; 32]) -> bool {
-        let place = self.heads.partition_point(|head| head.base_offset < base);
-        self.heads.get(place).is_some_and(|head| {
+        let index = self.heads.partition_point(|head| head.base_offset < base);
+        self.heads.get(index).is_some_and(|head| {
             head.base_offset == base && head.next_offset == next && head.head_sha256 == *head_sha256
         })
     }

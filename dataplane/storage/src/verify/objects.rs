@@ -127,8 +127,8 @@ pub(super) async fn open_frames<O: Framed>(
         let object = Arc::clone(object);
         let opened = tokio::task::spawn_blocking(move || {
             for frame in frames {
-                let place = object.table().range(frame).ok_or(Corrupt)?;
-                let ciphertext = part(&bytes, range.start, &place).ok_or(Corrupt)?;
+                let frame_range = object.table().range(frame).ok_or(Corrupt)?;
+                let ciphertext = part(&bytes, range.start, &frame_range).ok_or(Corrupt)?;
                 object.open(frame, &ciphertext, &mut state)?;
             }
             Ok(state)

@@ -133,10 +133,10 @@ fn golden_key_object_round_trips() {
 
 #[test]
 fn golden_snapshot_round_trips() {
-    let (cluster_id, place) = (names().cluster_id(), SnapshotId { index: 0x0102_0304, term: 7 });
+    let (cluster_id, id) = (names().cluster_id(), SnapshotId { index: 0x0102_0304, term: 7 });
     let image = "what the Writer's state is; ".repeat(20_000).into_bytes();
-    let sealed = snapshot_object::seal(cluster_id, place, &image, &keks(), &SeededEntropy::new(5));
+    let sealed = snapshot_object::seal(cluster_id, id, &image, &keks(), &SeededEntropy::new(5));
     let golden = compare("snapshot_v1.pys", &sealed.unwrap());
-    let opened = snapshot_object::open("golden", &golden, cluster_id, place, &keks()).unwrap();
+    let opened = snapshot_object::open("golden", &golden, cluster_id, id, &keks()).unwrap();
     assert!(*opened == image);
 }

@@ -321,8 +321,8 @@ mod tests {
     fn label_pairs_have_unique_indexes() {
         let all = <(Reason, PushState)>::all();
         assert_eq!(all.len(), Reason::ALL.len() * PushState::ALL.len());
-        for (place, pair) in all.into_iter().enumerate() {
-            assert_eq!(pair.index(), Some(place));
+        for (index, pair) in all.into_iter().enumerate() {
+            assert_eq!(pair.index(), Some(index));
         }
     }
 }

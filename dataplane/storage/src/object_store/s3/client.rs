@@ -43,7 +43,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 pub(super) struct ConfiguredClient {
     pub(super) client: Client,
     /// The endpoint or AWS region, for error messages.
-    pub(super) location: String,
+    pub(super) server: String,
     pub(super) credentials: Source,
 }
 
@@ -77,7 +77,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, Open
     let ambient_region = RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::new());
     let region = region(settings, ambient_region, &imds).await?;
-    let location = match &settings.endpoint {
+    let server = match &settings.endpoint {
         Some(endpoint) => endpoint.to_string(),
         None => format!("AWS in {region}"),
     };
@@ -101,7 +101,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, Open
             (config.credentials_provider(SharedCredentialsProvider::new(chain)), Source::Ambient)
         }
     };
-    Ok(ConfiguredClient { client: Client::from_conf(config.build()), location, credentials })
+    Ok(ConfiguredClient { client: Client::from_conf(config.build()), server, credentials })
 }
 
 /// Returns the configured region, or else the one from the environment. The instance's own AWS

@@ -73,7 +73,7 @@ pub(super) struct Context<'a> {
     pub(super) key: &'a str,
     pub(super) bucket: &'a str,
     /// The endpoint or AWS region, for error messages.
-    pub(super) location: &'a str,
+    pub(super) server: &'a str,
     /// Whether a custom endpoint is configured instead of AWS.
     pub(super) has_endpoint: bool,
     pub(super) credentials: &'a Source,
@@ -84,13 +84,13 @@ pub(super) struct Context<'a> {
 /// Converts a failure into an error with advice. The error never includes a signature that the
 /// server echoed.
 pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
-    let Context { action, key, bucket, location, .. } = *context;
+    let Context { action, key, bucket, server, .. } = *context;
     let (is_permanent, reason) = match failure {
         Failure::Response(response) => {
             return classify_code(response, context)
                 .unwrap_or_else(|| classify_status(response, context));
         }
-        Failure::Transport(cause) => (cause.is_permanent(), cause.text(location, CA_SETTING)),
+        Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, CA_SETTING)),
         Failure::CredentialFiles(reason) => {
             (true, format!("cannot read the credentials: {reason}; check --s3-credentials"))
         }
@@ -100,10 +100,10 @@ pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
                           or assign a role to this machine or pod";
             (*is_permanent, format!("no credentials were found{cause}; {advice}"))
         }
-        Failure::Unusable(what) => (false, format!("{location} sent {what}; is it an S3 server?")),
+        Failure::Unusable(what) => (false, format!("{server} sent {what}; is it an S3 server?")),
         Failure::Unordered => {
             let advice = "so objects could be missed; use a server that does";
-            (true, format!("{location} does not list the keys of {bucket} in order, {advice}"))
+            (true, format!("{server} does not list the keys of {bucket} in order, {advice}"))
         }
         Failure::LifeTooLong => {
             (true, "presigned URLs last at most 7 days; reduce the URL lifetime".to_owned())
@@ -115,17 +115,17 @@ pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
 
 /// Classifies a response by its HTTP status, if its error code is missing or unknown.
 fn classify_status(response: &ErrorResponse, context: &Context<'_>) -> Error {
-    let location = context.location;
-    let summary = format!("{location} returned {}", describe(response));
+    let server = context.server;
+    let summary = format!("{server} returned {}", describe(response));
     let reason = match response.status {
         408 | 409 | 425 | 429 | 500 | 502..=599 => return retry(context, response, summary),
         412 => return Error::ConditionFailed { key: context.key.to_owned() },
         301 | 302 | 307 | 308 => wrong_region(response, context),
         // S3 servers include an error code. A TLS port that receives plain HTTP does not.
         400 if mentions_https(response)
-            || (response.code.is_none() && location.starts_with("http://")) =>
+            || (response.code.is_none() && server.starts_with("http://")) =>
         {
-            Cause::NotHttp.text(location, CA_SETTING)
+            Cause::NotHttp.text(server, CA_SETTING)
         }
         401 | 403 => format!("{summary}; check {}", credentials(context)),
         // A bare 404 does not mean `NotFound`, because any web server could have sent it.
@@ -139,7 +139,7 @@ fn classify_status(response: &ErrorResponse, context: &Context<'_>) -> Error {
 /// Classifies the error codes that S3 servers agree on. The status is ignored because it varies
 /// between servers.
 fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Error> {
-    let Context { action, key, bucket, location, .. } = *context;
+    let Context { action, key, bucket, server, .. } = *context;
     let credentials = credentials(context);
     let transient = |reason| Some(retry(context, response, reason));
     let reason = match response.code.as_deref()? {
@@ -154,33 +154,33 @@ fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Erro
         | "XAmzContentSHA256Mismatch"
         | "XAmzContentChecksumMismatch"
         | "IncompleteBody"
-        | "ChecksumMismatch" => return transient(format!("data sent to {location} was corrupted")),
-        "RequestTimeout" => return transient(format!("the upload to {location} was too slow")),
+        | "ChecksumMismatch" => return transient(format!("data sent to {server} was corrupted")),
+        "RequestTimeout" => return transient(format!("the upload to {server} was too slow")),
         "SlowDown"
         | "Throttling"
         | "ThrottlingException"
         | "RequestLimitExceeded"
         | "TooManyRequests"
         | "ServiceUnavailable"
-        | "XMinioServerNotInitialized" => return transient(format!("{location} is throttling")),
+        | "XMinioServerNotInitialized" => return transient(format!("{server} is throttling")),
         "QuotaExceeded" | "XMinioStorageFull" | "InsufficientStorage" | "ServiceQuotaExceeded" => {
-            return transient(format!("{location} is full; free up space or raise the quota"));
+            return transient(format!("{server} is full; free up space or raise the quota"));
         }
         "NoSuchBucket" => format!(
-            "the bucket {bucket} does not exist at {location}; create it or change --object-store"
+            "the bucket {bucket} does not exist at {server}; create it or change --object-store"
         ),
         "InvalidBucketName" => {
-            format!("{location} rejects the name {bucket}; change --object-store")
+            format!("{server} rejects the name {bucket}; change --object-store")
         }
         "EntityTooLarge" => {
-            format!("the object is too large for {location}; reduce the chunk size")
+            format!("the object is too large for {server}; reduce the chunk size")
         }
         "AccessDenied" | "AccountProblem" | "AllAccessDisabled" => format!(
             "{credentials} are not allowed to {action} in bucket {bucket}; grant {}",
             permissions(action)
         ),
         "InvalidAccessKeyId" => {
-            format!("{location} does not recognise the access key; check {credentials}")
+            format!("{server} does not recognise the access key; check {credentials}")
         }
         "SignatureDoesNotMatch" => {
             // Some servers report clock skew only as a signature mismatch.
@@ -192,8 +192,7 @@ fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Erro
             format!("the session token is no longer valid; renew {credentials}")
         }
         "RequestTimeTooSkewed" | "RequestExpired" | "RequestInTheFuture" => {
-            let unknown =
-                || format!("the local clock differs too much from the clock of {location}");
+            let unknown = || format!("the local clock differs too much from the clock of {server}");
             skew(response, context).unwrap_or_else(unknown) + "; correct the local clock"
         }
         "PermanentRedirect"
@@ -208,7 +207,7 @@ fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Erro
 }
 
 fn wrong_region(response: &ErrorResponse, context: &Context<'_>) -> String {
-    let Context { bucket, location, has_endpoint, .. } = context;
+    let Context { bucket, server, has_endpoint, .. } = context;
     let reported =
         response.region.as_deref().or_else(|| expected_region(response.message.as_deref()?));
     let reported = reported.filter(|region| {
@@ -220,7 +219,7 @@ fn wrong_region(response: &ErrorResponse, context: &Context<'_>) -> String {
             format!("the bucket {bucket} is in region {region}; set --s3-region {region}")
         }
         None if *has_endpoint => format!(
-            "the bucket {bucket} is not served at {location}; check --s3-endpoint and --s3-region"
+            "the bucket {bucket} is not served at {server}; check --s3-endpoint and --s3-region"
         ),
         None => format!("the bucket {bucket} is not in this region; change --s3-region"),
     }
@@ -246,7 +245,7 @@ fn skew(response: &ErrorResponse, context: &Context<'_>) -> Option<String> {
         3_600..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
     };
-    Some(format!("the local clock is {apart} {direction} the clock of {}", context.location))
+    Some(format!("the local clock is {apart} {direction} the clock of {}", context.server))
 }
 
 fn credentials(context: &Context<'_>) -> String {
@@ -430,14 +429,14 @@ fn metadata_status(error: &CredentialsError) -> Option<u16> {
 mod tests {
     use super::*;
 
-    const LOCATION: &str = "https://s3";
+    const SERVER: &str = "https://s3";
 
     fn context<'a>(action: &'static str, credentials: &'a Source) -> Context<'a> {
         Context {
             action,
             key: "dev/a",
             bucket: "chunks",
-            location: LOCATION,
+            server: SERVER,
             has_endpoint: true,
             credentials,
             now_ms: 1_000_000_000,
@@ -532,7 +531,7 @@ mod tests {
             assert_responses(responses, &refused_put(reason));
         }
         for text in ["400 InvalidRequest", "400", "405 MethodNotAllowed", "600"] {
-            assert_responses(text, &refused_put(&format!("{LOCATION} returned {text}")));
+            assert_responses(text, &refused_put(&format!("{SERVER} returned {text}")));
         }
     }
 
@@ -563,7 +562,7 @@ mod tests {
             assert_responses(responses, &unavailable_put(reason));
         }
         for text in ["408", "409", "425", "429", "500", "500 InternalError", "502", "504", "599"] {
-            assert_responses(text, &unavailable_put(&format!("{LOCATION} returned {text}")));
+            assert_responses(text, &unavailable_put(&format!("{SERVER} returned {text}")));
         }
     }
 
@@ -605,7 +604,7 @@ mod tests {
             let error =
                 classify(&response(404, "NoSuchBucket"), &context(action, &Source::Ambient));
             let expected = format!(
-                "{action} dev/a was refused: the bucket chunks does not exist at {LOCATION}; \
+                "{action} dev/a was refused: the bucket chunks does not exist at {SERVER}; \
                  create it or change --object-store"
             );
             assert_eq!(error.to_string(), expected);
@@ -677,7 +676,7 @@ mod tests {
             assert_eq!(
                 minutes(difference, "RequestTimeTooSkewed"),
                 format!(
-                    "the local clock is {expected} the clock of {LOCATION}; correct the local clock"
+                    "the local clock is {expected} the clock of {SERVER}; correct the local clock"
                 )
             );
         }
@@ -685,7 +684,7 @@ mod tests {
         assert_eq!(minutes(0, "SignatureDoesNotMatch"), key);
         assert_eq!(
             minutes(24 * 60, "SignatureDoesNotMatch"),
-            format!("{key}; also, the local clock is 24 hours behind the clock of {LOCATION}")
+            format!("{key}; also, the local clock is 24 hours behind the clock of {SERVER}")
         );
     }
 
