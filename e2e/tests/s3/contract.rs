@@ -1,5 +1,5 @@
 //! What every store must do, asked of a bucket on a real server. The claims are those of
-//! `dataplane/storage/src/object_store/tests.rs`, which asks a directory and memory.
+//! `dataplane/storage/src/object_store.rs`, which asks a directory and memory.
 //!
 //! HTTPS changes how bytes are carried and what URLs look like: only tests of these use it as well.
 
