@@ -1,4 +1,4 @@
-//! Flags and environment → [`Config`], once.
+//! Parses flags and environment variables into a validated [`Config`].
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,25 +14,25 @@ use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::checkpoint::keeper::CHECKPOINT_BYTES;
 use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, Defaults};
 
-/// Bytes in flight of one stream. Unit: bytes.
+/// The maximum bytes in flight per stream.
 const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
-/// Least budget of the log: with less it is full before there is a stream. Unit: bytes.
+/// The minimum WAL budget. A smaller log would be full before the first stream is created.
 const WAL_BYTES_MIN: u64 = 1 << 20;
 
-/// The Writer: accepts appends, makes them durable, ships chunks to the object store.
+/// The Writer accepts appends, makes them durable and ships chunks to the object store.
 #[derive(Debug, Parser)]
 #[command(name = "pyramid-writer", version)]
 pub struct Args {
-    /// What makes up a replica.
+    /// The settings of the replica.
     #[command(flatten)]
     pub replica: ReplicaArgs,
 
-    /// Where producers, pushers and the command connect. Port 0: a free one, printed.
+    /// Address for producers, pushers and the CLI. With port 0, a free port is chosen and printed.
     #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS")]
     pub listen: SocketAddr,
 
-    /// Where the operator connects. Port 0: a free one, printed.
+    /// Address for the operator. With port 0, a free port is chosen and printed.
     #[arg(
         long,
         env = "PYRAMID_ADMIN_LISTEN",
@@ -41,7 +41,8 @@ pub struct Args {
     )]
     pub admin_listen: SocketAddr,
 
-    /// Where health and metrics are served, over plain HTTP to anybody. Port 0: a free one, printed.
+    /// Address for health probes and metrics (plain HTTP, no authentication). With port 0, a free
+    /// port is chosen and printed.
     #[arg(
         long,
         env = "PYRAMID_OPS_LISTEN",
@@ -50,85 +51,85 @@ pub struct Args {
     )]
     pub ops_listen: SocketAddr,
 
-    /// What is logged, and how it looks.
+    /// The log level and format.
     #[command(flatten)]
     pub logs: logs::Args,
 }
 
-/// What makes up a replica, whoever starts it.
+/// The settings of a replica, shared by all programs that start one.
 #[derive(Clone, Debug, ClapArgs)]
 pub struct ReplicaArgs {
-    /// Directory of this replica: its identity and write-ahead log. One process at a time.
+    /// Directory for this replica's identity and write-ahead log. Only one process can use it at a
+    /// time.
     #[arg(long, env = "PYRAMID_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
 
-    /// Where chunks are kept: `file:DIR` or `s3://BUCKET`.
+    /// Object store for chunks: `file:DIR` or `s3://BUCKET`.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     pub object_store: String,
 
-    /// More about the object store.
+    /// Further object store settings.
     #[command(flatten)]
     pub objects: ObjectArgs,
 
-    /// Key-encryption keys: a file with one `id = 64 hexadecimal digits` per line, the last one
-    /// wraps; or a directory, as a Secret is mounted, with files `1`, `2` and so on of 32 bytes each,
-    /// the highest one wraps.
+    /// Key-encryption keys. Either a file with one `id = 64 hexadecimal digits` per line, where the
+    /// last key is current, or a directory (a mounted Secret) with 32-byte files named `1`, `2` and
+    /// so on, where the highest is current.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "PATH")]
     pub kek_file: PathBuf,
 
-    /// Directory with `tls.key`, `tls.crt` and `ca.crt`, read again when they change. Without it
-    /// there is no TLS, and only loopback addresses are served.
+    /// Directory with `tls.key`, `tls.crt` and `ca.crt`, which are reloaded when they change.
+    /// Without it, TLS is disabled and only loopback addresses can be served.
     #[arg(long, env = "PYRAMID_TLS", value_name = "DIR")]
     pub tls: Option<PathBuf>,
 
-    /// Sizes and ages.
+    /// Size and age limits.
     #[command(flatten)]
     pub limits: LimitArgs,
 
-    /// How long objects outlive what needed them.
+    /// Delays before objects are deleted.
     #[command(flatten)]
     pub waits: WaitArgs,
 
-    /// Whose objects may be used.
+    /// Ownership of the objects.
     #[command(flatten)]
     pub claim: ClaimArgs,
 }
 
-/// How the object store is reached, for every program that opens one.
+/// The object store settings, shared by all programs that open one.
 #[derive(Clone, Debug, Default, ClapArgs)]
 pub struct ObjectArgs {
-    /// Put in front of all object keys, with a slash behind it.
+    /// Prefix for all object keys. A slash is added after it.
     #[arg(long, env = "PYRAMID_OBJECT_PREFIX", default_value = "", value_name = "PREFIX",
         value_parser = object_prefix)]
     pub object_prefix: String,
 
-    /// Where the S3 server is, if it is not that of AWS: `https://HOST[:PORT]`. Buckets are then
-    /// part of the path.
+    /// Endpoint of an S3-compatible server other than AWS: `https://HOST[:PORT]`. Implies
+    /// path-style addressing.
     #[arg(long, env = "PYRAMID_S3_ENDPOINT", value_name = "URL")]
     pub s3_endpoint: Option<String>,
 
-    /// The bucket's region. Default: that of `AWS_REGION` or of the profile, else us-east-1 with
-    /// --s3-endpoint, and without it that of this machine at AWS.
+    /// Region of the bucket. Default: `AWS_REGION` or the AWS profile; otherwise us-east-1 with
+    /// --s3-endpoint, or the region of this AWS instance without it.
     #[arg(long, env = "PYRAMID_S3_REGION", value_name = "REGION")]
     pub s3_region: Option<String>,
 
-    /// Authorities that the S3 server's certificate may come from, as PEM. Default: the machine's.
+    /// CA certificates (PEM) for verifying the S3 server. Default: the system trust store.
     #[arg(long, env = "PYRAMID_S3_CA", value_name = "FILE")]
     pub s3_ca: Option<PathBuf>,
 
-    /// Directory with the files `accessKeyId`, `secretAccessKey` and, if there is one,
-    /// `sessionToken`, read again when they change. Default: the credentials of the environment, as
-    /// the AWS command takes them.
+    /// Directory with the files `accessKeyId`, `secretAccessKey` and optionally `sessionToken`,
+    /// which are reloaded when they change. Default: the same credential chain as the AWS CLI.
     #[arg(long, env = "PYRAMID_S3_CREDENTIALS", value_name = "DIR")]
     pub s3_credentials: Option<PathBuf>,
 }
 
 impl ObjectArgs {
-    /// The store that `url` names, and the prefix of its keys.
+    /// Returns the settings of the store at `url`, and its key prefix.
     ///
     /// # Errors
     ///
-    /// The flag that must be changed.
+    /// The error names the invalid flag.
     pub fn into_settings(self, url: &str) -> Result<(StoreSettings, String), SettingsError> {
         let Self { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = self;
         let options = S3Options {
@@ -141,10 +142,10 @@ impl ObjectArgs {
     }
 }
 
-/// Reads a prefix, which may end with the slash that follows it in each key.
+/// Parses a key prefix. Trailing slashes are ignored.
 fn object_prefix(text: &str) -> Result<String, &'static str> {
     let prefix = text.trim_end_matches('/');
-    // Whether it can be the start of a key does not depend on the cluster.
+    // The validity of a prefix does not depend on the cluster id.
     let names = ObjectNames::new(prefix, ClusterId::new([0; ClusterId::LEN]));
     names.map(|_| prefix.to_owned()).map_err(|_| {
         "give up to 512 letters, digits, '.', '_' and '-', with single slashes between parts; a part \
@@ -152,57 +153,57 @@ fn object_prefix(text: &str) -> Result<String, &'static str> {
     })
 }
 
-/// When chunks are cut, and how much log and memory a replica may use.
+/// Chunk thresholds, and the disk and memory limits of a replica.
 #[derive(Clone, Debug, ClapArgs)]
 pub struct LimitArgs {
-    /// Seal a chunk at this many bytes of records: 1 to 67108864. Chunks are smaller if the memory limit
-    /// is below 12 times this size plus 64 MiB.
+    /// Seal a chunk when it reaches this many bytes of records (1 to 67108864). Chunks are smaller
+    /// if the memory limit is below 12 times this size plus 64 MiB.
     #[arg(long, env = "PYRAMID_CHUNK_BYTES", default_value_t = 8 << 20, value_name = "BYTES",
         value_parser = clap::value_parser!(u64).range(1..=CHUNK_BYTES_MAX))]
     pub chunk_bytes: u64,
 
-    /// Seal a chunk when its oldest record is this old.
+    /// Seal a chunk when its oldest record reaches this age.
     #[arg(long, env = "PYRAMID_CHUNK_AGE_MS", default_value_t = 600_000, value_name = "MS",
         value_parser = clap::value_parser!(u64).range(1..))]
     pub chunk_age_ms: u64,
 
-    /// Budget of the write-ahead log, with a spare file. Above 70% of the rest appends are slowed
-    /// down, above 90% refused. At least 1048576. Default: 60% of the volume, at most 32 GiB.
+    /// Disk budget of the write-ahead log, including one spare segment. Appends are throttled above
+    /// 70% of the remainder and refused above 90%. At least 1048576. Default: 60% of the volume, at
+    /// most 32 GiB.
     #[arg(long, env = "PYRAMID_WAL_BYTES_MAX", value_name = "BYTES",
         value_parser = clap::value_parser!(u64).range(WAL_BYTES_MIN..))]
     pub wal_bytes_max: Option<u64>,
 
-    /// Size of one file of the write-ahead log: 16777216 to 1073741824, a multiple of 4096. Fixed
-    /// for the life of a data directory.
+    /// Size of a write-ahead log segment (16777216 to 1073741824, a multiple of 4096). Cannot be
+    /// changed for an existing data directory.
     #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = 64 << 20, value_name = "BYTES",
         value_parser = clap::value_parser!(u64).range(16 << 20..=1 << 30))]
     pub segment_bytes: u64,
 
-    /// Memory that this process may take. A limit that is too small is refused with the smallest one
-    /// that works. Default: the limit of its cgroup, else the machine's memory.
+    /// Memory limit of this process. If it is too small, the error shows the minimum. Default: the
+    /// cgroup limit, or else the machine's memory.
     #[arg(long, env = "PYRAMID_MEMORY_BYTES_MAX", value_name = "BYTES")]
     pub memory_bytes_max: Option<u64>,
 
-    /// The part of it that other parts of the process take, not the Writer. Unit: bytes.
+    /// The part of the memory limit that other components in the same process use.
     #[arg(skip)]
     pub other_memory_bytes: u64,
 }
 
-/// How long objects outlive what needed them.
+/// Delays before unreferenced objects are deleted.
 #[derive(Clone, Copy, Debug, ClapArgs)]
 pub struct WaitArgs {
-    /// How long the URL of a chunk works that is given to a reader: 1 to 604800 seconds.
+    /// Lifetime of the chunk URLs that are given to readers (1 to 604800 seconds).
     #[arg(long, env = "PYRAMID_URL_LIFE_SECONDS", default_value_t = 300, value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..=604_800))]
     pub url_life_seconds: u64,
 
-    /// How long the objects of a deleted stream, and trimmed chunks, stay in the object store: at
-    /// least twice the life of a URL, which is the default.
+    /// Delay before trimmed chunks and the objects of deleted streams are removed from the object
+    /// store. Default and minimum: twice the URL lifetime.
     #[arg(long, env = "PYRAMID_DELETE_WAIT_SECONDS", value_name = "SECONDS")]
     pub delete_wait_seconds: Option<u64>,
 
-    /// How long an object that no record needs stays in the object store, if an upload that failed
-    /// has left it there.
+    /// Minimum age at which orphaned objects, left over from failed uploads, are deleted.
     #[arg(
         long,
         env = "PYRAMID_ORPHAN_AGE_SECONDS",
@@ -212,100 +213,93 @@ pub struct WaitArgs {
     pub orphan_age_seconds: u64,
 }
 
-/// Whose objects a replica may use.
+/// Controls which objects a replica may claim.
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 pub struct ClaimArgs {
-    /// Use the objects although they belong to another Writer, which then stops, or are a copy.
-    /// Records that are missing on this volume are given up. For one start: leave it out afterwards.
+    /// Take over objects that belong to another Writer, which then stops, or that are a copy.
+    /// Records that are missing from this volume are lost. Use it for one start only.
     #[arg(long, env = "PYRAMID_TAKE_OVER")]
     pub take_over: bool,
 }
 
-/// A replica's settings, checked.
+/// The validated settings of a replica.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Its directory.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// What holds the objects.
+    /// The object store that holds chunks and snapshots.
     pub object_store: StoreSettings,
-    /// In front of all object keys.
+    /// The prefix of all object keys.
     pub object_prefix: String,
-    /// Whether the objects are used although they belong to another Writer, or to none.
+    /// Whether to claim objects that belong to another Writer, or to none.
     pub take_over: bool,
-    /// The file with the KEKs.
+    /// The file or directory that holds the KEKs.
     pub kek_file: PathBuf,
-    /// Key, certificate and trust bundle; `None`: no TLS, loopback only.
+    /// The directory with key, certificate and trust bundle. Without it, only loopback is served.
     pub tls: Option<PathBuf>,
-    /// When streams are cut.
+    /// The settings for sealing, uploading and deleting chunks.
     pub chunks: Defaults,
-    /// How long a URL given to a reader works.
+    /// The lifetime of a chunk URL.
     pub url_life: Duration,
-    /// Budget of the log; `None`: a part of the volume. Unit: bytes.
+    /// The WAL budget, or `None` to derive it from the size of the volume.
     pub wal_bytes_max: Option<u64>,
-    /// Size of a file of the log. Unit: bytes.
+    /// The size of a WAL segment.
     pub segment_bytes: u64,
-    /// A checkpoint is written after so much log. Unit: bytes.
+    /// The amount of log after which a checkpoint is written.
     pub checkpoint_bytes: u64,
-    /// Payloads kept in memory for readers. Unit: bytes.
+    /// The size of the entry cache that serves readers.
     pub cache_bytes_max: u64,
-    /// Bytes in flight, of all and of one stream.
+    /// The limits on bytes in flight, per process and per stream.
     pub admission: crate::log::admission::Limits,
-    /// How the memory limit is divided.
+    /// The division of the memory limit.
     pub memory: MemoryShares,
-    /// Elections.
+    /// The Raft heartbeat interval and election timeouts.
     pub timing: Timing,
 }
 
-/// A setting cannot be used.
+/// An invalid setting.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// There is no such object store.
+    /// The object store settings are invalid.
     #[error(transparent)]
     ObjectStore(#[from] SettingsError),
-    /// Readers still use what would be deleted.
+    /// Objects could be deleted while readers still hold valid URLs for them.
     #[error(
         "--delete-wait-seconds {wait_seconds}: give at least twice --url-life-seconds, which is \
          {url_life_seconds}"
     )]
     DeleteWait {
-        /// What was given.
         wait_seconds: u64,
-        /// How long a URL works.
         url_life_seconds: u64,
     },
-    /// The given limit is too small.
+    /// The memory limit given by the flag is too small.
     #[error("--memory-bytes-max {bytes}: give at least {bytes_min}")]
     MemoryFlag {
-        /// What was given.
         bytes: u64,
-        /// What works.
         bytes_min: u64,
     },
-    /// The process may not take enough memory.
+    /// The memory limit of the cgroup, or the machine's memory, is too small.
     #[error(
         "this process may take {bytes} bytes of memory and needs at least {bytes_min}: raise the memory \
          limit of its container or cgroup, or use a larger machine"
     )]
     MemoryLimit {
-        /// The limit of the cgroup, or the memory of the machine.
         bytes: u64,
-        /// What works.
         bytes_min: u64,
     },
-    /// Segments lie on block borders.
+    /// The segment size is not a multiple of the block alignment.
     #[error("--segment-bytes {bytes}: give a multiple of 4096")]
     SegmentBytes {
-        /// What was given.
         bytes: u64,
     },
 }
 
 impl ReplicaArgs {
-    /// Checks what clap cannot.
+    /// Performs the validation that clap cannot, and builds the configuration.
     ///
     /// # Errors
     ///
-    /// The flag that must be changed.
+    /// The error names the invalid flag.
     pub fn into_config(self) -> Result<Config, Error> {
         let Self { data_dir, object_store, objects, kek_file, tls, limits, waits, claim } = self;
         let WaitArgs { url_life_seconds, delete_wait_seconds, orphan_age_seconds } = waits;
@@ -357,7 +351,7 @@ impl ReplicaArgs {
 }
 
 impl LimitArgs {
-    /// Divides the memory that is left for the Writer.
+    /// Divides the memory that is available to the Writer into shares.
     fn memory(&self) -> Result<MemoryShares, Error> {
         let bytes_min = MEMORY_BYTES_MIN + self.other_memory_bytes;
         let bytes = match self.memory_bytes_max {
@@ -372,8 +366,8 @@ impl LimitArgs {
     }
 }
 
-/// The largest chunk of any stream. Two of them can be built in `memory_bytes` at the same time, unless
-/// chunks of the usual size need more.
+/// Returns the maximum chunk size of any stream. Two such chunks can be built concurrently in
+/// `memory_bytes`, unless the default chunk size needs more than half.
 fn chunk_bytes_max(memory_bytes: u64, chunk_bytes: u64) -> u64 {
     let fits_alone = memory_bytes / CHUNK_MEMORY;
     (fits_alone / 2).max(fits_alone.min(chunk_bytes)).min(CHUNK_BYTES_MAX)

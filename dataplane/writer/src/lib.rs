@@ -1,21 +1,37 @@
-//! The Writer: accepts appends, makes them durable, ships them.
+//! The Writer accepts appends, makes them durable, serves reads and ships chunks to the object
+//! store.
 //!
-//! The way of one append: [`service`] reads it from its session, checks it once and takes bytes in
-//! flight for it ([`admission`]); the [`appender`] packs it with others into one [`entry`]; Raft
-//! ([`raft`]) orders the entry and the write-ahead log ([`wal`]) makes it durable on the [`disk`];
-//! [`state`] applies it and alone decides what it becomes; the answer goes back the same way.
+//! # Modules
 //!
-//! What a caller may do is looked up in [`rights`]. What all of this may keep in memory is divided in
-//! [`memory`].
+//! Each module depends only on the ones above it.
 //!
-//! Readers are woken by [`view`], which holds what is applied, and are served from the log
-//! ([`live`], found by the [`live_index`]) or from [`chunks`]. The [`shipper`] carries what is old
-//! from the one to the other. A [`checkpoint`] saves a start from reading all of the log, and a
-//! published [`snapshot`] lets the log forget. [`replica`] starts and stops all of it. [`recover`] builds the
-//! directory of a new Writer from the object store alone.
+//! | module | responsibility |
+//! | --- | --- |
+//! | [`state`] | log entries and the deterministic state machine, without I/O |
+//! | [`log`] | admission, the appender, Raft, the write-ahead log and the disk |
+//! | [`metrics`], [`memory`] | counters and histograms; the division of the memory limit |
+//! | [`objects`] | chunks, checkpoints, snapshots, deletion and recovery |
+//! | [`member`] | a running replica as the services see it; permissions and leases |
+//! | [`ops`] | health probes and metrics collection |
+//! | [`api`] | the gRPC services and their ports |
+//! | [`config`] | flags and validated settings |
+//! | [`replica`] | startup and shutdown |
 //!
-//! Absent on purpose: a queue of records per reader; a second copy of what the log holds; decisions
-//! outside of [`state`].
+//! # The path of an append
+//!
+//! - [`api::service`] reads the request from its session, validates it once, and reserves its bytes
+//!   from [`log::admission`].
+//! - [`log::appender`] packs it with other appends into one [entry](state::entry).
+//! - [`log::raft`] orders the entry, and [`log::wal`] makes it durable.
+//! - [`state`] applies the entry and decides the outcome, and [`state::view`] wakes readers.
+//! - The appender returns the outcome to the session, which responds in request order.
+//!
+//! Readers are served from the log ([`log::live`]) until [`objects`] has shipped the records as
+//! chunks. Checkpoints shorten the replay at startup, and published snapshots allow the log to be
+//! purged.
+//!
+//! The Writer deliberately has no per-reader queue of records and no second copy of the log, and
+//! only [`state`] decides outcomes.
 
 pub mod api;
 pub mod config;

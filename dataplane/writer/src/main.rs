@@ -1,4 +1,4 @@
-//! `pyramid-writer`: parse, run, stop.
+//! The `pyramid-writer` binary.
 
 use std::error::Error;
 use std::io::Write;
@@ -12,12 +12,12 @@ use pyramid_writer::replica::{self, Addresses, Environment};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// musl's own allocator is slow with several threads.
+/// Replaces musl's allocator, which is slow with multiple threads.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Exit code for settings that cannot be used.
+/// The exit code for an invalid configuration.
 const EX_CONFIG: u8 = 78;
 
 fn main() -> ExitCode {
@@ -52,7 +52,7 @@ async fn run(args: Args) -> Result<(), Failure> {
             .map_err(failed)?;
     let ready = move || {
         let mut out = std::io::stdout().lock();
-        // Whoever started this program may have closed its output; that is no reason to stop.
+        // Ignore write errors, because the parent process may have closed stdout.
         let Addresses { writer, admin, ops } = addresses;
         let ops = ops.map(|ops| format!(" ops={ops}")).unwrap_or_default();
         drop(writeln!(out, "ready writer={writer} admin={admin}{ops}"));
@@ -71,7 +71,7 @@ async fn run(args: Args) -> Result<(), Failure> {
     running.await.map_err(failed)
 }
 
-/// One line that says what happened, with its causes.
+/// Prints the error and its causes on one line, and returns the exit code.
 fn fail(code: u8, error: &(dyn Error + 'static)) -> ExitCode {
     drop(writeln!(std::io::stderr(), "pyramid-writer: {}", error_chain(error)));
     ExitCode::from(code)

@@ -1,4 +1,4 @@
-//! [`Member`]: a replica that holds data of a cluster, as the services see it.
+//! [`Member`], a running replica as the services see it.
 
 pub mod attachments;
 pub(crate) mod refusals;
@@ -30,54 +30,54 @@ use crate::objects::shipper::ShipperHandle;
 use crate::state::ControlOutcome;
 use crate::state::view::View;
 
-/// How often the volume is asked for its free bytes.
+/// How often the free space of the volume is sampled.
 const FREE_DISK_EVERY: Duration = Duration::from_secs(10);
 
-/// Whether this replica holds data, and whether it serves it yet.
+/// The lifecycle phase of a replica.
 #[derive(Clone)]
 pub enum Phase {
-    /// It waits to be founded.
+    /// The replica has no data and is waiting to be bootstrapped.
     Empty,
-    /// It holds data of a cluster and does not serve it yet: it reads its log, or stands for
-    /// election. Never to be taken for an empty one, whose data are lost.
+    /// The replica has data but is still replaying its log or waiting for an election. It must
+    /// never be mistaken for an empty replica, which would mean that its data is lost.
     Starting(Identity),
-    /// It serves.
+    /// The replica is serving requests.
     Serving(Arc<Member>),
 }
 
-/// The parts that a request may need.
+/// The components of a running replica that request handlers use.
 pub struct Member {
-    /// 16 bytes, the same in every replica, volume and object of the cluster.
+    /// The cluster id, which is the same in all replicas, volumes and objects of the cluster.
     pub cluster_id: [u8; 16],
-    /// This replica.
+    /// The Raft node id of this replica.
     pub node_id: u64,
-    /// What is applied.
+    /// The applied state.
     pub view: Arc<View>,
-    /// Where appends and commands go.
+    /// Accepts appends and commands.
     pub appender: AppenderHandle,
-    /// Who leads, and proof of it.
+    /// Provides the leadership state and read barriers.
     pub consensus: Consensus,
-    /// Where all of this replica lies.
+    /// The data directory.
     pub disk: Arc<dyn Disk>,
-    /// The last answer of the volume, see [`Member::free_disk_bytes`].
+    /// The last sample for [`Member::free_disk_bytes`].
     pub free_disk: AtomicU64,
-    /// Where live records are read.
+    /// The source of live records.
     pub wal: Wal,
-    /// Where shipped records are read.
+    /// The source of shipped records.
     pub chunks: Chunks,
-    /// Seals on command.
+    /// Seals streams on request.
     pub shipper: ShipperHandle,
-    /// Bytes in flight.
+    /// Limits the bytes in flight.
     pub admission: Arc<Admission>,
-    /// What clients hold of the memory.
+    /// Accounts for the memory of clients.
     pub memory: Memory,
-    /// What pushers report.
+    /// The attached pushers and their reports.
     pub attachments: Attachments,
-    /// What is counted and measured.
+    /// The counters and histograms.
     pub metrics: Arc<Metrics>,
-    /// Ids and keys.
+    /// The source of random ids and keys.
     pub entropy: Arc<dyn Entropy>,
-    /// Long calls end then.
+    /// Cancelled on shutdown, which closes streaming calls.
     pub shutdown: CancellationToken,
 }
 
@@ -86,7 +86,7 @@ impl Member {
     ///
     /// # Errors
     ///
-    /// As the state machine or the appender refused it.
+    /// Returns the refusal of the state machine or the appender.
     pub async fn command(&self, command: Command) -> Result<ControlOutcome, Refusal> {
         let outcome = self.outcome(command).await?;
         if let ControlOutcome::Refused(refused) = &outcome {
@@ -95,15 +95,15 @@ impl Member {
         Ok(outcome)
     }
 
-    /// Free bytes on the volume, at most some seconds old while the volume answers; 0 if the file system
-    /// does not report them. It never blocks.
+    /// Returns the most recent sample of the volume's free space, or 0 if the file system does not
+    /// report it. This never blocks.
     #[must_use]
     pub fn free_disk_bytes(&self) -> u64 {
         self.free_disk.load(Ordering::Relaxed)
     }
 
-    /// Keeps [`Member::free_disk_bytes`] up to date until `shutdown`. A volume that does not answer blocks
-    /// only the thread that asks it.
+    /// Samples the free space until shutdown. An unresponsive volume only blocks the sampling
+    /// thread.
     pub(crate) async fn follow_free_disk(self: Arc<Self>, threads: Threads) {
         while timeout(FREE_DISK_EVERY, self.shutdown.cancelled()).await.is_err() {
             let disk = Arc::clone(&self.disk);
@@ -112,28 +112,29 @@ impl Member {
                 biased;
                 () = self.shutdown.cancelled() => return,
                 asked = asking => {
-                    // A blocking task is lost only by a panic, which ends the process.
+                    // The task fails only by panicking, which terminates the process.
                     self.free_disk.store(asked.unwrap_or_default(), Ordering::Relaxed);
                 }
             }
         }
     }
 
-    /// See [`ShipperHandle::usage`].
+    /// Returns the usage of the WAL budget. See [`ShipperHandle::usage`].
     #[must_use]
     pub fn usage(&self) -> Usage {
         self.shipper.usage(&self.wal)
     }
 
-    /// The same, for callers that know what to do about a refusal of the state machine.
+    /// Proposes a command like [`Member::command`], but returns a refusal of the state machine as
+    /// an outcome for the caller to handle.
     ///
     /// # Errors
     ///
-    /// As the appender refused it.
+    /// Returns the refusal of the appender.
     ///
     /// # Panics
     ///
-    /// If the state machine has no outcome for a command.
+    /// Panics if the state machine returns no outcome for the command.
     pub async fn outcome(&self, command: Command) -> Result<ControlOutcome, Refusal> {
         let usage = self.usage();
         if usage.refuses_appends() && Use::of(&command) == Use::Growing {
@@ -144,7 +145,7 @@ impl Member {
     }
 }
 
-/// Free bytes on the volume; 0 if the file system does not report them. Blocks.
+/// Returns the free space of the volume, or 0 if the file system does not report it. This blocks.
 pub(crate) fn free_bytes(disk: &dyn Disk) -> u64 {
     disk.volume().map_or(0, |volume| volume.free_bytes)
 }

@@ -1,19 +1,19 @@
-//! How much memory this process may take, and which part counts what of it.
+//! The memory limit of the process, and its division among the components.
 //!
-//! [`MemoryShares`] divides the limit once, at the start. Each share has one owner that keeps to it:
+//! [`MemoryShares`] divides the limit once at startup. Each share is enforced by one owner:
 //!
-//! | share | what it bounds | counted by |
+//! | share | contents | enforced by |
 //! | --- | --- | --- |
-//! | calls | connections, sessions, requests that arrive or wait for earlier ones | [`ClientMemory`] |
-//! | reads | open calls of `Read` and `Watch`, chunks that the Writer reads for them | [`ClientMemory`] |
-//! | answers | answers that clients have not taken | [`ClientMemory`] |
-//! | in flight | appends without an answer | [`Admission`](crate::log::admission::Admission) |
-//! | cache | payloads kept for readers | the write-ahead log |
-//! | live index | places of live records | the shipper, which slows appends down |
-//! | uploads | chunks that are built and uploaded | the shipper, by their size |
-//! | State | streams, chunks and producers | nothing refuses more; a metric and an alert show it |
+//! | calls | connections, sessions, partial and held-back requests | [`ClientMemory`] |
+//! | reads | open `Read` and `Watch` calls, and chunks read for them | [`ClientMemory`] |
+//! | responses | responses that clients have not consumed | [`ClientMemory`] |
+//! | in flight | unacknowledged appends | [`Admission`](crate::log::admission::Admission) |
+//! | cache | log entries cached for readers | the write-ahead log |
+//! | live index | locations of live records | the shipper, which throttles appends |
+//! | uploads | chunks being built and uploaded | the shipper |
+//! | state | streams, chunks and producers | not enforced; covered by a metric and an alert |
 //!
-//! The rest is for the program itself and for what an allocator keeps.
+//! The remainder is left for the program itself and for allocator overhead.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,37 +28,36 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-/// The smallest limit that a Writer works with. Its shares then have room for a chunk of 8 MiB, and for
-/// some of the largest messages. Unit: bytes.
+/// The minimum memory limit. Its shares can hold an 8 MiB chunk and several maximum-size messages.
 pub const MEMORY_BYTES_MIN: u64 = 192 << 20;
 
-/// Memory of a Writer without any record: program, threads, Raft, blocks of the log. Unit: bytes.
+/// The memory of an empty Writer: code, threads, Raft and WAL block buffers.
 const BASE_BYTES: u64 = 64 << 20;
 
-/// The live cache at most, whatever the limit is: what is older is read from the log. Unit: bytes.
+/// The maximum size of the entry cache. Older entries are read from disk.
 const CACHE_BYTES_MAX: u64 = 512 << 20;
 
-/// Appends without an answer at most, whatever the limit is. Unit: bytes.
+/// The maximum bytes in flight, regardless of the memory limit.
 const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 
-/// How the memory limit of a Writer is divided. Unit of all fields: bytes.
+/// The division of a Writer's memory limit, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryShares {
-    /// Connections, sessions, and requests that are not processed yet.
+    /// The share for connections, sessions and unprocessed requests.
     pub calls: u64,
-    /// Open calls of `Read` and `Watch`, and chunks that the Writer reads for them.
+    /// The share for open `Read` and `Watch` calls, and the chunks that are read for them.
     pub reads: u64,
-    /// Answers that clients have not taken.
+    /// The share for responses that clients have not consumed.
     pub answers: u64,
-    /// Appends without an answer.
+    /// The share for unacknowledged appends.
     pub in_flight: u64,
-    /// Payloads kept for readers.
+    /// The share for log entries that are cached for readers.
     pub cache: u64,
-    /// Places of live records.
+    /// The share for the index of live records.
     pub live_index: u64,
-    /// Chunks that are built and uploaded.
+    /// The share for chunks that are being built and uploaded.
     pub uploads: u64,
-    /// Streams, chunks and producers.
+    /// The share for the metadata of streams, chunks and producers.
     pub state: u64,
 }
 
@@ -71,7 +70,8 @@ impl MemoryShares {
         let cache = (shared / 8).min(CACHE_BYTES_MAX);
         Self {
             calls: shared / 16 * 3,
-            // An eighth, and of a large Writer what these two leave: many pushers are what needs one.
+            // Reads get an eighth, plus whatever the two caps leave unused. Large Writers usually
+            // serve many pushers.
             reads: shared / 16 * 5 - in_flight - cache,
             answers: shared / 16,
             in_flight,
@@ -83,29 +83,29 @@ impl MemoryShares {
     }
 }
 
-/// The shares of a Writer, and what its clients hold of them. Clones count together.
+/// The memory shares of a Writer and their use by clients. Clones share the accounting.
 #[derive(Clone, Debug)]
 pub struct Memory {
-    /// How the limit is divided.
+    /// The division of the limit.
     pub shares: MemoryShares,
-    /// What clients use.
+    /// The accounting for clients.
     pub clients: Arc<ClientMemory>,
 }
 
 impl Memory {
-    /// Nothing is held yet.
+    /// Creates the accounting with nothing reserved.
     #[must_use]
     pub fn new(shares: MemoryShares) -> Self {
         Self { shares, clients: ClientMemory::new(&shares) }
     }
 }
 
-// The memory that this process may take if no flag says it.
 
-/// Used if the size of the machine is unknown: small enough for any machine. Unit: bytes.
+/// The conservative limit that is assumed if the machine's memory is unknown.
 const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
 
-/// The smallest limit of the process's cgroup and its parents, else the machine's memory. Unit: bytes.
+/// Returns the default memory limit in bytes: the smallest limit of the process's cgroup and its
+/// ancestors, or else the machine's memory.
 pub(crate) fn memory_limit() -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_else(|| "0::/".to_owned());
@@ -114,16 +114,16 @@ pub(crate) fn memory_limit() -> u64 {
     cgroup_limit(&groups, read).map_or(machine, |limit| limit.min(machine))
 }
 
-/// The total of `/proc/meminfo`. Unit: bytes.
+/// Parses the total memory in bytes from `/proc/meminfo`.
 fn total_memory(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
 }
 
-/// The smallest limit of the groups in `/proc/self/cgroup` and of all above them. In a container the
-/// path may be that of the host: then only the root of the mounted tree is found, which is the
-/// container's own group. Unit: bytes.
+/// Returns the smallest limit of the groups in `/proc/self/cgroup` and their ancestors. In a
+/// container the path may be the host's. Only the root of the mounted tree exists then, and that is
+/// the container's own group.
 fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -137,40 +137,34 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
         };
         let group = Path::new(root).join(group.trim_start_matches('/'));
         let up_to_root = group.ancestors().take_while(|directory| directory.starts_with(root));
-        // A group without a limit says "max".
+        // An unlimited group contains "max", which fails to parse and is skipped.
         up_to_root.filter_map(|directory| read(&directory.join(file))?.trim().parse().ok()).min()
     });
     limits.min()
 }
 
-// [`ClientMemory`]: what clients make the Writer keep in memory before anything else counts it.
-//
-// It is counted for each connection, because only a connection can always be closed: HTTP/2 does not let the
-// Writer end a call whose answers the client does not take. Clients share the memory by the IP address that
-// they call from. A connection has to give memory back only while none of its calls has used a right. So
-// clients without rights cannot keep others out, and those with rights do not close each other's connections.
 
-/// Memory of a connection without calls: buffers of TLS and HTTP/2. Unit: bytes.
+/// The memory of an idle connection, mostly TLS and HTTP/2 buffers.
 const CONNECTION_BYTES: usize = 64 << 10;
 
-/// When a client may ask again. Unit: milliseconds.
+/// How long a refused client should wait before it retries.
 const RETRY_AFTER_MS: u32 = 1_000;
 
-/// How often a connection that was closed is logged.
+/// The minimum interval between log messages about evicted connections.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// A part of the memory limit that clients use.
+/// A share of the memory limit that clients use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// Connections, sessions, and requests that are not processed yet.
+    /// Covers connections, sessions and unprocessed requests.
     Calls,
-    /// Open calls of `Read` and `Watch`, and chunks that the Writer reads for them.
+    /// Covers open `Read` and `Watch` calls, and the chunks that are read for them.
     Reads,
-    /// Answers that clients have not taken.
+    /// Covers responses that clients have not consumed.
     Answers,
 }
 
-/// Bytes of each [`Share`].
+/// A byte count for each [`Share`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Bytes {
     calls: usize,
@@ -178,7 +172,13 @@ struct Bytes {
     answers: usize,
 }
 
-/// The memory that all clients share.
+/// Accounts for the memory that clients make the Writer hold, before admission takes over.
+///
+/// Memory is charged per connection, because only a connection can always be closed: HTTP/2 cannot
+/// terminate a call whose client is not consuming responses. Connections are grouped into clients
+/// by IP address. A connection can be evicted in favor of another only until one of its calls has
+/// been authorized. Unauthorized clients therefore cannot lock others out, and authorized clients
+/// do not evict each other.
 #[derive(Debug)]
 pub struct ClientMemory {
     bytes_max: Bytes,
@@ -189,16 +189,16 @@ pub struct ClientMemory {
 struct State {
     used: Bytes,
     clients: HashMap<IpAddr, Client>,
-    /// When a closed connection was logged last.
+    /// When an eviction was last logged.
     logged: Option<Instant>,
 }
 
 /// The connections of one IP address.
 #[derive(Debug, Default)]
 struct Client {
-    /// Of the connections that have used no right.
+    /// The total of the connections that have no authorized call.
     without_rights: Bytes,
-    /// By their address with the port.
+    /// The connections, keyed by address and port.
     connections: HashMap<Arc<str>, Connection>,
 }
 
@@ -209,17 +209,17 @@ struct Connection {
     closed: CancellationToken,
 }
 
-/// The account of one connection. Clones are the same account.
+/// The memory account of one connection. Clones share the account.
 #[derive(Clone, Debug)]
 pub struct Account {
     memory: Arc<ClientMemory>,
     ip: IpAddr,
     address: Arc<str>,
-    /// Cancelled when the connection has to give its memory back.
+    /// Cancelled when the connection is evicted.
     closed: CancellationToken,
 }
 
-/// Memory of one call, given back when dropped.
+/// A reservation of client memory, which is released on drop.
 #[derive(Debug)]
 pub struct HeldMemory {
     account: Account,
@@ -227,16 +227,16 @@ pub struct HeldMemory {
     bytes: usize,
 }
 
-/// A client gets no more memory.
+/// A memory share is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{share} use {used_bytes} bytes of the Writer's memory, which has no room for more; retry, end calls \
      that are not needed, or give the Writer more memory"
 )]
 pub struct MemoryExhausted {
-    /// The part of the memory that is used up.
+    /// The exhausted share.
     pub share: Share,
-    /// What all clients use of it.
+    /// The amount of the share that all clients use together.
     pub used_bytes: usize,
 }
 
@@ -280,7 +280,7 @@ impl Bytes {
 }
 
 impl ClientMemory {
-    /// Memory of which nothing is used.
+    /// Creates the accounting with nothing reserved.
     #[must_use]
     pub fn new(shares: &MemoryShares) -> Arc<Self> {
         let of = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -289,17 +289,17 @@ impl ClientMemory {
         Arc::new(Self { bytes_max, state: Mutex::default() })
     }
 
-    /// What clients use of a share, and what they may use. Unit: bytes.
+    /// Returns the used bytes and the limit of a share.
     #[must_use]
     pub fn used_bytes(&self, share: Share) -> (usize, usize) {
         (self.state().used.of(share), self.bytes_max.of(share))
     }
 
-    /// Counts a connection until it ends. It is closed when it has to give its memory back.
+    /// Charges a connection for as long as it is open, and closes it if it is evicted.
     ///
     /// # Errors
     ///
-    /// There is not enough for it.
+    /// Fails if there is not enough memory for the connection.
     pub fn accept(self: &Arc<Self>, accepted: Accepted) -> Result<Accepted, MemoryExhausted> {
         let held = self.account(accepted.peer()).hold(Share::Calls, CONNECTION_BYTES)?;
         let closed = held.account.closed.clone();
@@ -309,7 +309,7 @@ impl ClientMemory {
         }))
     }
 
-    /// The account of a connection.
+    /// Returns the account of a connection.
     #[must_use]
     pub fn account(self: &Arc<Self>, peer: &Peer) -> Account {
         let ip = peer.source();
@@ -329,40 +329,41 @@ impl ClientMemory {
 }
 
 impl Account {
-    /// The account of the connection that a request came over.
+    /// Returns the account of the connection that carried a request.
     ///
     /// # Errors
     ///
-    /// The port does not count it, which is a defect of the Writer.
+    /// Fails if the port did not attach an account, which is a bug.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Refusal> {
         request.extensions().get().cloned().ok_or_else(|| {
             Refusal::new(Reason::Internal, "the port does not count the memory of this call")
         })
     }
 
-    /// Takes memory for something new.
+    /// Reserves memory before it is allocated.
     ///
     /// # Errors
     ///
-    /// There is not enough; nothing is taken.
+    /// Fails without reserving anything if the share is exhausted.
     pub fn hold(&self, share: Share, bytes: usize) -> Result<HeldMemory, MemoryExhausted> {
         let mut held = HeldMemory { account: self.clone(), share, bytes: 0 };
         held.grow(bytes)?;
         Ok(held)
     }
 
-    /// Counts what is in memory already. It is never refused; something new is if this is too much.
+    /// Charges memory that is already allocated. This never fails, but may cause later reservations
+    /// to be refused.
     #[must_use]
     pub fn keep(&self, share: Share, bytes: usize) -> HeldMemory {
         let mut state = self.memory.state();
-        // The memory of a closed connection is free soon, and is not counted any more.
+        // The memory of an evicted connection is about to be freed and is no longer counted.
         let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
         state.add(self, share, bytes);
         HeldMemory { account: self.clone(), share, bytes }
     }
 
-    /// Counts an answer until the client has taken it. If there are too many of them, the connection that has
-    /// most is closed.
+    /// Charges a response until the client has consumed it. If the share overflows, the connection
+    /// with the most unsent bytes is evicted.
     #[must_use]
     pub fn answer(&self, bytes: usize) -> HeldMemory {
         let held = self.keep(Share::Answers, bytes);
@@ -375,7 +376,7 @@ impl Account {
         held
     }
 
-    /// Answers that the client has not taken. Unit: bytes.
+    /// Returns the bytes of responses that the client has not consumed.
     #[must_use]
     pub(crate) fn untaken_bytes(&self) -> usize {
         let state = self.memory.state();
@@ -384,8 +385,8 @@ impl Account {
         connection.map_or(0, |connection| connection.used.answers)
     }
 
-    /// Notes that a call of the connection has used a right. From now on the connection does not have to give
-    /// memory back to others.
+    /// Records that a call on this connection was authorized, which protects the connection from
+    /// being evicted in favor of others.
     pub(crate) fn confirm_rights(&self) {
         let mut state = self.memory.state();
         if let Some(client) = state.clients.get_mut(&self.ip)
@@ -399,11 +400,11 @@ impl Account {
 }
 
 impl HeldMemory {
-    /// Holds at least this much from now on.
+    /// Grows the reservation to at least `bytes`.
     ///
     /// # Errors
     ///
-    /// There is not enough; it holds what it held before.
+    /// Fails if the share is exhausted, and leaves the reservation unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
         let Self { account, share, bytes: held } = self;
         let more = bytes.saturating_sub(*held);
@@ -422,7 +423,7 @@ impl Drop for HeldMemory {
     fn drop(&mut self) {
         let Self { account, share, bytes } = self;
         let mut state = account.memory.state();
-        // Else it was given back when the connection was closed.
+        // An evicted connection has already released its memory.
         if *bytes > 0 && !account.closed.is_cancelled() {
             state.remove(account, *share, *bytes);
         }
@@ -464,7 +465,7 @@ impl State {
         }
     }
 
-    /// Closes connections without rights until there is room for more bytes of an account.
+    /// Evicts unauthorized connections until `bytes` more fit in the share.
     fn make_room(
         &mut self,
         account: &Account,
@@ -483,9 +484,11 @@ impl State {
         Ok(())
     }
 
-    /// The connection that has to give its memory back to an account: the largest one of the largest client,
-    /// of those without rights. An account without rights gets memory only from one that has more than twice as
-    /// much: otherwise clients with equal needs would close each other's connections again and again.
+    /// Chooses the connection to evict for an account: the largest unauthorized connection of the
+    /// client with the most unauthorized memory.
+    ///
+    /// An unauthorized account may only evict a victim that uses more than twice as much.
+    /// Otherwise, clients with equal needs would evict each other repeatedly.
     fn unfair(&self, account: &Account, share: Share, bytes: usize) -> Option<(IpAddr, Arc<str>)> {
         let (ip, largest) =
             self.clients.iter().max_by_key(|(_, client)| client.without_rights.of(share))?;
@@ -507,7 +510,7 @@ impl State {
         is_unfair.then(|| (*ip, Arc::clone(address)))
     }
 
-    /// The connection with most answers that the client has not taken.
+    /// Returns the connection with the most unsent response bytes.
     fn slowest(&self) -> Option<(IpAddr, Arc<str>)> {
         let all = self.clients.iter().flat_map(|(ip, client)| {
             client.connections.iter().map(move |(address, connection)| (ip, address, connection))
@@ -596,13 +599,13 @@ mod tests {
 
     const SHARES: [Share; 3] = [Share::Calls, Share::Reads, Share::Answers];
 
-    /// Has 100 bytes of each share.
+    /// Returns a client memory with 100 bytes per share.
     fn memory() -> Arc<ClientMemory> {
         let shares = MemoryShares { calls: 100, reads: 100, answers: 100, ..MemoryShares::of(0) };
         ClientMemory::new(&shares)
     }
 
-    /// A connection from the port of this address.
+    /// Returns the account of a connection from this address and port.
     fn connection(memory: &Arc<ClientMemory>, address: &str) -> Account {
         memory.account(&Peer { address: address.to_owned(), ..Peer::default() })
     }
@@ -622,10 +625,10 @@ mod tests {
             .map(|(one, bytes)| one.hold(Share::Calls, bytes).unwrap())
             .collect();
         let other = connection(&memory, "10.0.0.3:1");
-        // The client at 10.0.0.1 has most, and most of that on its second connection.
+        // The client at 10.0.0.1 uses the most, and its second connection is the larger one.
         let _first = other.hold(Share::Calls, 30).unwrap();
         assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [false, true, false]);
-        // All have as much as others now.
+        // All clients now use the same amount.
         let refused = other.hold(Share::Calls, 11).unwrap_err();
         assert_eq!(refused, MemoryExhausted { share: Share::Calls, used_bytes: 90 });
         other.confirm_rights();

@@ -1,4 +1,4 @@
-//! Health and metrics of a replica, from the first moment to the last.
+//! The health probes and metrics endpoint, which run for the whole life of a replica.
 
 mod collector;
 pub(crate) mod health;
@@ -26,18 +26,18 @@ use crate::log::disk::Disk;
 use crate::member::Phase;
 use crate::metrics::{self, Metrics, Port};
 
-/// What is watched of a replica, and who may look at it.
+/// The monitoring of a replica.
 pub(crate) struct Ops {
-    /// Recorded where things happen.
+    /// The metrics that components update directly.
     pub(crate) metrics: Arc<Metrics>,
-    /// What probes are answered from.
+    /// The inputs of the health probes.
     pub(crate) vitals: Arc<Vitals>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
 }
 
 impl Ops {
-    /// Watches, and serves what is seen if there is a port for it.
+    /// Starts monitoring, and serves probes and metrics if `accept` is given.
     pub(crate) fn start(
         phase: watch::Receiver<Phase>,
         accept: Option<Box<dyn Accept>>,
@@ -63,27 +63,27 @@ impl Ops {
         Self { metrics, vitals, tasks, stop }
     }
 
-    /// The same disk, watched.
+    /// Wraps a disk to record its metrics.
     pub(crate) fn observed_disk(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         let (reads, syncs) = (self.vitals.reads.clone(), self.metrics.wal_sync.clone());
         Arc::new(ObservedDisk { disk, reads, syncs })
     }
 
-    /// The same store, watched.
+    /// Wraps an object store to record its metrics.
     pub(crate) fn observed_store(&self, store: Arc<dyn ObjectStore>) -> Arc<dyn ObjectStore> {
         Arc::new(ObservedStore { store, metrics: Arc::clone(&self.metrics) })
     }
 
-    /// The same connections, counted while they are open.
+    /// Wraps a listener to count its open connections.
     pub(crate) fn counted(&self, port: Port, accept: Box<dyn Accept>) -> Box<dyn Accept> {
         Box::new(CountedAccept { accept, port, open: self.metrics.connections.clone() })
     }
 
-    /// Ends it, after everything that it watches.
+    /// Stops monitoring. Call this after everything else has stopped.
     pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         while !self.tasks.is_empty() {
-            // Whoever looks for ever is ended with the port.
+            // The server exits on its own, and the sampling loop is then aborted.
             self.tasks.join_next().await;
             self.tasks.abort_all();
         }
@@ -95,7 +95,7 @@ fn certificate(tls: &Tls) -> Certificate {
     Certificate { not_after_ms, reloads, reload_failures }
 }
 
-/// What became of the connections of both ports before they were any; all 0 without TLS.
+/// Collects the TLS handshake counts of both ports. All counts are 0 without TLS.
 struct Handshakes(Option<Tls>);
 
 impl Collector for Handshakes {

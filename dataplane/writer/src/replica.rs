@@ -1,16 +1,17 @@
-//! One replica: its parts, and the order in which they start and stop.
+//! The startup and shutdown of a replica.
 //!
-//! Start: lock the directory, serve (refusing, retryably), and, once the directory has an identity,
-//! read the newest checkpoint and the log behind it, start Raft, apply what is committed, win an
-//! election, then take requests. An empty directory waits for `Admin.Bootstrap`, or for `Admin.Recover`
-//! if the cluster has lost its volume; it never guesses who it is.
+//! At startup, the replica locks its directory and opens its ports, which return retryable refusals
+//! at first. Once the directory has an identity, it loads the newest checkpoint and the log after
+//! it, starts Raft, applies the committed entries, wins an election, and accepts requests. An empty
+//! directory waits for `Admin.Bootstrap`, or for `Admin.Recover` if the cluster has lost its
+//! volume. It never guesses its identity.
 //!
-//! Stop: long calls end, the appender answers what is on its way and refuses the rest, the shipper
-//! drops its uploads (their intents stay open), Raft stops, a last checkpoint is written, and the log
-//! writes its last block. A log that cannot write, because its volume is full, delays this only by
-//! seconds.
+//! At shutdown, streaming calls are closed, the appender completes in-flight work and refuses the
+//! rest, and the shipper abandons its uploads, whose intents stay open. Then Raft stops, a final
+//! checkpoint is written, and the log writes its last block. A log that cannot write because its
+//! volume is full delays shutdown by a few seconds at most.
 //!
-//! What differs between production and a simulation comes in as [`Environment`].
+//! Everything that differs between production and simulation is passed in as an [`Environment`].
 
 mod running;
 
@@ -48,52 +49,52 @@ use crate::objects::shipper::bucket;
 use crate::ops::Ops;
 use crate::ops::health::Vitals;
 
-/// The node that founds a cluster. Later ones get theirs from the log.
+/// The id of the node that bootstraps a cluster. Later nodes get their ids from the log.
 const FOUNDER: u64 = 1;
 
-/// How long connections may take to end at a stop.
+/// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a replica cannot start, or had to stop.
+/// The reason why a replica could not start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Change the settings.
+    /// A setting is invalid or cannot be applied.
     #[error("{what}")]
     Settings {
-        /// Which, and how.
+        /// The flag and its value.
         what: String,
-        /// Why.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// Another process has the directory. Stop that one, or choose another directory.
+    /// The data directory is locked by another process or is unusable.
     #[error("open the data directory")]
     DataDir(#[source] data_dir::Error),
-    /// See its variants.
+    /// The checkpoint cannot be loaded.
     #[error("open the checkpoint")]
     OpenCheckpoint(#[source] checkpoint::Error),
-    /// See its variants.
+    /// The write-ahead log cannot be opened.
     #[error("open the write-ahead log")]
     OpenLog(#[source] wal::OpenError),
-    /// The disk failed under the log. Nothing unflushed was acknowledged; mend the volume, restart.
+    /// The log failed while running. No unflushed data was acknowledged.
     #[error(
         "the write-ahead log stopped; nothing that was not flushed was acknowledged, mend the \
          cause and start again"
     )]
     Log(#[source] wal::Fatal),
-    /// The objects are another Writer's, or newer than the volume. See its variants.
+    /// The objects belong to another Writer, or are newer than the volume.
     #[error("use the object store")]
     Bucket(#[source] bucket::Stop),
-    /// Raft stopped by itself.
+    /// Raft stopped unexpectedly.
     #[error("raft stopped: {0}")]
     Raft(String),
-    /// A port cannot be served any more.
+    /// A gRPC server failed.
     #[error(transparent)]
     Serve(#[from] ports::Error),
 }
 
 impl Error {
-    /// What the process ends with: 74 input or output, 75 quarantined, 76 a foreign directory or
-    /// object store, 78 settings, 73 the directory is in use, 70 anything else.
+    /// Returns the exit code of the process: 73 if the directory is locked, 74 for an I/O error, 75
+    /// if the replica is quarantined, 76 for another cluster's directory or object store, 78 for
+    /// invalid settings, and 70 otherwise.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -137,12 +138,12 @@ where
     move |source| Error::Settings { what, source: source.into() }
 }
 
-/// Runs until `shutdown`. `serving` is told once requests are taken, or once an empty directory
-/// waits to be founded.
+/// Runs the replica until `shutdown`. Calls `on_ready` once it accepts requests, or once an empty
+/// directory is waiting to be bootstrapped.
 ///
 /// # Errors
 ///
-/// Why it had to stop; only `main` ends the process for it.
+/// Returns the error that stopped the replica. Exiting the process is left to the caller.
 pub async fn run(
     config: Config,
     environment: Environment,
@@ -196,13 +197,13 @@ pub async fn run(
                 if running.is_none() {
                     running = start(directory.contents(), &parts, &phase, &shutdown).await?;
                 }
-                // The caller may be gone; it asks again.
+                // If the caller has disconnected, it retries.
                 drop(founded.send(answer));
             }
             ended = recover(to_recover, &mut directory, &parts, &recovery) => {
                 to_recover = None;
                 phase.send_replace(first_phase(directory.contents()));
-                // Whatever sees that the replica serves also sees what came back.
+                // Publish the report first, so that it is visible as soon as the replica serves.
                 recovery.send_replace(ended);
                 running = start(directory.contents(), &parts, &phase, &shutdown).await?;
             }
@@ -227,7 +228,7 @@ fn first_phase(contents: Contents) -> Phase {
     }
 }
 
-/// Starts the member whose directory it is; `None`: it is empty.
+/// Starts the member that owns the directory. Returns `None` if the directory is empty.
 async fn start(
     contents: Contents,
     parts: &Parts,
@@ -241,8 +242,8 @@ async fn start(
     Ok(Some(running))
 }
 
-/// Identifies the directory of this process. If that is not possible, the next start waits for an
-/// answer from this process.
+/// Returns an id for this process's directory lock. If it is unavailable, a random id is used, and
+/// the next startup has to wait for a response from this process.
 fn place(directory: &DataDir, entropy: &dyn Entropy) -> String {
     directory.place().unwrap_or_else(|error| {
         tracing::warn!(%error, "this machine cannot be identified; a start after a crash takes longer");
@@ -250,12 +251,12 @@ fn place(directory: &DataDir, entropy: &dyn Entropy) -> String {
     })
 }
 
-/// A server ends by itself only when its port is lost.
+/// Converts the exit of a server, which happens before shutdown only if its port has failed.
 fn port_lost(served: Result<Result<(), ports::Error>, JoinError>) -> Result<(), Error> {
     served.map_err(|error| Error::Raft(error.to_string()))?.map_err(Error::Serve)
 }
 
-/// Keeps the certificate up to date until `shutdown`.
+/// Reloads the certificate on changes until `shutdown`.
 fn keep_up_to_date(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()> {
     let (mut watches, shutdown) = (JoinSet::new(), shutdown.clone());
     if let Some(tls) = tls {
@@ -264,7 +265,7 @@ fn keep_up_to_date(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()
     watches
 }
 
-/// Waits for calls that are there, but not for long.
+/// Waits up to [`STOP_TIMEOUT`] for open calls to finish.
 async fn end_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
     let drained = async { while servers.join_next().await.is_some() {} };
     if timeout(STOP_TIMEOUT, drained).await.is_err() {
@@ -273,11 +274,11 @@ async fn end_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
     }
 }
 
-/// What a member is made of.
+/// The dependencies from which a member is built.
 struct Parts {
     config: Config,
     wal: wal::Config,
-    /// See [`crate::log::disk::Lock::place`].
+    /// See [`crate::log::disk::Lock::location`].
     place: String,
     disk: Arc<dyn Disk>,
     store: Arc<dyn ObjectStore>,
@@ -290,50 +291,49 @@ struct Parts {
     memory: Memory,
 }
 
-// [`Environment`]: what differs between production and a simulation.
 
-/// What differs between production and a simulation.
+/// The dependencies that differ between production and simulation.
 pub struct Environment {
-    /// Below it lies all that this replica keeps.
+    /// The data directory.
     pub disk: Arc<dyn Disk>,
-    /// Where chunks go.
+    /// The object store for chunks and snapshots.
     pub store: Arc<dyn ObjectStore>,
-    /// What wraps keys.
+    /// The key-encryption keys.
     pub keks: HeldKeks,
-    /// Wall clock.
+    /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Ids, keys, elections.
+    /// The source of randomness for ids, keys and elections.
     pub entropy: Arc<dyn Entropy>,
-    /// For Raft, the log, and whatever else must not wait or may block.
+    /// The threading mode for Raft, the log and blocking work.
     pub threads: Threads,
-    /// Takes connections for the `Writer` service.
+    /// The listener of the `Writer` service.
     pub writer: Box<dyn Accept>,
-    /// Takes connections for the `Admin` service.
+    /// The listener of the `Admin` service.
     pub admin: Box<dyn Accept>,
-    /// Takes connections for health and metrics; `None`: they are not served.
+    /// The listener for probes and metrics, or `None` to disable them.
     pub ops: Option<Box<dyn Accept>>,
-    /// What both ports prove themselves with, kept up to date while the replica runs.
+    /// The TLS identity of both gRPC ports, which is reloaded while the replica runs.
     pub tls: Option<Tls>,
 }
 
-/// Where a replica listens.
+/// The addresses on which a replica listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// The `Writer` service.
+    /// The address of the `Writer` service.
     pub writer: SocketAddr,
-    /// The `Admin` service.
+    /// The address of the `Admin` service.
     pub admin: SocketAddr,
-    /// Health and metrics, if they are served.
+    /// The address for probes and metrics, if they are served.
     pub ops: Option<SocketAddr>,
 }
 
 impl Environment {
-    /// This machine's: a real disk, the object store of the settings, TCP with TLS. The limit of open
-    /// files is raised as far as possible.
+    /// Opens the production environment: a real disk, the configured object store, and TCP
+    /// listeners with TLS. Also raises the open file limit as far as possible.
     ///
     /// # Errors
     ///
-    /// [`Error::Settings`]: what of it cannot be had, and which flag changes it.
+    /// Returns [`Error::Settings`] with the flag that needs to be changed.
     pub async fn open(
         config: &Config,
         writer: SocketAddr,
@@ -408,18 +408,17 @@ async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpAccept, SocketAdd
     Ok((accept, address))
 }
 
-// A replica's directory: founded, and what it holds read back.
 
-/// What a flush takes on a clock that is stopped.
+/// The simulated duration of a flush on a paused clock.
 const FLUSH_TAKES: Duration = Duration::from_millis(1);
 
-/// What the settings make of the log on this disk.
+/// Derives the WAL configuration from the settings and the size of the volume.
 pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
     let by_volume = || wal::default_bytes_max(disk.volume().ok());
     let bytes_max = config.wal_bytes_max.unwrap_or_else(by_volume);
     let usual = wal::Config::new(bytes_max, config.cache_bytes_max);
     let segment_bytes = config.segment_bytes;
-    // The smallest segment that the flag takes has room for all that is usual.
+    // These limits only affect tests. The smallest segment that the flag accepts fits the defaults.
     wal::Config {
         segment_bytes,
         entry_bytes_max: usual.entry_bytes_max.min(segment_bytes / 2),
@@ -428,8 +427,8 @@ pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
     }
 }
 
-/// Makes an empty directory that of a member, on the order of the operator. Returns its node id, or
-/// 0 while a recovery does the same.
+/// Bootstraps an empty directory at the operator's request. Returns the node id, or 0 while a
+/// recovery is in progress.
 fn found_here(
     directory: &mut DataDir,
     to_recover: Option<ToRecover>,
@@ -439,7 +438,7 @@ fn found_here(
     if to_recover.is_some() {
         return Ok(Ok(0));
     }
-    // The member that a recovery has made has another id than the founder.
+    // A recovered member has a different node id than the first node.
     if let Contents::Member(identity) = directory.contents()
         && identity.cluster_id == cluster_id
     {
@@ -451,23 +450,22 @@ fn found_here(
             Reason::Foreign,
             "this replica belongs to another cluster; give it an empty data directory",
         ))),
-        // After a failed sync nothing is known about the files: a new process founds again.
+        // After a failed sync the state of the files is unknown, so a new process must retry.
         Err(error) => Err(Error::DataDir(error)),
     }
 }
 
-/// What a directory holds.
+/// The data that is loaded from a directory at startup.
 struct Held {
-    /// Checkpoints; the newest one is where the state begins.
+    /// The checkpoints on disk. The state starts from the newest one.
     checkpoints: checkpoint::Found,
     wal: Wal,
-    /// What the log held when it was opened.
     opened: wal::Opened,
-    /// The task that writes the log, if no thread does.
+    /// The task that runs the WAL driver, if it has no thread.
     writing: JoinSet<()>,
 }
 
-/// Reads checkpoint and log, on a thread that may block: probes are answered meanwhile.
+/// Loads the checkpoint and opens the log on a blocking thread, so that probes are still served.
 async fn read_back(
     disk: Arc<dyn Disk>,
     config: wal::Config,
@@ -494,7 +492,7 @@ async fn read_back(
         }
         Ok((checkpoints, wal, opened, driver))
     });
-    // A blocking task is lost only by a panic, which ends the process.
+    // The task fails only by panicking, which terminates the process.
     let (checkpoints, wal, opened, driver) =
         reading.await.expect("reading the data directory does not panic")?;
     tracing::info!(
@@ -510,26 +508,27 @@ async fn read_back(
     Ok(Held { checkpoints, wal, opened, writing })
 }
 
-// An empty replica gets the data of a cluster from the object store, as `Admin.Recover` has asked for.
-//
-// `GetInfo` reports each step and each error. While only the object store fails, the recovery is repeated.
-// After any other error a person has to act: another Writer may use the objects now, and must not lose them
-// to a replica that was forgotten.
 
-/// Between two attempts while the object store fails. Each attempt has retried its calls for a minute.
+/// The delay between recovery attempts while the object store is failing. Each attempt has already
+/// retried its calls for a minute.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// Streams that are reported by name.
+/// The maximum number of streams that the recovery summary lists by name.
 const STREAMS_MAX: usize = 100;
 
-/// The report has so much of what one stream has lost: the operator refuses answers above 64 KiB. Unit: bytes.
+/// The maximum length of a stream's loss description. The operator rejects responses above 64 KiB.
 const LOSS_BYTES_MAX: usize = 256;
 
-/// The cluster, and what the operator has decided.
+/// The cluster id and options of a requested recovery.
 type ToRecover = ([u8; 16], Options);
 
-/// Makes the empty directory that of a member with the recovered data, and returns what came back. If it
-/// returns an error, the directory is still empty. Waits forever if there is nothing to recover.
+/// Recovers an empty directory from the object store for `Admin.Recover`, and returns the summary.
+/// If the summary contains an error, the directory is still empty. Never completes if no recovery
+/// was requested.
+///
+/// `GetInfo` reports each step and error. Object store errors are retried. Any other error needs
+/// manual intervention, because another Writer may be using the objects by now and must not lose
+/// them to a forgotten replica.
 async fn recover(
     to_recover: Option<ToRecover>,
     directory: &mut DataDir,
@@ -587,7 +586,7 @@ async fn attempt(
     recovered
 }
 
-/// What a person wants to know. The log has it of all streams.
+/// Logs every recovered stream and returns a summary, with the streams that lost data first.
 fn summary(report: &Report) -> pb::Recovery {
     let lost = report.lost_streams.iter().map(|lost| pb::RecoveredStream {
         name: lost.name.clone().unwrap_or_else(|| lost.stream_id.to_string()),

@@ -1,4 +1,4 @@
-//! The `Admin` service: what the operator, or `pyramid dev`, does to one replica.
+//! The `Admin` service, which the operator or `pyramid dev` uses to manage one replica.
 
 use std::sync::Arc;
 
@@ -27,37 +27,36 @@ use crate::objects::shipper::CHUNK_BYTES_MAX;
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, ControlRefused, State, Stream};
 
-/// Asks the replica to become the first member of a cluster.
+/// A request to make this replica the first member of a cluster.
 pub struct Found {
-    /// 16 bytes.
     pub cluster_id: [u8; 16],
-    /// Set: the cluster was founded before, and the replica gets its data from the object store.
+    /// If set, the cluster already exists and the replica recovers its data from the object store.
     pub recovery: Option<recover::Options>,
-    /// Where the answer goes, once the cluster is founded or its recovery has started.
+    /// Receives the node id once the cluster is bootstrapped or its recovery has started.
     pub founded: oneshot::Sender<Result<u64, Refusal>>,
 }
 
-/// How an empty replica becomes a member.
+/// The channels through which the `Admin` service bootstraps an empty replica.
 pub struct Founding {
-    /// Takes what the operator asks for.
+    /// Carries the operator's requests to the replica's main loop.
     pub found: mpsc::Sender<Found>,
-    /// How the recovery of this process stands.
+    /// The progress of the recovery that this process runs, if any.
     pub recovery: watch::Receiver<pb::Recovery>,
 }
 
-/// How many objects one `ListConfig` returns.
+/// The maximum number of objects in one `ListConfig` page.
 const LIST_LEN_MAX: usize = 1_000;
 
-/// How many streams of one `PutStreams` are on their way through the log.
+/// The number of streams of one `PutStreams` call that are proposed concurrently.
 const PUTS_AT_ONCE: usize = 128;
 
-/// How much of a text that is no identity is said again. Unit: bytes.
+/// The maximum length of an invalid identity that is quoted in an error message.
 const SHOWN_BYTES_MAX: usize = 128;
 
-/// How often a drawn stream id may be in use before the generator is to blame.
+/// The number of random stream ids to try before giving up on the generator.
 const DRAWS_MAX: usize = 8;
 
-/// The service.
+/// The implementation of the `Admin` service.
 pub struct AdminService {
     phase: watch::Receiver<Phase>,
     founding: Founding,
@@ -65,7 +64,8 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Serves the member once there is one; before that, only `GetInfo`, `Bootstrap` and `Recover`.
+    /// Creates the service. Until the replica is a cluster member, only `GetInfo`, `Bootstrap` and
+    /// `Recover` succeed.
     #[must_use]
     pub fn new(phase: watch::Receiver<Phase>, founding: Founding, tls: Option<Tls>) -> Self {
         Self { phase, founding, tls }
@@ -150,7 +150,7 @@ impl Admin for AdminService {
             };
             pb::PutStreamResult { result: Some(result), created }
         });
-        // So that the log need not wait for the next one.
+        // Proposing several streams concurrently keeps the log busy.
         let results = results.buffered(PUTS_AT_ONCE).collect().await;
         Ok(Response::new(pb::PutStreamsResponse { results }))
     }
@@ -286,8 +286,8 @@ fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Invalid, message)
 }
 
-/// A stream is removed or closed by name and id, so that a name that means another stream by now
-/// is noticed.
+/// Checks that `name` still refers to `stream_id`. Streams are deleted and closed by name and id,
+/// so that a request never affects a recreated stream.
 fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), Refusal> {
     let name: StreamName = name.parse().map_err(|error| invalid(format!("name: {error}")))?;
     let found = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id.get()));
@@ -298,18 +298,18 @@ fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), 
     }
 }
 
-/// Deletes a stream that is alive. How many objects of it are left, also if it was deleted long ago:
-/// who asks again learns how far that is.
+/// Deletes a stream and returns the number of its objects that remain in the object store. Callers
+/// repeat the request to poll the progress of the deletion.
 async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u64, Refusal> {
     let id = StreamId::new(stream_id)
         .ok_or_else(|| invalid("stream_id: give the id of the stream that is to be deleted"))?;
-    // Only a leader that has just proved it may say that there is nothing left.
+    // The read must be linearizable: a stale replica could report that no objects remain.
     leaders_word(member).await?;
     if member.view.read(|state, _| state.stream(id).is_some()) {
         check_name_and_id(member, name, stream_id)?;
         let command = Command::DeleteStream(stored::DeleteStream { stream_id });
         let outcome = member.outcome(command).await?;
-        // Somebody else may have just deleted it.
+        // A concurrent request may have deleted the stream first.
         let is_gone = matches!(
             outcome,
             ControlOutcome::Deleted | ControlOutcome::Refused(ControlRefused::NotFound)
@@ -335,7 +335,6 @@ fn check_identities(what: &str, identities: &[String]) -> Result<(), Refusal> {
     for identity in identities {
         let parsed: Result<Grantee, _> = identity.parse();
         parsed.map_err(|error| {
-            // What is too long to be one is too long to be repeated.
             let shown = identity.get(..identity.floor_char_boundary(SHOWN_BYTES_MAX));
             invalid(format!("{what}: {:?} is none: {error}", shown.unwrap_or_default()))
         })?;
@@ -343,7 +342,7 @@ fn check_identities(what: &str, identities: &[String]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// People cannot tell `orders` from `orders ` in a list.
+/// Rejects leading and trailing whitespace, which is invisible in a listing.
 fn check_ends(name: &str) -> Result<(), Refusal> {
     if name.trim() == name {
         return Ok(());
@@ -401,13 +400,14 @@ async fn put_stream(
             let info = member.view.read(|state, live| {
                 state.stream_by_name(&name).map(|stream| stream_info(state, live, stream))
             });
-            // It may have been deleted by somebody else in between.
+            // A concurrent request may have deleted the stream.
             let info = info
                 .ok_or_else(|| Refusal::new(Reason::NotFound, "the stream was deleted just now"))?;
             return Ok((info, created));
         }
         let ControlOutcome::Refused(refused) = &outcome else { return Err(unexpected(&outcome)) };
-        // The stream was created or deleted in between, the drawn id is in use, or another KEK wraps.
+        // Retry after a race: the stream was created or deleted concurrently, the random id is in
+        // use, or the KEK has changed.
         let changed = matches!(
             refused,
             ControlRefused::NameTaken { .. }
@@ -431,7 +431,7 @@ async fn create(
 ) -> Result<ControlOutcome, Refusal> {
     let keks = member.chunks.keks.now();
     let kek_id = keks.newest_id().to_owned();
-    // The log refuses a stream under any KEK but the one that it knows to wrap.
+    // The state machine only accepts stream keys that are wrapped by its current KEK.
     let is_known =
         member.view.read(|state, _| state.kek_id().is_empty() || state.kek_id() == kek_id);
     if !is_known {
@@ -495,9 +495,8 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     member.command(command).await.map(|_| ())
 }
 
-// What a replica says of itself.
 
-/// The answer to `GetInfo` in every phase.
+/// Builds the `GetInfo` response, which is available in every phase.
 fn replica_info(phase: &Phase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {
         Phase::Serving(member) => of_member(member),
@@ -567,13 +566,11 @@ fn keks(member: &Member) -> Vec<pb::KekInfo> {
     keks.collect()
 }
 
-// What is configured, as the operator's drift check reads it: objects with the hash of what was
-// declared.
 
 const STREAM: &str = "stream";
 const SUBSCRIPTION: &str = "subscription";
 
-/// The object that a declaration comes from.
+/// Validates the reference to the Kubernetes object that declares a stream or subscription.
 fn object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
         Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
@@ -583,11 +580,12 @@ fn object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal>
     }
 }
 
-/// One page: streams by name, then subscriptions by name.
+/// Returns one page of the configuration: streams by name, then subscriptions by name. Each object
+/// carries the hash of its declaration, which the operator uses to detect drift.
 ///
 /// # Errors
 ///
-/// `after` is not what a page before ended with.
+/// Fails if `after` is not the token of a previous page.
 fn list_page(
     state: &State,
     live: &LiveIndex,
@@ -620,11 +618,11 @@ fn list_page(
     Ok(pb::ListConfigResponse { objects, next })
 }
 
-/// Where a page begins.
+/// The position at which a page starts.
 enum Begin<'a> {
-    /// Behind this stream, or with the first one.
+    /// The page starts after this stream, or with the first stream.
     Streams(Option<StreamName>),
-    /// Behind this subscription.
+    /// The page starts after this subscription.
     Subscriptions(&'a str),
 }
 
@@ -665,7 +663,6 @@ fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject
     }
 }
 
-/// One stream as it is declared.
 fn stream_config(stream: &Stream, info: pb::StreamInfo) -> pb::GetStreamConfigResponse {
     pb::GetStreamConfigResponse {
         stream: Some(info),
@@ -674,7 +671,7 @@ fn stream_config(stream: &Stream, info: pb::StreamInfo) -> pb::GetStreamConfigRe
     }
 }
 
-/// The form of an object in the log.
+/// Converts an object reference to the form that is stored in the log.
 fn stored_object(object: pb::ObjectRef) -> stored::ObjectRef {
     let pb::ObjectRef { uid, generation, namespace_uid } = object;
     stored::ObjectRef { uid, generation, namespace_uid }

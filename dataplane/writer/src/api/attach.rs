@@ -1,7 +1,7 @@
-//! `Writer.Attach`: a pusher joins its subscription and is told its streams.
+//! `Writer.Attach`: a pusher joins its subscription and receives its stream assignment.
 //!
-//! In an Exclusive subscription it is told its leases, again and again while it reports: it reports
-//! at least as often as it is told, or it loses them.
+//! In an Exclusive subscription the Writer resends the assignment periodically to renew the leases.
+//! The pusher must report at least as often, or its leases expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,36 +24,35 @@ use crate::memory::{Account, HeldMemory, Share};
 use crate::metrics::Call;
 use crate::state::State;
 
-/// A connection that says nothing for this long is given up: a pusher reports every 10 s.
+/// The call is closed if the pusher sends nothing for this long. A pusher reports every 10 s.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 
-/// How often a pusher of an Exclusive subscription is told its leases, also when they are the same.
-/// A third of their life: one message may be late.
+/// How often an unchanged assignment of an Exclusive subscription is resent. This is a third of the
+/// lease duration, so one message may be late.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// How long an unknown subscription should wait before it asks again. Unit: milliseconds.
+/// How long a pusher should wait before it retries an unknown subscription.
 const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 
 struct Attachment {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    /// Of the assignment that was sent last, and of what the pusher has reported.
+    /// Accounts for the last assignment and for the pusher's reports.
     memory: Option<HeldMemory>,
     requests: Messages<Received>,
     configuration: watch::Receiver<u64>,
-    /// The value of `configuration` that the assignment was last made for.
+    /// The value of `configuration` for which the last assignment was computed.
     configured: u64,
     attached: Option<Joined>,
     told: Option<pb::Assignment>,
-    /// When it said something last.
     heard: Instant,
-    /// When it is told again, whatever changes.
+    /// When the assignment is resent even if it has not changed.
     tell_at: Option<Instant>,
     ended: bool,
 }
 
-/// A pusher that has said hello.
+/// A pusher whose hello message was accepted.
 struct Joined {
     subscription: String,
     attached: Attached,
@@ -105,8 +104,8 @@ pub(super) fn answers(
 }
 
 impl Attachment {
-    /// The next assignment that differs from the one told last, or is due again. `None`: the pusher
-    /// has gone.
+    /// Returns the next assignment that differs from the last one or is due to be resent. Returns
+    /// `None` once the pusher has disconnected.
     async fn next(&mut self) -> Result<Option<pb::Assignment>, Refusal> {
         loop {
             let mut look_again = None;
@@ -145,14 +144,14 @@ impl Attachment {
                             self.heard = Instant::now();
                             self.take(request)?;
                         }
-                        // It has said that it is done.
+                        // The pusher closed the call, so its leases can be released.
                         Ok(Ok(None)) => {
                             if let Some(joined) = self.attached.take() {
                                 joined.attached.leave();
                             }
                             return Ok(None);
                         }
-                        // Perhaps it still pushes.
+                        // The pusher may still be pushing, so its leases must expire.
                         Ok(Err(_)) | Err(_) => return Ok(None),
                     }
                 }
@@ -160,7 +159,7 @@ impl Attachment {
         }
     }
 
-    /// Counts what is remembered of the pusher.
+    /// Updates the memory that is charged for this pusher.
     fn count_memory(&mut self) {
         let assignment = self.told.as_ref().map_or(0, pb::Assignment::encoded_len);
         let reports = self.attached.as_ref().map_or(0, |joined| joined.attached.reports_bytes());
@@ -180,7 +179,8 @@ impl Attachment {
                         "trust_bundle_sha256 has 64 hexadecimal digits, or none without TLS",
                     ));
                 }
-                // Who may not attach is not shown to the operator as attached, not even for a moment.
+                // Authorize first, so that the operator never sees an unauthorized pusher as
+                // attached.
                 self.member
                     .view
                     .read(|state, _| find(state, &self.caller, &hello.subscription).map(drop))?;
@@ -193,7 +193,7 @@ impl Attachment {
                 Ok(())
             }
             (Some(attach_request::Message::Report(mut report)), Some(joined)) => {
-                // The pusher may have sent it before it received the newest assignment.
+                // The report may predate the newest assignment.
                 let told = self.told.as_ref();
                 report.streams.retain(|one| told.is_some_and(|told| has_stream(told, &one.stream)));
                 joined.attached.report(report);
@@ -210,11 +210,12 @@ impl Attachment {
     }
 }
 
-/// Waits for a change of what is configured that may change an assignment. False if there will be none.
+/// Waits for a configuration change that may affect the assignment. Returns `false` if there will
+/// be no more changes.
 ///
 /// # Cancel safety
 ///
-/// No change is missed when dropped.
+/// No change is missed if the future is dropped.
 async fn reconfigured(
     member: &Member,
     configuration: &mut watch::Receiver<u64>,
@@ -231,7 +232,7 @@ async fn reconfigured(
     false
 }
 
-/// Whether an assignment has any of the streams that have changed.
+/// Returns whether the assignment contains any of the changed streams.
 fn names_any(changed: &[(StreamId, StreamName)], assignment: Option<&pb::Assignment>) -> bool {
     let is_assigned = |name: &StreamName| {
         assignment.is_none_or(|assignment| has_stream(assignment, name.as_str()))
@@ -239,7 +240,7 @@ fn names_any(changed: &[(StreamId, StreamName)], assignment: Option<&pb::Assignm
     changed.iter().any(|(_, name)| is_assigned(name))
 }
 
-/// The subscription, if it exists and the caller may attach to it.
+/// Returns the subscription if it exists and the caller may attach to it.
 fn find<'a>(
     state: &'a State,
     caller: &Caller,
@@ -252,7 +253,7 @@ fn find<'a>(
     })
 }
 
-/// What the pusher is to do, and when that may change although nobody says anything.
+/// Computes the pusher's assignment, and the time at which lease timers may change it.
 fn assignment(
     member: &Member,
     caller: &Caller,
@@ -260,7 +261,7 @@ fn assignment(
 ) -> Result<(pb::Assignment, Option<Instant>), Refusal> {
     let (found, ids) = member.view.read(|state, _| {
         let found = find(state, caller, &joined.subscription)?;
-        // A stream that the caller may not read looks like one that does not exist.
+        // A stream that the caller may not read is reported as nonexistent.
         let id = |name: &String| {
             let stream = state.stream_by_name(&name.parse().ok()?)?;
             let access = caller.may(Right::Read, stream, state);
@@ -297,12 +298,12 @@ fn assignment(
     Ok((assignment, again))
 }
 
-/// Whether the pusher has this stream. An assignment has its streams sorted by name, as a subscription has.
+/// Returns whether the stream is assigned. Assignments are sorted by stream name.
 fn has_stream(assignment: &pb::Assignment, stream: &str) -> bool {
     assignment.streams.binary_search_by(|one| one.stream.as_str().cmp(stream)).is_ok()
 }
 
-/// Whether two assignments differ in nothing but how long leases last.
+/// Compares two assignments, ignoring the remaining lease times.
 fn is_same(one: &pb::Assignment, other: &pb::Assignment) -> bool {
     let without_lives = |assignment: &pb::Assignment| {
         let mut assignment = assignment.clone();
@@ -315,7 +316,7 @@ fn is_same(one: &pb::Assignment, other: &pb::Assignment) -> bool {
 }
 
 async fn lease_changed(leases: Option<&mut watch::Receiver<u64>>) {
-    // The sender is kept while the pusher is attached.
+    // The sender exists as long as the pusher is attached.
     if let Some(leases) = leases
         && leases.changed().await.is_ok()
     {
@@ -331,7 +332,7 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-/// Whether a text is a SHA-256 in hexadecimal digits, or empty: none is known.
+/// Returns whether `text` is a hexadecimal SHA-256 digest, or is empty because there is none.
 fn is_sha256(text: &str) -> bool {
     text.is_empty() || (text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }

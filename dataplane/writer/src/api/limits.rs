@@ -1,9 +1,12 @@
-//! [`Limited`]: the Writer's gRPC service with bounds on its calls: their requests' size and time, and their
-//! share of the memory.
+//! A gRPC layer that limits the size, duration and memory of requests.
 //!
-//! This layer puts requests together, so that the memory of half a request is known and bounded, and sends
-//! answers in parts that count until they have left the process. See [`messages`](crate::api::messages) for calls
-//! that last.
+//! [`Limited`] reassembles requests itself, so that the memory of a partial request is known and
+//! bounded. It sends responses in parts, which are accounted for until they leave the process.
+//!
+//! tonic keeps one buffer per direction of a call, as large as the longest message, until the call
+//! finishes. With many open calls these buffers would add up to gigabytes. Streaming calls
+//! therefore bypass tonic: the layer and the service exchange [`Messages`] through the request and
+//! response extensions, and tonic sees a call without messages.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -31,28 +34,29 @@ use tonic::{Code, Status};
 
 use crate::memory::{Account, ClientMemory, HeldMemory, MemoryExhausted, Share};
 
-/// Memory of an open call: its state in HTTP/2 and in the service, and its tasks. Unit: bytes.
+/// The memory of an open call: its HTTP/2 state, its service state and its tasks.
 const CALL_BYTES: usize = 8 << 10;
 
-/// Requests up to this length are counted with their call while they arrive. Unit: bytes.
+/// Requests up to this size are covered by the reservation of their call.
 const SHORT_BYTES: usize = 16 << 10;
 
-/// What HTTP/2 receives for a session at most while the service does not read it. It counts from the first
-/// request on: a client that takes no answers keeps the service from reading. Unit: bytes.
+/// The amount of data that HTTP/2 buffers for a session while the service is not reading. It is
+/// reserved from the first request on, because a client that does not consume its responses stops
+/// the service from reading.
 const UNREAD_BYTES: usize = SERVER_STREAM_WINDOW_BYTES as usize;
 
-/// Answers are sent in parts of this length, the usual one of HTTP/2: it keeps a whole part in memory as soon
-/// as a client has room for one byte of it. Unit: bytes.
+/// The size of the parts in which responses are sent, equal to the default HTTP/2 frame size.
+/// HTTP/2 buffers a whole part as soon as the client's window allows one byte of it.
 const PART_BYTES: usize = 16 << 10;
 
-/// How long a request may take to arrive. In a call with many requests: how long the rest of a request
-/// may stand still.
+/// The time allowed for a request to arrive. In a session, it limits how long a partial request may
+/// stall.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The calls with many requests.
+/// The bidirectional streaming methods.
 const SESSIONS: [&str; 2] = ["/pyramid.v1.Writer/Append", "/pyramid.v1.Writer/Attach"];
 
-/// The calls with one request and many answers.
+/// The server streaming methods.
 const READS: [&str; 2] = ["/pyramid.v1.Writer/Read", "/pyramid.v1.Writer/Watch"];
 
 #[derive(Clone)]
@@ -106,7 +110,7 @@ where
             let (mut parts, body) = response.await?.into_parts();
             let body = match parts.extensions.remove::<Answers>() {
                 Some(answers) => {
-                    // An answer to a read is long, and the next one is made when the client takes it.
+                    // Read responses are large, so each is produced only on demand.
                     let shared_bytes = if is_session { PART_BYTES } else { 1 };
                     Body::new(StreamBody::new(frames(answers, shared_bytes)))
                 }
@@ -118,8 +122,8 @@ where
     }
 }
 
-/// Answers as the frames of a body, with the status at the end. Answers that are there at the same time share a
-/// frame until it has this many bytes.
+/// Turns responses into body frames, followed by the status trailers. Responses that are ready at
+/// the same time are coalesced into frames of up to about `coalesce_bytes`.
 fn frames(
     mut answers: Answers,
     shared_bytes: usize,
@@ -153,18 +157,19 @@ fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     Ok(Frame::trailers(trailers))
 }
 
-/// The answers of one call, in parts. The call is open as long as they are there.
+/// The response body of one call, split into parts. The call is open as long as the body exists.
 ///
-/// The service is asked for the next answer only when the client takes the last part of the one before.
+/// The service is polled for the next response only after the client has consumed the last part of
+/// the previous one.
 struct AnswerBody {
     body: Body,
-    /// What is left of the newest answers.
+    /// The unsent remainder of the current frame.
     rest: Bytes,
     account: Account,
     _open: HeldMemory,
 }
 
-/// Answers that count until their last part is sent.
+/// Response data that stays accounted for until its last part is sent.
 struct Untaken {
     data: Bytes,
     _held: HeldMemory,
@@ -206,21 +211,21 @@ impl http_body::Body for AnswerBody {
     }
 }
 
-/// The requests of one call, as they arrive.
+/// Reassembles the requests of one call from body frames.
 struct Requests {
     frames: BodyStream<Body>,
     is_session: bool,
     began: Instant,
     account: Account,
-    /// Of the call until it has its requests. `None`: nothing has arrived.
+    /// The reservation for receiving requests, or `None` until the first byte arrives.
     memory: Option<HeldMemory>,
-    /// What has arrived and is in no message yet.
+    /// Received bytes that have not been copied into a message yet.
     data: Bytes,
-    /// What is there of the next message, with its prefix.
+    /// The partial next message, including its prefix.
     message: Vec<u8>,
-    /// Length of that message, or of its prefix until this is complete.
+    /// The full length of `message`, or the prefix length until the prefix is complete.
     message_len: usize,
-    /// Of that message, beyond [`SHORT_BYTES`].
+    /// The reservation for the part of `message` that exceeds [`SMALL_REQUEST_BYTES`].
     message_memory: Option<HeldMemory>,
 }
 
@@ -239,7 +244,8 @@ impl Requests {
         }
     }
 
-    /// Complete requests. An error is the last item: a bound is reached, or the connection is lost.
+    /// Returns a stream of complete requests. The stream finishes after the first error, which
+    /// means that a limit was exceeded or the connection was lost.
     fn into_stream(self) -> impl Stream<Item = Result<Received, Status>> + Send {
         let requests = stream::unfold(self, |mut requests| async move {
             let request = requests.next().await?;
@@ -263,9 +269,9 @@ impl Requests {
                 None => self.frames.next().await,
             };
             match frame {
-                // Trailers have nothing for the service.
+                // Request trailers are ignored.
                 Some(Ok(frame)) => self.data = frame.into_data().unwrap_or_default(),
-                // The client has taken the call back.
+                // The client cancelled the call.
                 Some(Err(status)) if status.code() == Code::Cancelled => return None,
                 Some(Err(status)) => return Some(Err(self.end(status))),
                 None if self.message.is_empty() => return None,
@@ -277,7 +283,7 @@ impl Requests {
         }
     }
 
-    /// Ends the requests: HTTP/2 throws away what still arrives.
+    /// Stops reading and frees all buffers. HTTP/2 discards any data that arrives later.
     fn end(&mut self, status: Status) -> Status {
         self.frames = BodyStream::new(Body::empty());
         (self.data, self.message) = (Bytes::new(), Vec::new());
@@ -285,7 +291,7 @@ impl Requests {
         status
     }
 
-    /// When the next bytes must be there. A client may leave a session open between two requests.
+    /// Returns the deadline for the next bytes. A session may be idle between two requests.
     fn due(&self) -> Option<Instant> {
         if !self.is_session {
             Some(self.began + REQUEST_TIMEOUT)
@@ -296,7 +302,7 @@ impl Requests {
         }
     }
 
-    /// Moves what has arrived into the message, and returns that once it is complete.
+    /// Copies received bytes into the message, and returns the message once it is complete.
     fn take(&mut self) -> Result<Option<Received>, Refusal> {
         if self.memory.is_none() && !self.data.is_empty() {
             let unread = if self.is_session { UNREAD_BYTES } else { 0 };
@@ -325,7 +331,7 @@ impl Requests {
         Ok(None)
     }
 
-    /// Checks the prefix of a message.
+    /// Validates the prefix of a message.
     fn check(&self, flag: u8, len: usize) -> Result<(), Refusal> {
         let len_max = if self.is_session { MESSAGE_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let text = if flag != 0 {
@@ -338,7 +344,8 @@ impl Requests {
         Err(Refusal::new(Reason::Invalid, text))
     }
 
-    /// Makes room in the message. Its buffer is doubled: half a request takes at most twice what has arrived.
+    /// Grows the message buffer by doubling, so that a partial request uses at most twice the
+    /// memory of the bytes received.
     fn reserve(&mut self, part_len: usize, missing: usize) -> Result<(), MemoryExhausted> {
         let len = self.message.len();
         if len + part_len <= self.message.capacity() {
@@ -356,7 +363,7 @@ impl Requests {
     }
 }
 
-/// The client may send it again: nothing of the request was done.
+/// Returns the refusal for a timed-out request. It is retryable because the request had no effect.
 fn late() -> Refusal {
     Refusal::new(
         Reason::ResourceExhausted,
@@ -364,27 +371,21 @@ fn late() -> Refusal {
     )
 }
 
-// Requests and answers of calls that last, on their way between a port and the [`service`](crate::api::service).
-//
-// tonic has a buffer for each direction of a call and keeps it as large as the longest message until the
-// call ends. With many open calls that would be gigabytes. So the port puts requests together and sends
-// answers itself. It exchanges both with the service in the extensions of a call, and tonic sees a call
-// without messages.
 
-/// Length of what stands in front of a message: a flag for compression, and the message's length in four bytes.
+/// The length of the gRPC message prefix: a compression flag and a four-byte length.
 pub(crate) const PREFIX_LEN: usize = 5;
 
-/// The messages of one direction of a call. Clones are the same stream; an extension must have them.
+/// One direction of a streaming call. Clones share the stream; extensions must be `Clone`.
 pub(crate) struct Messages<T>(Arc<Mutex<BoxStream<'static, Result<T, Status>>>>);
 
-/// The answers of a call with their prefixes, as the port sends them.
+/// The encoded responses of a call, including their prefixes.
 pub(crate) type Answers = Messages<Vec<u8>>;
 
-/// A complete request.
+/// A complete request that has not been decoded yet.
 pub(crate) struct Received {
-    /// With its prefix.
+    /// The message, including its prefix.
     pub(crate) bytes: Bytes,
-    /// Its memory. `None`: it is so short that it counts with the call.
+    /// The reservation for the message, or `None` if the call's own reservation covers it.
     pub(crate) memory: Option<HeldMemory>,
 }
 
@@ -409,26 +410,26 @@ impl<T> Stream for Messages<T> {
 }
 
 impl Messages<Received> {
-    /// The requests of a call.
+    /// Takes the request stream out of the extensions of a call.
     ///
     /// # Errors
     ///
-    /// The port has not put them together, which is a defect of the Writer.
+    /// Fails if the call did not pass through [`Limited`], which is a bug.
     pub(crate) fn of<T>(request: &mut tonic::Request<T>) -> Result<Self, Refusal> {
         request.extensions_mut().remove().ok_or_else(|| {
             Refusal::new(Reason::Internal, "the port does not hand over the requests of this call")
         })
     }
 
-    /// The next request, and its memory. `None` at the end.
+    /// Returns the next request and its reservation, or `None` at the end of the stream.
     ///
     /// # Errors
     ///
-    /// The request is refused, or the connection is lost. Nothing comes after that.
+    /// Fails if the request is refused or the connection is lost. No more requests follow.
     ///
     /// # Cancel safety
     ///
-    /// No request is lost when dropped.
+    /// No request is lost if the future is dropped.
     pub(crate) async fn message<T: Message + Default>(
         &mut self,
     ) -> Result<Option<(T, Option<HeldMemory>)>, Status> {
@@ -442,7 +443,7 @@ impl Messages<Received> {
     }
 }
 
-/// The response of a call that has many answers. The call counts as open as long as they are there.
+/// Builds the response of a streaming call. The guard `open` is dropped with the response stream.
 pub(crate) fn respond<T: Message + 'static>(
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
     open: impl Send + 'static,
@@ -470,7 +471,7 @@ mod tests {
     use super::*;
     use crate::memory::MemoryShares;
 
-    /// A message of `len` bytes as gRPC frames it.
+    /// Returns a gRPC-framed message with `len` bytes of payload.
     fn framed(len: usize) -> Vec<u8> {
         let mut bytes = vec![0];
         bytes.extend(u32::try_from(len).unwrap().to_be_bytes());
@@ -478,7 +479,7 @@ mod tests {
         bytes
     }
 
-    /// Memory with 1 MiB for calls, and as much for answers.
+    /// Returns a client memory with 1 MiB each for calls and responses.
     fn memory() -> Arc<ClientMemory> {
         let shares = MemoryShares { calls: 1 << 20, answers: 1 << 20, ..MemoryShares::of(0) };
         ClientMemory::new(&shares)
@@ -488,7 +489,7 @@ mod tests {
         [Share::Calls, Share::Answers].map(|share| memory.used_bytes(share).0)
     }
 
-    /// What a client sends, in frames of at most this length, and nothing more.
+    /// Returns a reader that receives `bytes` in frames of at most `len` bytes and then stalls.
     fn sent(memory: &Arc<ClientMemory>, is_session: bool, bytes: &[u8], len: usize) -> Requests {
         let frames: Vec<_> = bytes
             .chunks(len)
@@ -550,7 +551,7 @@ mod tests {
         let mut compressed = framed(1);
         compressed[0] = 1;
         assert_eq!(refusal(&memory, true, &compressed).await.reason(), Reason::Invalid);
-        // Only what has arrived counts, and this is more than there is.
+        // Only received bytes are charged, and these already exceed the limit.
         let large = framed(MESSAGE_BYTES_MAX);
         let refused = refusal(&memory, true, &large[..1 << 20]).await;
         assert_eq!(refused.reason(), Reason::ResourceExhausted);
@@ -573,7 +574,7 @@ mod tests {
         assert_eq!(sent.iter().map(Bytes::len).sum::<usize>(), 100_005);
         assert_eq!(sent.iter().map(Bytes::len).max(), Some(PART_BYTES));
         assert!(parts.next().await.is_none(), "the status was the end");
-        // The connection still has them.
+        // The parts are still referenced, as they would be by the connection.
         assert_eq!(used_bytes(&memory), [CALL_BYTES, 100_005]);
         drop(sent);
         drop(parts);

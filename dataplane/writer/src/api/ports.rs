@@ -1,4 +1,4 @@
-//! The ports of a replica and what is served there.
+//! The gRPC servers of a replica: the Writer port and the Admin port.
 
 use std::convert::Infallible;
 use std::io;
@@ -31,10 +31,10 @@ use crate::memory::Memory;
 use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
 
-/// Longest request for the health of a service, which has only its name. Unit: bytes.
+/// The maximum size of a health check request, which contains only a service name.
 const HEALTH_BYTES_MAX: usize = 1 << 10;
 
-/// A port cannot be served any more. The process must end.
+/// A server has failed. The process must exit.
 #[derive(Debug, thiserror::Error)]
 #[error("serve {port}")]
 pub struct Error {
@@ -42,7 +42,7 @@ pub struct Error {
     source: tonic::transport::Error,
 }
 
-/// Serves both ports in every phase, until `shutdown`; then waits for the calls that are there.
+/// Serves both ports in every phase. After `shutdown`, the servers drain their open calls.
 pub(crate) fn serve(
     phase: watch::Receiver<Phase>,
     founding: Founding,
@@ -57,7 +57,7 @@ pub(crate) fn serve(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (health, health_service) = health_reporter();
     let health_service = health_service.max_decoding_message_size(HEALTH_BYTES_MAX);
-    // The other port lets only the operator send a request.
+    // The Admin port needs no limits because it only accepts requests from the operator.
     let clients = &memory.clients;
     let writer_service = Limited { service: writer_service, memory: Arc::clone(clients) };
     let health_service = Limited { service: health_service, memory: Arc::clone(clients) };
@@ -102,9 +102,6 @@ pub(crate) fn serve(
     servers
 }
 
-// [`Counted`]: a gRPC service whose refused calls are counted, whoever refuses them.
-//
-// Refusals inside of a call that has begun are answers there, and are counted where they are made.
 
 #[derive(Clone)]
 struct Counted<S> {
@@ -134,7 +131,7 @@ where
         let answer = self.service.call(request);
         Box::pin(async move {
             let answer = answer.await?;
-            // A call that was refused before it began says so in its head.
+            // A call that is refused before it starts carries its status in the headers.
             let status = Status::from_header_map(answer.headers());
             if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
                 metrics.refused(Call::Other, &Refusal::from_status(&status));
@@ -144,15 +141,15 @@ where
     }
 }
 
-// The health of the Writer service for gRPC clients: `grpc.health.v1.Health`.
 
-/// Reports `SERVING` while the Writer takes requests, and `NOT_SERVING` before, until `shutdown`.
+/// Reports the status for `grpc.health.v1.Health` until `shutdown`: `SERVING` while the Writer
+/// accepts requests, and `NOT_SERVING` before that.
 async fn report(
     mut phase: watch::Receiver<Phase>,
     mut health: HealthReporter,
     shutdown: CancellationToken,
 ) {
-    // The empty name stands for the whole port.
+    // The empty name denotes the whole server.
     let services = ["", WriterServer::<WriterService>::NAME];
     loop {
         let status = match &*phase.borrow_and_update() {
@@ -171,7 +168,8 @@ async fn report(
             }
         }
     }
-    // A call of `Watch` ends only when its service is gone, and a port waits for its calls.
+    // A health `Watch` call finishes only when its service is removed, and would otherwise block
+    // the server's shutdown.
     for service in services {
         health.clear_service_status(service).await;
     }

@@ -1,8 +1,8 @@
-//! `Writer.Read`: chunks first, then live batches, then what is appended.
+//! `Writer.Read`: returns records from chunks, then from the log, then follows new appends.
 //!
-//! One position walks through the stream; what comes next is decided anew at each step from the
-//! applied state. So nothing is lost or sent twice when a range moves from the log to the object
-//! store in the middle of a read.
+//! A read advances a single position through the stream and chooses the source of each item from
+//! the applied state. No record is skipped or sent twice if a range moves from the log to the
+//! object store during the read.
 
 use std::sync::Arc;
 
@@ -29,23 +29,24 @@ use crate::metrics::{Call, SentFrom};
 use crate::state::view::Subscription;
 use crate::state::{State, Stream as StreamState};
 
-/// Bytes of batches in one item; a larger batch goes alone. A reader that stands still holds an item
-/// or two in memory, in buffers of up to twice their size.
+/// The maximum size of the batches in one item; a larger batch is sent alone. A stalled reader
+/// holds one or two items in memory, in buffers of up to twice their size.
 const ITEM_BYTES_MAX: usize = 256 << 10;
 
-/// The same for the first items; later ones grow with what was taken before. A connection takes
-/// some items also for a reader that takes nothing: so thousands of such readers hold little.
+/// The size limit of the first items. Later items grow with the bytes already consumed. A
+/// connection buffers some items even for a stalled reader, so starting small keeps thousands of
+/// stalled readers cheap.
 const FIRST_ITEM_BYTES_MAX: usize = 16 << 10;
 
-/// Answers of one connection that the client has not taken, above which all its items are as short as the
-/// first ones. Unit: bytes.
+/// While a connection has more unsent responses than this, its items are limited to
+/// [`FIRST_ITEM_BYTES_MAX`].
 const UNTAKEN_BYTES_MAX: usize = 4 << 20;
 
-/// Memory of a chunk that the Writer reads for a caller: a few frames ahead, as they are stored and in
-/// clear. Unit: bytes.
+/// The memory needed to read a chunk for a caller: a few frames of read-ahead, both encrypted and
+/// decrypted.
 const OPEN_CHUNK_BYTES: usize = 2 << 20;
 
-/// The items of one read, to its end.
+/// Returns the response stream of one `Read` call.
 pub(super) fn items(
     member: Arc<Member>,
     caller: Caller,
@@ -55,7 +56,7 @@ pub(super) fn items(
     let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
     let walk = Walk::Begins(member, caller, account, request);
     stream::unfold((walk, shutdown, metrics), |(walk, shutdown, metrics)| async move {
-        // Without a word, a reader could take the end of the process for the end of the stream.
+        // Shutdown is reported explicitly, so that it is not mistaken for the end of the stream.
         let (item, walk) = tokio::select! {
             biased;
             next = walk.next() => next?,
@@ -98,41 +99,40 @@ struct Reader {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    /// Moves when the right to read may have been taken.
+    /// Signals configuration changes, which may revoke the read permission.
     configuration: watch::Receiver<u64>,
-    /// Moves with it if that is because of a subscription. Else the stream itself has changed.
+    /// Signals subscription changes. Other permission changes arrive as changes of the stream.
     subscriptions: watch::Receiver<()>,
     name: StreamName,
     stream_id: StreamId,
-    /// All before it is sent.
+    /// The offset of the next record to send.
     position: Offset,
     follow: bool,
     want_locations: bool,
     left: Left,
-    /// Bytes of all batches so far.
     sent_bytes: u64,
     locations_sent: usize,
     caught_up: bool,
     subscription: Subscription,
     chunk: Option<OpenChunk>,
-    /// Where a chunk did not verify at the first try.
+    /// The position at which a chunk last failed verification and was retried.
     damaged_at: Option<Offset>,
 }
 
-/// A chunk that the Writer reads for the caller.
+/// A chunk that the Writer reads on behalf of the caller.
 struct OpenChunk {
     reader: ChunkReader,
     _held: HeldMemory,
 }
 
-/// What may still be sent. The first batch is always sent.
+/// The remaining record and byte limits of a read. The first batch is sent regardless.
 struct Left {
     records: Option<u64>,
     bytes: Option<u64>,
     untouched: bool,
 }
 
-/// What comes next.
+/// The source of the next item.
 enum Step {
     Chunk(Arc<StreamState>, ChunkRef),
     Live { end: Offset },
@@ -228,7 +228,7 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
                 format!("{damaged}; the rest of it is not returned, restore the object"),
             )
         }
-        // State refers to it, so it was there.
+        // The state references this chunk, so the object has been lost.
         ReadError::Store(object_store::Error::NotFound { key }) => {
             tracing::error!(key, "a stored chunk is missing");
             Refusal::new(
@@ -259,7 +259,8 @@ impl Reader {
             match self.member.view.read(|state, _| self.step(state))? {
                 Step::Chunk(stream, chunk) if self.want_locations => {
                     let located = self.locate(&stream, &chunk).await?;
-                    // The object store took its time; keys are not for who lost the right meanwhile.
+                    // The permission may have been revoked during the object store call, and the
+                    // location contains keys.
                     self.check_right()?;
                     return Ok(Some(located));
                 }
@@ -280,7 +281,7 @@ impl Reader {
                 Step::CaughtUp { .. } => {
                     tokio::select! {
                         _ = self.subscription.changed() => {}
-                        // The view lives as long as its reader.
+                        // The view outlives the reader, so this cannot fail.
                         _ = self.subscriptions.changed() => {}
                     }
                 }
@@ -288,7 +289,7 @@ impl Reader {
         }
     }
 
-    /// Looks again whether the caller may read, if anything was configured since the last look.
+    /// Rechecks the read permission if the configuration has changed since the last check.
     fn check_right(&mut self) -> Result<(), Refusal> {
         if !self.configuration.has_changed().unwrap_or(false) {
             return Ok(());
@@ -337,19 +338,20 @@ impl Reader {
         Ok(Item::Chunk(location))
     }
 
-    /// The next batches of the chunk that is being read; `None` when there is none, or no more.
+    /// Returns the next batches of the open chunk, or `None` if no chunk is open or it is
+    /// exhausted.
     async fn read_chunk_on(&mut self) -> Result<Option<Vec<Batch>>, Refusal> {
         let Some(chunk) = &mut self.chunk else { return Ok(None) };
         let batches = match chunk.reader.next().await {
             Ok(batches) => batches,
-            // The bytes may have been changed on their way. What is damaged in the store is so again.
+            // Retry once: the bytes may have been corrupted in transit rather than at rest.
             Err(ReadError::Damaged(damaged)) if self.damaged_at != Some(self.position) => {
                 tracing::warn!(%damaged, "a chunk did not verify and is read once more");
                 self.damaged_at = Some(self.position);
                 None
             }
             Err(error) => {
-                // Who stands still for long finds that it was trimmed, and its object deleted.
+                // The chunk of a stalled reader may have been trimmed and deleted.
                 self.member.view.read(|state, _| self.step(state))?;
                 return Err(chunk_refusal(&error));
             }
@@ -371,7 +373,7 @@ impl Reader {
         let read = live::read(view, wal, self.stream_id, self.position, end, bytes_max);
         match read.await {
             Ok(batches) => Ok(batches),
-            // Shipped in between: the next step finds the chunk.
+            // The range was shipped concurrently; the next step finds the chunk.
             Err(live::Error::Moved) => Ok(Vec::new()),
             Err(error) => {
                 tracing::error!(
@@ -387,7 +389,8 @@ impl Reader {
         }
     }
 
-    /// Shortens the first batch to the position, keeps the limits, moves the position.
+    /// Builds an item from `batches` and advances the position. Records before the position and
+    /// batches beyond the limits are dropped.
     fn send(&mut self, from: SentFrom, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
         let mut encoded = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -418,8 +421,8 @@ impl Reader {
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
     }
 
-    /// Offsets of a stream have no gap, so this is a defect of the Writer. It concerns one stream:
-    /// the read ends, and the process continues to serve the others.
+    /// Reports a gap in the offsets, which indicates a bug. Only this read fails; the process
+    /// continues to serve other streams.
     fn missing_record(&self) -> Refusal {
         tracing::error!(
             stream = %self.stream_id,
@@ -458,9 +461,8 @@ impl Left {
     }
 }
 
-// Where a read begins.
 
-/// The offset of the first record that is asked for.
+/// Resolves the requested start position to an offset.
 async fn find(
     member: &Member,
     caller: &Caller,
@@ -485,7 +487,7 @@ async fn find(
     }
 }
 
-/// A position of an older epoch is good up to the smallest safe offset recorded since.
+/// Checks that a position from an older epoch does not exceed any safe offset recorded since.
 fn check_epoch(
     stream: &StreamState,
     epoch: u32,
@@ -525,7 +527,7 @@ fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The first batch appended at or after a log time; the end if there is none.
+/// Returns the offset of the first batch appended at or after `time_ms`, or the end of the stream.
 async fn since(
     member: &Member,
     caller: &Caller,
@@ -533,7 +535,7 @@ async fn since(
     stream: &StreamState,
     time_ms: u64,
 ) -> Result<Offset, Refusal> {
-    // Both places in one look: in between, a range could go from the one to the other unseen.
+    // Search chunks and log under one lock, or a range being shipped could be missed in both.
     let found = member.view.read(|state, live| {
         let stream = present(state, caller, stream.name.as_str(), stream.id)?;
         let in_chunk = stream.chunks.from(stream.first).find(|c| c.last_time_ms >= time_ms);

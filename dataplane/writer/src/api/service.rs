@@ -1,8 +1,7 @@
-//! The `Writer` service, as producers, pushers and the command see it.
+//! The `Writer` service, which producers, pushers and the CLI call, and its append sessions.
 //!
-//! A method here turns messages into words, makes one call, and turns the answer back. Decisions
-//! are made elsewhere. Calls that last end with the process by themselves, each with its own last
-//! word.
+//! Methods other than `Append` delegate to the sibling modules. Streaming calls observe shutdown
+//! themselves, so that each can send its own final message.
 
 use std::collections::hash_map::{Entry, HashMap, RandomState};
 use std::collections::{HashSet, VecDeque};
@@ -31,20 +30,21 @@ use crate::metrics::Call;
 use crate::state::entry::{Expectation, Producer};
 use crate::state::{Outcome, Refused, State, Stream as StoredStream};
 
-/// Memory that a `Watch` keeps for each stream that it names: the name several times, and what was sent
-/// last. Unit: bytes.
+/// The memory that a `Watch` call needs per stream: several copies of the name and the last
+/// position sent.
 const WATCHED_STREAM_BYTES: usize = 1 << 10;
 
-/// Stands for the answers of a call that has many: the port sends them, see [`messages`](crate::api::messages).
+/// A placeholder for a response stream, which bypasses tonic. See [`limits`](super::limits).
 type SentByPort<T> = Empty<Result<T, Status>>;
 
-/// The service. Before the replica is a member of a cluster it refuses every call, retryably.
+/// The implementation of the `Writer` service. It returns a retryable refusal until the replica is
+/// a cluster member.
 pub struct WriterService {
     phase: watch::Receiver<Phase>,
 }
 
 impl WriterService {
-    /// Serves the member once there is one.
+    /// Creates the service.
     #[must_use]
     pub fn new(phase: watch::Receiver<Phase>) -> Self {
         Self { phase }
@@ -62,7 +62,6 @@ impl WriterService {
     }
 }
 
-/// The replica reads its log, or stands for election.
 pub(crate) fn starting() -> Refusal {
     Refusal::new(Reason::Unavailable, "this replica starts; retry")
 }
@@ -100,7 +99,7 @@ impl Writer for WriterService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (member, caller) = (self.member()?, Caller::of(&request)?);
         let shutdown = member.shutdown.clone().cancelled_owned();
-        // More of them are refused below.
+        // Requests with more streams are refused by `responses`.
         let streams = request.get_ref().streams.len().min(WATCH_STREAMS_MAX);
         let account = Account::of(&request)?;
         let held = account.hold(Share::Reads, streams * WATCHED_STREAM_BYTES);
@@ -167,97 +166,81 @@ impl Writer for WriterService {
     }
 }
 
-// `Writer.Append`: one session.
-//
-// A session is one stream that reads requests and yields answers, in the order of the requests. It
-// has no task of its own. While [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] have no answer, no
-// request is read: HTTP/2 makes the producer wait.
-//
-// After a refusal nothing later of the session is written to the same stream. Appends are pipelined
-// only if the refusal of one implies that of those after it. After any other append, see
-// [`StreamState::is_uncertain`], those to the same stream are held back until it is answered. Appends
-// to other streams overtake them; only their answers wait.
-//
-// However a session ends, at the producer's wish, with the process, or because a request cannot be
-// read, what was taken before is answered first. If the Writer ends it, a refusal without effect follows as
-// its status: the producer may have sent more, and nothing of that is written.
 
-/// Bytes of one session that may wait for their answers. A single larger append is taken alone.
+/// The maximum bytes in flight per session. A single larger append is accepted on its own.
 const SESSION_BYTES_MAX: usize = 16 << 20;
 
-/// Appends of one session that may wait for their answers.
+/// The maximum number of appends in flight per session.
 const SESSION_APPENDS_MAX: usize = 4096;
 
-/// Bytes of one session that may be held back: no more than the largest append.
+/// The maximum bytes that a session may hold back, equal to the size of the largest append.
 const SESSION_HELD_BYTES_MAX: usize = APPEND_BYTES_MAX;
 
-/// Streams that one session may append to.
+/// The maximum number of streams that one session may append to.
 const SESSION_STREAMS_MAX: usize = 10_000;
 
-/// Streams that one session may be refused for before it ends. They are remembered, and a client without any
-/// right can make up names.
+/// A session is closed after refusals for this many streams. The session remembers each of them,
+/// and an unauthorized client could invent any number of names.
 const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 
 struct Session {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    /// Moves when a right to append may have been taken.
+    /// Signals configuration changes, which may revoke the append permission.
     configuration: watch::Receiver<u64>,
-    /// What it counted last.
+    /// The last value seen in `configuration`.
     configured: u64,
     requests: Messages<Received>,
-    /// No more requests are read.
+    /// Whether the session has stopped reading requests.
     requests_end: bool,
-    /// Returned after the last answer.
+    /// The status to return after the last response.
     failed: Option<Status>,
-    /// Answers to return, in the order of the requests. `None`: the append has no answer yet.
+    /// The responses in request order, with `None` for appends that are still in flight.
     answers: VecDeque<Option<pb::AppendResponse>>,
-    /// How many answers were returned: the number of the request that `answers` begins with.
+    /// The number of responses returned so far, which is also the request number of the first
+    /// element of `responses`.
     returned: usize,
-    /// Appends that the appender has, in the order in which it got them.
+    /// The appends that were passed to the appender, in that order.
     queued: VecDeque<Queued>,
-    /// Of all appends without an answer.
     unanswered_bytes: usize,
-    /// Of those that are held back.
     held_bytes: usize,
     streams: HashMap<String, StreamState>,
-    /// Hashes of the names of streams with an append that was refused before the appender had it.
+    /// The hashed names of streams for which an append was refused before it reached the appender.
     broken: HashSet<u64>,
     hasher: RandomState,
 }
 
-/// What a session remembers of a stream that it has appended to.
+/// The state that a session keeps for each stream that it has appended to.
 struct StreamState {
     stream_id: StreamId,
     revision: u32,
-    /// What the configuration counted when the right to append was looked at.
+    /// The configuration version at which the append permission was last checked.
     checked: u64,
     shared: SessionStream,
-    /// Appends without an answer.
     unanswered: usize,
-    /// Whether the last append can be refused and the one after it written. True for an expectation,
-    /// for the first append of a producer, and for a sequence that does not continue the last one.
+    /// Whether the last append could be refused while the next one succeeds. This is the case for a
+    /// conditional append, for a producer's first append, and after a gap in the sequence.
     is_uncertain: bool,
-    /// Producer of the last append: id and epoch.
+    /// The producer id and epoch of the last append.
     producer: Option<(u64, u32)>,
-    /// The sequence that continues the last append.
+    /// The sequence number that follows the last append.
     next_sequence: Option<u64>,
-    /// Appends that wait for answers to those before them, oldest first.
+    /// The appends that are held back until earlier ones complete, oldest first.
     held: VecDeque<Incoming>,
 }
 
-/// An append that the appender does not have yet.
+/// An append that has not been passed to the appender yet.
 struct Incoming {
-    /// Counts the requests of the session, from 0.
+    /// The zero-based number of the request within the session.
     number: usize,
     arrived: Instant,
     request: pb::AppendRequest,
-    /// What it takes while it is held back. Once it is queued, the budgets of bytes in flight count it.
+    /// Accounts for the append while it is held back. Once it is queued, admission does that.
     memory: Option<HeldMemory>,
 }
 
-/// An append that the appender has.
+/// An append that was passed to the appender.
 struct Queued {
     number: usize,
     arrived: Instant,
@@ -267,7 +250,6 @@ struct Queued {
     answer: oneshot::Receiver<Answer>,
 }
 
-/// The answers of a session, in the order of its requests.
 fn answers(
     member: Arc<Member>,
     caller: Caller,
@@ -301,7 +283,7 @@ fn answers(
 }
 
 impl Session {
-    /// `None` at the end: no more requests, and all are answered.
+    /// Returns the next response, or `None` once all requests have been read and completed.
     async fn next_answer(&mut self) -> Option<Result<pb::AppendResponse, Status>> {
         loop {
             if let Some(answer) = self.answers.pop_front_if(|answer| answer.is_some()).flatten() {
@@ -319,7 +301,7 @@ impl Session {
             tokio::select! {
                 biased;
                 answer = first_answer(&mut self.queued) => self.answered(answer),
-                // The appender answers what is on its way, and refuses the rest.
+                // The appender completes in-flight appends and refuses the rest.
                 () = shutdown.cancelled(), if reads => self.end(refusals::stops()),
                 request = self.requests.message(), if reads => match request {
                     Ok(Some((request, memory))) => self.take(request, memory),
@@ -330,14 +312,14 @@ impl Session {
         }
     }
 
-    /// Ends the session after the answers to what was read.
+    /// Closes the session with `refusal` after the outstanding responses.
     fn end(&mut self, refusal: Refusal) {
         self.requests_end = true;
         self.failed = Some(refusal.into());
     }
 
-    /// Ends the session at a request that cannot be read: it is too large, it did not arrive in time, the
-    /// memory for requests is used up, or the connection is gone.
+    /// Closes the session because a request could not be read: it was too large, it timed out,
+    /// request memory is exhausted, or the connection was lost.
     fn end_at(&mut self, status: Status) {
         let Some(refusal) = Refusal::from_trailer(&status) else {
             self.requests_end = true;
@@ -358,7 +340,7 @@ impl Session {
         self.end(Refusal::new(Reason::SessionBroken, text));
     }
 
-    /// Takes the answer to the first append of `queued`, and queues those that had to wait for it.
+    /// Completes the oldest queued append, and submits the appends that were waiting for it.
     fn answered(&mut self, answer: Answer) {
         let Some(queued) = self.queued.pop_front() else { return };
         let Queued { number, arrived, stream, has_producer, bytes, answer: _ } = queued;
@@ -381,7 +363,7 @@ impl Session {
         }
     }
 
-    /// Queues or refuses an append, or holds it back until those before it are answered.
+    /// Submits an append, or holds it back until earlier appends to its stream complete.
     fn take(&mut self, request: pb::AppendRequest, memory: Option<HeldMemory>) {
         let (number, bytes) = (self.returned + self.answers.len(), request.records.len());
         self.answers.push_back(None);
@@ -398,7 +380,7 @@ impl Session {
         }
     }
 
-    /// Queues an append, or refuses it and with it all later ones to its stream.
+    /// Queues an append. If it is refused, all later appends to its stream are refused as well.
     fn admit(&mut self, incoming: Incoming) {
         let Incoming { number, arrived, request, memory: _ } = incoming;
         let stream = request.stream.clone();
@@ -509,7 +491,7 @@ impl Session {
 }
 
 impl StreamState {
-    /// Resolves the name once for the session: id and revision are stamped on all its appends.
+    /// Resolves the stream name once per session. All appends carry the resulting id and revision.
     fn resolve(
         member: &Member,
         caller: &Caller,
@@ -543,26 +525,26 @@ impl StreamState {
         }
     }
 
-    /// Whether an append must wait for answers: an uncertain append holds back those after it, and a
-    /// change of producer waits for all appends before it. All others are pipelined.
+    /// Returns whether an append must be held back. An uncertain append holds back later ones, and
+    /// a change of producer waits for all earlier appends. Everything else is pipelined.
     fn must_wait(&self, request: &pb::AppendRequest) -> bool {
         self.unanswered > 0 && (self.is_uncertain || self.producer != producer_of(request))
     }
 
-    /// Removes the oldest append that is held back, if it need not wait any more.
+    /// Removes and returns the oldest held-back append if it may proceed.
     fn next_held(&mut self) -> Option<Incoming> {
         if self.must_wait(&self.held.front()?.request) {
             return None;
         }
         let next = self.held.pop_front();
         if self.held.is_empty() {
-            // Once long, a queue would keep its memory until the session ends.
+            // Release the queue's allocation, which would otherwise stay until the session closes.
             self.held = VecDeque::new();
         }
         next
     }
 
-    /// Remembers an append that was queued.
+    /// Records that an append was queued.
     fn queued(&mut self, expects: bool, producer: Option<pb::Producer>, record_count: u32) {
         let continues = producer.is_none_or(|producer| {
             self.producer == Some((producer.id, producer.epoch))
@@ -577,15 +559,15 @@ impl StreamState {
 
     fn answered(&mut self, answer: &Answer) {
         self.unanswered -= 1;
-        // The producer may have divided its records into other appends when it wrote them, so the
-        // next one can be refused although it continues this one.
+        // The producer may have batched its records differently the first time, so the next append
+        // can be refused even though its sequence continues this one.
         if matches!(answer, Ok(Outcome::Duplicate(_))) {
             self.next_sequence = None;
         }
     }
 }
 
-/// The records, walked once. Behind this nothing is checked again.
+/// Validates the encoded records. This is the only place on the append path that parses them.
 fn checked(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
     let records = Records::check(records).map_err(|error| refusals::invalid(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
@@ -611,8 +593,10 @@ fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
     request.producer.map(|producer| (producer.id, producer.epoch))
 }
 
-/// A closed stream takes no appends. Those with a producer pass all the same: only apply knows
-/// whether one of them is a retry of what was written before. A producer is used by its owner only.
+/// Refuses appends to a closed stream, and appends that use another caller's producer.
+///
+/// Appends with a producer pass even if the stream is closed, because only the state machine can
+/// recognize a retry of an earlier write.
 fn check_open(
     stream: &StoredStream,
     caller: &Caller,
@@ -637,14 +621,14 @@ fn gone(member: &Member, caller: &Caller, name: &str) -> Refusal {
     member.view.read(|state, _| deleted(state, caller, name))
 }
 
-/// Waits for the answer to the oldest of `queued`. Pending forever when there is none.
+/// Waits for the result of the oldest queued append. Never completes if the queue is empty.
 ///
 /// # Cancel safety
 ///
-/// An answer that came is kept until the next call.
+/// No result is lost if the future is dropped.
 async fn first_answer(queued: &mut VecDeque<Queued>) -> Answer {
     match queued.front_mut() {
-        // The appender drops an answer's channel only when the process ends.
+        // The appender drops a reply channel only when the process is exiting.
         Some(Queued { answer, .. }) => answer.await.unwrap_or(Err(Failure::Unknown)),
         None => std::future::pending().await,
     }

@@ -1,4 +1,4 @@
-//! The unary calls of `Writer`: what streams there are, producers, trim, seal.
+//! The unary calls of the `Writer` service, and stream lookups that the other calls share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State, Stream};
 
-/// Most streams in one answer of `ListStreams`.
+/// The maximum number of items in one page of `ListStreams` or `ListConfig`.
 const LIST_LEN_MAX: usize = 1_000;
 
-/// Most streams that `ListStreams` looks at before it lets entries be applied.
+/// The maximum number of streams that `ListStreams` scans while it holds the state lock.
 const LOOKS_MAX: usize = 1_000;
 
-/// How long a call waits for a replica to apply as far as the caller has seen.
+/// How long a call waits for the replica to catch up with an offset that the caller has seen.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a drawn id may be in use before the generator is to blame.
+/// The number of random ids to try before giving up on the generator.
 const DRAWS_MAX: usize = 8;
 
 pub(crate) fn stream_info(state: &State, live: &LiveIndex, stream: &Stream) -> pb::StreamInfo {
@@ -49,7 +49,8 @@ pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
     name.parse().map_err(|error| refusals::invalid(format!("stream: {error}")))
 }
 
-/// The stream of this name, if the caller may do this with it; with an id, only if it has that id.
+/// Looks up a stream by name and checks the caller's permission. If `stream_id` is given, it must
+/// match.
 pub(super) fn resolve(
     member: &Member,
     caller: &Caller,
@@ -70,7 +71,7 @@ pub(super) fn resolve(
     }
 }
 
-/// The stream that a call began with, unless it was deleted since.
+/// Returns the stream that a call resolved earlier, unless it has been deleted since.
 pub(super) fn present<'a>(
     state: &'a State,
     caller: &Caller,
@@ -80,7 +81,7 @@ pub(super) fn present<'a>(
     state.stream(id).ok_or_else(|| deleted(state, caller, name))
 }
 
-/// The stream that a call began with was deleted; its name may mean another one by now.
+/// Returns the refusal for a stream that was deleted, and possibly recreated, during a call.
 pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
     let other = name.parse().ok().and_then(|name| state.stream_by_name(&name));
     match other.filter(|other| caller.sees(other, state)) {
@@ -89,7 +90,7 @@ pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
     }
 }
 
-/// Only a leader that has just proved it may say what is not there, or how far a stream reaches.
+/// Waits for a read barrier, so that subsequent reads of the state are linearizable.
 pub(crate) async fn leaders_word(member: &Member) -> Result<(), Refusal> {
     member
         .consensus
@@ -98,7 +99,7 @@ pub(crate) async fn leaders_word(member: &Member) -> Result<(), Refusal> {
         .map_err(|_| refusals::failure(crate::log::appender::Failure::NotLeader))
 }
 
-/// Waits until the stream reaches `min_next`, if it is given.
+/// Waits until the stream's next offset reaches `min_next`, if given.
 pub(super) async fn wait_for(
     member: &Member,
     stream_id: StreamId,
@@ -130,7 +131,7 @@ pub(super) async fn get(
 ) -> Result<pb::StreamInfo, Refusal> {
     let name = parse_name(&request.stream)?;
     leaders_word(member).await?;
-    // Whoever may do anything with a stream may know how far it reaches.
+    // Any permission on a stream allows the caller to see its offsets.
     let look = |state: &State, live: &LiveIndex| {
         let stream = state.stream_by_name(&name).filter(|stream| caller.sees(stream, state));
         let stream = stream.ok_or_else(|| caller.no_stream(name.as_str()))?;
@@ -160,7 +161,7 @@ pub(super) async fn list(
     };
     let mut streams = Vec::new();
     loop {
-        // Looked up in parts: few of very many may be the caller's.
+        // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
             let (mut looks, mut last) = (0, None);
             for stream in state.streams_by_name(&request.prefix, after.as_ref()).take(LOOKS_MAX) {
@@ -240,7 +241,7 @@ pub(super) async fn trim(
     Ok(pb::TrimResponse { first_offset: first.get() })
 }
 
-/// Cuts what is there now. Several chunks, if it is more than one may hold.
+/// Seals all current records of a stream, into several chunks if necessary.
 pub(super) async fn seal(
     member: &Member,
     caller: &Caller,

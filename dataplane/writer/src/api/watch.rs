@@ -1,7 +1,7 @@
-//! `Writer.Watch`: the newest next offset of some streams, lossy.
+//! `Writer.Watch`: reports the latest next offset of a set of streams. Updates are coalesced.
 //!
-//! A stream that the caller has no right to is told like one that does not exist; from the moment
-//! that a right is given or taken, like one that is created or deleted.
+//! A stream on which the caller has no permission is reported as nonexistent. Granting or revoking
+//! a permission therefore appears as the creation or deletion of the stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,21 +23,21 @@ struct Watcher {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    /// What the call names, in order and each once. Everything else keeps places in it.
+    /// The watched names, sorted and deduplicated. The other fields hold indexes into this slice.
     names: Box<[StreamName]>,
     configuration: watch::Receiver<u64>,
-    /// The value of `configuration` at the last look.
+    /// The last value seen in `configuration`.
     configured: u64,
-    /// `None` until the first answer.
+    /// This is `None` until the first response.
     following: Option<Following>,
-    /// Places in `names` that the next answer looks at.
+    /// The names to check for the next response.
     untold: BTreeSet<usize>,
-    /// What was told last, of every name that was told.
+    /// The position that was last sent for each name.
     told: BTreeMap<usize, Option<Position>>,
 }
 
 struct Following {
-    /// Where the names of the streams are in [`Watcher::names`].
+    /// Maps each stream to its index in [`Watcher::names`].
     places: BTreeMap<StreamId, usize>,
     subscription: Subscription,
 }
@@ -76,8 +76,8 @@ pub(super) fn answers(
 }
 
 impl Watcher {
-    /// The next answer: all streams at first, then those that differ from what was told last.
-    /// `None` when the process ends.
+    /// Returns the next response: all streams at first, and after that only those that changed.
+    /// Returns `None` when the process shuts down.
     async fn next(&mut self) -> Option<Vec<pb::WatchedStream>> {
         loop {
             if self.following.is_none() {
@@ -106,7 +106,7 @@ impl Watcher {
         }
     }
 
-    /// Looks again at streams that were created, deleted or changed, as far as the call names them.
+    /// Refreshes the watched streams that were created, deleted or reconfigured.
     fn look_at(&mut self, changed: &[(StreamId, StreamName)]) {
         let Some(following) = &mut self.following else { return };
         for (stream_id, name) in changed {
@@ -126,8 +126,8 @@ impl Watcher {
         }
     }
 
-    /// Looks again at all names. Other rights to read are mostly those of other callers: then nothing is
-    /// left to do.
+    /// Resolves all names again. Permission changes usually affect other callers, in which case
+    /// nothing needs to be sent.
     fn look_at_all(&mut self) {
         let places = self.places();
         if self.following.as_ref().is_none_or(|following| following.places != places) {
@@ -136,7 +136,7 @@ impl Watcher {
         }
     }
 
-    /// The streams that the names mean now, as far as the caller sees them.
+    /// Resolves the names to the streams that are currently visible to the caller.
     fn places(&self) -> BTreeMap<StreamId, usize> {
         self.member.view.read(|state, _| {
             let named = self.names.iter().enumerate();
@@ -146,7 +146,8 @@ impl Watcher {
         })
     }
 
-    /// Waits for growth of the streams that the names mean now. Look at the state after this call.
+    /// Subscribes to the streams that the names currently refer to. Read the state after this call
+    /// to avoid missing an update.
     fn follow(&self) -> Following {
         let places = self.places();
         if !places.is_empty() {
@@ -156,7 +157,8 @@ impl Watcher {
         Following { places, subscription: self.member.view.subscribe(ids) }
     }
 
-    /// What is untold and differs from what was told. One answer has room for all names of a call.
+    /// Returns the dirty streams whose position differs from the one last sent. One response can
+    /// hold all names of a call.
     fn news(&mut self) -> Vec<pb::WatchedStream> {
         let mut news = Vec::new();
         while let Some(at) = self.untold.pop_first() {

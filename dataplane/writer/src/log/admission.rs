@@ -1,27 +1,30 @@
-//! Admission by bytes in flight: an append takes its bytes from budgets and gives them back when it
-//! is answered. Over a budget it is refused at once, clearly and retryably; it never waits.
+//! Admission control by bytes in flight.
+//!
+//! An append reserves its bytes from a process budget and a stream budget, and releases them when
+//! it completes. If a budget is exhausted, the append is refused immediately with a retryable
+//! error; it never waits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use pyramid_protocol::StreamId;
 
-/// How long a refused producer is told to wait. Unit: milliseconds.
+/// How long a refused producer should wait before it retries.
 pub const RETRY_AFTER_MS: u32 = 50;
 
-/// What an append costs besides its records. Unit: bytes.
+/// The memory that an append needs in addition to its records.
 const APPEND_OVERHEAD_BYTES: usize = 512;
 
-/// Budgets of bytes in flight.
+/// The budgets for bytes in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Of the whole process. Unit: bytes.
+    /// The budget of the whole process.
     pub process_bytes_max: usize,
-    /// Of one stream. Unit: bytes.
+    /// The budget of each stream.
     pub stream_bytes_max: usize,
 }
 
-/// Counts bytes in flight.
+/// Tracks the bytes in flight.
 #[derive(Debug)]
 pub struct Admission {
     limits: Limits,
@@ -34,34 +37,31 @@ struct Used {
     streams: HashMap<StreamId, usize>,
 }
 
-/// Which budget is used up.
+/// The budget that an append would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exhausted {
-    /// That of the process: every producer should slow down.
+    /// The process budget is exhausted. All producers should slow down.
     #[error("the Writer has {used_bytes} bytes of appends in flight and takes no more; retry")]
     Process {
-        /// Bytes in flight.
         used_bytes: usize,
     },
-    /// That of the process, which is smaller now: the log fills up because chunks are not shipped
-    /// as fast as records come.
+    /// The process budget is reduced and exhausted: the log is filling up because records arrive
+    /// faster than chunks are shipped.
     #[error(
         "the write-ahead log fills up, so the Writer takes fewer appends at once and has \
          {used_bytes} bytes in flight; retry, and check the object store"
     )]
     Slowed {
-        /// Bytes in flight.
         used_bytes: usize,
     },
-    /// That of the stream: its producers should slow down.
+    /// The stream's budget is exhausted. Its producers should slow down.
     #[error("the stream has {used_bytes} bytes of appends in flight and takes no more; retry")]
     Stream {
-        /// Bytes in flight.
         used_bytes: usize,
     },
 }
 
-/// Bytes taken; given back when dropped.
+/// A reservation of bytes in flight, which is released on drop.
 #[derive(Debug)]
 pub struct Permit {
     admission: Arc<Admission>,
@@ -70,28 +70,28 @@ pub struct Permit {
 }
 
 impl Admission {
-    /// With nothing in flight.
+    /// Creates an admission controller with no bytes in flight.
     #[must_use]
     pub fn new(limits: Limits) -> Arc<Self> {
         Arc::new(Self { limits, used: Mutex::default() })
     }
 
-    /// Bytes in flight, and how many there may be.
+    /// Returns the bytes in flight and their limit.
     #[must_use]
     pub fn in_flight_bytes(&self) -> (usize, usize) {
         let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         (used.process_bytes, self.limits.process_bytes_max)
     }
 
-    /// Takes the bytes of one append.
+    /// Reserves the bytes of one append.
     ///
-    /// An append that is alone is always admitted, also if it is larger than the budget of its
-    /// stream. `permille` is the share of the process's budget that may be used now: see
+    /// An append is always admitted if nothing else is in flight, even if it exceeds a budget.
+    /// `permille` is the fraction of the process budget that is currently available; see
     /// `Usage::admitted_permille`.
     ///
     /// # Errors
     ///
-    /// The budget that is used up; nothing is taken.
+    /// Returns the exhausted budget. Nothing is reserved in that case.
     pub fn admit(
         self: &Arc<Self>,
         stream: StreamId,

@@ -1,16 +1,16 @@
-//! The appender: orders appends and commands, and decides nothing.
+//! The appender orders appends and commands, and proposes them to Raft.
 //!
-//! One task. It packs what is queued into entries, stamps and proposes them, and hands out the
-//! answers in order. Only two entries are proposed and not yet flushed here: while they are, the
-//! queue fills, and the next entry takes all of it. That is the whole group commit; there is no
-//! timer.
+//! A single task packs queued work into entries, stamps and proposes them, and delivers the results
+//! in order. It makes no decisions about outcomes. At most two entries are proposed but not yet
+//! flushed locally. The queue fills while they are in flight, and the next entry drains it. This is
+//! the group commit; there is no timer.
 //!
-//! Entries are numbered within a term. Apply takes only the number that follows, so an entry that
-//! Raft dropped is never overtaken by the next one: the appender then waits for all that is on its
-//! way and goes on from the applied state.
+//! Entries are numbered within a term, and the state machine accepts only the next number. An entry
+//! that Raft dropped therefore cannot be overtaken by its successor. In that case the appender
+//! drains all in-flight entries and continues from the applied state.
 //!
-//! A session's stream is broken here: after any answer but a success, later appends of the same
-//! session and stream that are not proposed yet are refused, so that a session has no holes.
+//! After an append fails, the appender refuses all unproposed appends of the same session and
+//! stream, so that a session never has gaps.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -36,70 +36,71 @@ use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Sta
 use crate::state::view::View;
 use crate::state::{Applied, Outcome};
 
-/// Appends and commands that may wait. Full: the door refuses appends, commands wait.
+/// The capacity of the queue. When it is full, appends are refused and commands wait.
 const QUEUE_LEN_MAX: usize = 16_384;
 
-/// An idle leader appends an entry with nothing but the time when the newest one is this old: the next
-/// leader continues running time from the newest entry.
+/// An idle leader writes a time-only entry when the newest entry reaches this age, because the next
+/// leader resumes running time from the newest entry.
 const SAVE_TIME_AFTER: Duration = Duration::from_secs(3_600);
 
-/// The same before an orderly stop.
+/// The equivalent of [`SAVE_TIME_AFTER`] for a graceful shutdown.
 const SAVE_TIME_AT_STOP_AFTER: Duration = Duration::from_secs(60);
 
-/// The wait before the log gets a command again that it had no room for.
+/// The delay before a command is retried while the log is full.
 const LOG_FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// One append, as the door let it in.
+/// An append that has passed validation and admission.
 pub struct Append {
-    /// The stream, as resolved by the door.
+    /// The target stream.
     pub stream_id: StreamId,
-    /// The revision that the session saw at its first append to the stream.
+    /// The stream revision that the session saw at its first append to the stream.
     pub stream_revision: u32,
-    /// Write only if the stream ends there.
+    /// If set, the append is written only if the stream ends at this position.
     pub expectation: Option<Expectation>,
-    /// Write only once.
+    /// If set, the append is deduplicated by its producer sequence.
     pub producer: Option<Producer>,
-    /// What to write.
+    /// The records to write.
     pub records: Records,
-    /// Which session and stream it belongs to.
+    /// The state shared by all appends of this session to this stream.
     pub session: SessionStream,
-    /// Its bytes in flight.
+    /// The reservation of the append's bytes in flight.
     pub permit: Permit,
-    /// Where the answer goes.
+    /// Receives the result.
     pub answer: oneshot::Sender<Answer>,
 }
 
-/// What became of an append.
+/// The result of an append.
 pub type Answer = Result<Outcome, Failure>;
 
-/// Why an append got no outcome of the state machine.
+/// The reason why an append or command has no outcome from the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// One before it in its session and stream was not written. Begin a new session.
+    /// An earlier append of the same session and stream failed. The client must start a new
+    /// session.
     #[error("an append before this one in the session was not written; begin a new session")]
     SessionBroken,
-    /// It was dropped before it was written. Begin a new session and send it again.
+    /// The entry was dropped before it was written. The client may retry in a new session.
     #[error("the entry was dropped before it was written; begin a new session and retry")]
     Dropped,
-    /// This replica does not lead. Ask another one.
+    /// This replica is not the leader. The client should try another replica.
     #[error("this replica does not lead")]
     NotLeader,
-    /// It may or may not be written.
+    /// The entry may or may not have been written.
     #[error("leadership was lost while the append was on its way; it may have been written")]
     Unknown,
-    /// The log cannot take it now.
+    /// The log has no space for the entry.
     #[error(
         "the write-ahead log has no room for another segment, and none left for this: free space on the volume of --data-dir, or raise --wal-bytes-max and start again"
     )]
     LogFull,
 }
 
-/// Shared by the appends of one session to one stream.
+/// A failure flag that is shared by the appends of one session to one stream.
 #[derive(Clone, Debug, Default)]
 pub struct SessionStream(Arc<AtomicBool>);
 
 impl SessionStream {
-    /// Whether an append was answered otherwise than with a success.
+    /// Returns whether any of the appends has failed.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         self.0.load(Ordering::Acquire)
@@ -115,31 +116,31 @@ enum Work {
     Command { command: Command, answer: oneshot::Sender<CommandAnswer> },
 }
 
-/// What became of a command.
+/// The result of a command.
 pub type CommandAnswer = Result<(LogId, Arc<Applied>), Failure>;
 
-/// The cloneable end of the appender.
+/// A cloneable handle for submitting work to the appender.
 #[derive(Clone)]
 pub struct AppenderHandle {
     queue: mpsc::Sender<Work>,
     time: watch::Receiver<Option<LogTime>>,
 }
 
-/// The queue is full; wait and retry.
+/// The appender's queue is full. The caller should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{QUEUE_LEN_MAX} appends are waiting; retry")]
 pub struct QueueFull;
 
 impl AppenderHandle {
-    /// Queues an append; its answer goes where the append says.
+    /// Queues an append. The result is sent to its `reply` channel.
     ///
     /// # Errors
     ///
-    /// [`QueueFull`]; nothing is queued.
+    /// Returns [`QueueFull`] without queuing the append.
     pub fn append(&self, append: Append) -> Result<(), QueueFull> {
         match self.queue.try_send(Work::Append(append)) {
             Ok(()) => Ok(()),
-            // The process ends. The append is in no log, and its answer says so.
+            // The appender has stopped, so the append is definitely not written.
             Err(mpsc::error::TrySendError::Closed(work)) => {
                 refuse(work, Failure::NotLeader);
                 Ok(())
@@ -148,11 +149,11 @@ impl AppenderHandle {
         }
     }
 
-    /// Queues a command, waits while the queue is full, and waits for what became of it.
+    /// Queues a command and waits for its result. Waits for capacity if the queue is full.
     ///
     /// # Errors
     ///
-    /// [`Failure`].
+    /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandAnswer {
         let (answer, answered) = oneshot::channel();
         let queued = self.queue.send(Work::Command { command, answer }).await;
@@ -160,12 +161,12 @@ impl AppenderHandle {
         answered.await.unwrap_or(Err(Failure::Unknown))
     }
 
-    /// The same, and waits for as long as the log has no room for the command. For a command that names a
-    /// stored object: a new attempt would store the object again.
+    /// Runs a command and retries for as long as the log is full. This suits commands that
+    /// reference an uploaded object, where starting over would upload the object again.
     ///
     /// # Errors
     ///
-    /// [`Failure`], except [`Failure::LogFull`].
+    /// Returns any [`Failure`] except [`Failure::LogFull`].
     pub async fn command_when_room(&self, command: Command) -> CommandAnswer {
         loop {
             match self.command(command.clone()).await {
@@ -175,28 +176,28 @@ impl AppenderHandle {
         }
     }
 
-    /// Log time as the leader would stamp it now; `None` while this replica does not serve.
+    /// Returns the current log time, or `None` if this replica is not serving as leader.
     #[must_use]
     pub fn log_time_ms(&self) -> Option<u64> {
         self.time.borrow().map(|time| time.log_ms(Instant::now()))
     }
 
-    /// Running time as the leader would stamp it now: the clock of all ages. `None` while this replica
-    /// does not serve.
+    /// Returns the current running time, by which all ages are measured, or `None` if this replica
+    /// is not serving as leader.
     #[must_use]
     pub fn running_ms(&self) -> Option<u64> {
         self.time.borrow().map(|time| time.running_ms(Instant::now()))
     }
 
-    /// Whether this replica leads and has applied all of the terms before: the log time then has a
-    /// source.
+    /// Watches the leader's clock. It is `Some` while this replica is the leader and has applied
+    /// all entries of earlier terms.
     #[must_use]
     pub fn serving(&self) -> watch::Receiver<Option<LogTime>> {
         self.time.clone()
     }
 }
 
-/// The task.
+/// The appender task.
 pub struct Appender {
     queue: mpsc::Receiver<Work>,
     consensus: Consensus,
@@ -207,10 +208,10 @@ pub struct Appender {
     leadership: LeadershipWatch,
     progress: watch::Receiver<Option<LogId>>,
     room: Room,
-    /// Set while this replica leads and has applied an entry of its own term.
+    /// Set while this replica is the leader and has applied an entry of its own term.
     term: Option<Term>,
     in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = Done> + Send>>>,
-    /// Did not fit into the entry before.
+    /// Work that was dequeued but has not been added to an entry yet.
     held: Option<Work>,
 }
 
@@ -218,9 +219,10 @@ pub struct Appender {
 struct Term {
     term: u64,
     next_number: u64,
-    /// Running time of the newest entry. Unit: milliseconds.
+    /// The running time of the newest entry.
     saved_ms: u64,
-    /// Raft has refused an entry, so those behind it are void: wait for all of them first.
+    /// Set when Raft has dropped an entry. Later entries are void and must complete before the next
+    /// proposal.
     draining: bool,
 }
 
@@ -235,7 +237,7 @@ enum Waiting {
 }
 
 impl Appender {
-    /// An appender that has not started, and the handle to feed it. `room` is that of the log.
+    /// Creates an appender and its handle. `space` reports the free space of the WAL.
     #[must_use]
     pub fn new(
         consensus: Consensus,
@@ -262,8 +264,7 @@ impl Appender {
         (appender, AppenderHandle { queue: sender, time: serving })
     }
 
-    /// Proposes and answers until `shutdown`, then refuses what is queued and waits for what is on
-    /// its way.
+    /// Runs until `shutdown`, then refuses queued work and waits for in-flight entries.
     pub async fn run(mut self, shutdown: CancellationToken) {
         self.follow_leadership();
         let mut tick = interval(RESYNC_EVERY);
@@ -275,7 +276,7 @@ impl Appender {
                 biased;
                 () = shutdown.cancelled() => break,
                 Some(done) = self.in_flight.next() => self.answer(done),
-                // Each wake costs: only who has something to propose waits for the flush.
+                // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
                 Ok(()) = self.flushed.changed(), if !takes => {}
                 Ok(()) = self.room.changed(), if self.held.is_some() => {}
                 changed = self.consensus.leadership_changed(&mut self.leadership) => {
@@ -309,7 +310,7 @@ impl Appender {
         }
     }
 
-    /// Whether the next queued work can be used now.
+    /// Returns whether the appender can process more queued work now.
     fn takes_work(&self) -> bool {
         self.held.is_none() && self.term.is_none_or(|term| self.may_propose(&term))
     }
@@ -318,7 +319,8 @@ impl Appender {
         !term.draining && self.room.takes_any()
     }
 
-    /// Begins to serve a term once an entry of it is applied here, ends when leadership is lost.
+    /// Starts serving a term once one of its entries is applied locally, and stops when leadership
+    /// is lost.
     fn follow_leadership(&mut self) {
         let leads = self.consensus.leads();
         let applied = *self.progress.borrow_and_update();
@@ -384,8 +386,8 @@ impl Appender {
         }
     }
 
-    /// The source of the stamps, compared with the wall clock if that is due. The handles read the
-    /// same source.
+    /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
+    /// handles observe the same clock.
     fn resynced(&self, now: Instant) -> Option<LogTime> {
         let before = (*self.time.borrow())?;
         let time = before.resync(now, || self.clock.wall_ms());
@@ -395,8 +397,8 @@ impl Appender {
         Some(time)
     }
 
-    /// Puts an entry with nothing but the time before all that is queued, if the newest entry is older
-    /// than `age` and the log has room for appends. Returns whether it did.
+    /// Schedules a time-only entry ahead of queued work if the newest entry is older than `age` and
+    /// the log has space for appends. Returns whether it was scheduled.
     fn save_time(&mut self, age: Duration) -> bool {
         let (Some(term), Some(time)) = (self.term, *self.time.borrow()) else { return false };
         let unsaved_ms = time.running_ms(Instant::now()).saturating_sub(term.saved_ms);
@@ -404,7 +406,7 @@ impl Appender {
             && self.held.is_none()
             && self.room.fits_append(0) == Fits::Now;
         if is_due {
-            // Nothing reads the answer.
+            // The result is not needed.
             let (answer, _) = oneshot::channel();
             self.held = Some(Work::Command { command: Command::SetTime(SetTime {}), answer });
         }
@@ -415,7 +417,7 @@ impl Appender {
         self.held.take().or_else(|| self.queue.try_recv().ok())
     }
 
-    /// Whether this may be proposed now, behind `before_bytes` of the same entry.
+    /// Checks whether `work` fits in the log, in an entry that already has `before_bytes`.
     fn fits(&self, work: &Work, before_bytes: usize) -> Fits {
         match work {
             Work::Append(append) if !append.session.is_broken() => {
@@ -426,7 +428,7 @@ impl Appender {
         }
     }
 
-    /// Packs queued appends until the entry is full, or one command.
+    /// Builds the next entry from as many queued appends as fit, or from a single command.
     fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, Waiting)> {
         let mut batch = BatchBuilder::default();
         let mut pending = Vec::new();
@@ -490,7 +492,6 @@ impl Appender {
                     Ok(applied) => Ok(applied),
                     Err(error) => Err(failure(&error)),
                 };
-                // Who asked may be gone; the command is done all the same.
                 drop(answer.send(result));
             }
         }
@@ -515,18 +516,17 @@ async fn applied(proposed: Proposed, waiting: Waiting) -> Done {
 fn refuse(work: Work, why: Failure) {
     match work {
         Work::Append(append) => Pending::from(append).answer(Err(why)),
-        // Who asked may be gone.
+        // The caller may have stopped waiting.
         Work::Command { answer, .. } => drop(answer.send(Err(why))),
     }
 }
 
-// Who waits for an entry, and what is told to them.
 
-/// An append that waits for its answer. Whatever becomes of it, it is answered here.
+/// An append that is waiting for its result. Every result is delivered through this type.
 struct Pending {
     session: SessionStream,
     answer: oneshot::Sender<Answer>,
-    /// Given back just before the answer leaves, so that the next append finds the room.
+    /// Released just before the result is sent, so that the client's next append is admitted.
     permit: Permit,
 }
 
@@ -573,34 +573,28 @@ impl Pending {
         }
         drop(self.permit);
         if self.answer.send(result).is_err() {
-            // The session ended and does not wait any more; its append stands all the same.
+            // The session has closed. This does not affect the append.
             tracing::trace!("nobody waits for the answer to an append");
         }
     }
 }
 
-// Whether the next entry may be proposed now: how many are on their way, and whether it fits in the
-// files that the log has.
-//
-// Raft cannot take back an entry, and all behind one that waits for a file wait as well, also what
-// would free space. So nothing is proposed that may have to wait for ever; and the next start finds
-// room for its vote, without which it could not even be read from.
 
-/// Entries that may be proposed and not yet flushed here: one is being flushed, one is ready.
+/// The maximum number of proposed but unflushed entries: one being flushed and one ready.
 const UNFLUSHED_MAX: usize = 2;
 
-/// What an entry does to the log, of which the last part is kept for those that free space.
+/// The effect of an entry on log space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Use {
-    /// Appends, and new objects.
+    /// The entry adds data: an append, or a new stream, producer or subscription.
     Growing,
-    /// These free the volume if the object store is on it, and never the log: a caller that trims again and
-    /// again must leave room for what ships chunks.
+    /// The entry frees space in an object store on the same volume, but never in the log. Repeated
+    /// trims must leave space for the entries that ship chunks.
     Trimming,
-    /// Each of these needs others behind it before it frees anything.
+    /// The entry frees space only after further entries have been written.
     Sealing,
     Freeing,
-    /// Without it there is no Writer.
+    /// The entry bootstraps the cluster and must always be accepted.
     Founding,
 }
 
@@ -632,7 +626,7 @@ impl Use {
         }
     }
 
-    /// What it leaves of the part that is kept. Unit: sixteenths.
+    /// Returns how many sixteenths of the reserve an entry of this class must leave unused.
     fn leaves(self) -> u64 {
         match self {
             Self::Growing => 16,
@@ -646,17 +640,17 @@ impl Use {
 
 struct Room {
     log: watch::Receiver<wal::Room>,
-    /// Number and length of each entry that may not be flushed here yet, oldest first.
+    /// The number and length of each entry that may be unflushed, oldest first.
     on_their_way: VecDeque<(u64, u64)>,
 }
 
-/// Whether an entry fits.
+/// Whether an entry fits in the log.
 #[derive(Debug, PartialEq, Eq)]
 enum Fits {
     Now,
-    /// What is on its way must be flushed first, or another file is being made.
+    /// The entry may fit after a flush, or once the next segment has been created.
     Later,
-    /// Not before somebody else makes room.
+    /// The entry does not fit until space is freed.
     Not,
 }
 
@@ -665,32 +659,30 @@ impl Room {
         Self { log, on_their_way: VecDeque::new() }
     }
 
-    /// An entry of this number and length was proposed.
+    /// Records that an entry was proposed.
     fn proposed(&mut self, number: u64, len_bytes: usize) {
         self.on_their_way.push_back((number, to_u64(len_bytes)));
     }
 
-    /// All entries up to this number are flushed.
+    /// Records that all entries up to number `upto` are flushed.
     fn flushed(&mut self, upto: u64) {
         while self.on_their_way.pop_front_if(|(number, _)| *number <= upto).is_some() {}
     }
 
-    /// Nothing is on its way any more, and numbers may begin anew.
+    /// Forgets all unflushed entries, because entry numbers may restart.
     fn reset(&mut self) {
         self.on_their_way.clear();
     }
 
-    /// Whether there may be an entry that can be proposed now.
+    /// Returns whether another entry may be in flight.
     fn takes_any(&self) -> bool {
         self.on_their_way.len() < UNFLUSHED_MAX
     }
 
-    /// Whether an entry of this length may be proposed now.
     fn fits_append(&self, len_bytes: usize) -> Fits {
         self.fits(Use::Growing, len_bytes)
     }
 
-    /// Whether this command may be proposed now.
     fn fits_command(&self, command: &Command) -> Fits {
         let what = Use::of(command);
         if what == Use::Founding { Fits::Now } else { self.fits(what, command.encoded_len()) }
@@ -710,7 +702,6 @@ impl Room {
         }
     }
 
-    /// Waits until there may be more.
     async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         self.log.changed().await
     }

@@ -1,9 +1,9 @@
-//! The directory of one replica: who may use it, and whose it is.
+//! The data directory of a replica: its lock and its identity.
 //!
 //! ```text
 //! lock       held while a process uses the directory
-//! identity   whose directory this is; written once
-//! wal/       the log
+//! identity   the replica that owns the directory; written once
+//! wal/       the write-ahead log
 //!
 //! identity:
 //! 0  8  magic "PYRAMID1"      8  4 version 3      12 4 zero
@@ -11,18 +11,16 @@
 //! 56 16 WAL id                72 4 crc32c of 0..72
 //! ```
 //!
-//! The version is that of all files in the directory: it rises when any of them
-//! changes in a way that an earlier program would misread, or when this one
-//! would misread those of an earlier program.
+//! The version covers all files in the directory. It is incremented whenever a format changes so
+//! that either an older or a newer program would misread it.
 //!
-//! All integers are little endian. The disk id and the WAL id are random, drawn
-//! when the directory is founded. A directory without identity is empty: it
-//! waits to be told who it is, and never guesses from what else it holds.
+//! All integers are little endian. The disk id and the WAL id are generated randomly at bootstrap.
+//! A directory without an identity is empty and waits to be bootstrapped; the identity is never
+//! inferred from other files.
 //!
-//! The identity is the last thing that is written when a directory is founded.
-//! So a directory with an identity has a log, and one whose log is missing was
-//! damaged; and after a crash in the middle the directory is empty and is
-//! founded again.
+//! Bootstrap writes the identity last. A directory with an identity therefore has a log, unless it
+//! is damaged. After a crash during bootstrap, the directory is still empty and is bootstrapped
+//! again.
 
 use std::io;
 
@@ -39,43 +37,39 @@ const VERSION: u32 = 3;
 const FILE: &str = "identity";
 const UNFINISHED: &str = "identity.tmp";
 
-/// Unit: bytes.
 const IDENTITY_LEN: usize = 76;
 
-/// Bytes that the checksum covers.
+/// The number of bytes that the checksum covers.
 const CHECKED_LEN: usize = 72;
 
-/// What a directory turned out to be.
+/// The state of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contents {
-    /// Nobody's yet.
+    /// The directory has no identity yet.
     Empty,
-    /// This replica's.
+    /// The directory belongs to this cluster member.
     Member(Identity),
 }
 
-/// Why a directory cannot be used.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Another process uses it. Stop that one first.
+    /// Another process holds the lock.
     #[error(
         "the data directory is in use by another process; stop that one first, or give this one a \
          directory of its own"
     )]
     Locked,
 
-    /// The disk refused. Mend the volume and start again.
+    /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
     Io {
-        /// What was tried, as a verb.
         action: &'static str,
-        /// The file.
         path: &'static str,
-        /// What the operating system said.
         source: io::Error,
     },
 
-    /// The volume is too small for a new log. Nothing is left on it.
+    /// The volume is too small for a new log. No files are left on it.
     #[error(
         "no room: the log needs {} MiB, {} are free; free space on the volume of --data-dir, or give a \
          directory on another one",
@@ -83,42 +77,37 @@ pub enum Error {
         free_bytes >> 20
     )]
     NoRoom {
-        /// What a new log takes. Unit: bytes.
         needed_bytes: u64,
-        /// Unit: bytes.
         free_bytes: u64,
     },
 
-    /// The identity cannot be read, or is missing although there is a log. The
-    /// replica must not take part in anything; its files are left as they are.
+    /// The identity is unreadable, or is missing although a log exists. The replica must not join
+    /// its cluster, and its files are left untouched.
     #[error(
         "the identity of the data directory is {what}; replace this replica, or restore the volume if it \
          is the only one"
     )]
     Quarantined {
-        /// What is wrong with it.
         what: &'static str,
     },
 
-    /// Another version of the program wrote the directory. Start that one.
+    /// The directory was written by an incompatible version.
     #[error(
         "the data directory has format {version}, and this program reads format {VERSION}; start the \
          version that wrote it; only a new cluster can begin with an empty directory"
     )]
     Unsupported {
-        /// What was found.
         version: u32,
     },
 
-    /// The directory already belongs to somebody else.
+    /// The directory already belongs to another node or cluster.
     #[error("the data directory already belongs to node {node_id}, maybe of another cluster")]
     Foreign {
-        /// Whose it is.
         node_id: u64,
     },
 }
 
-/// A directory that this process has locked.
+/// A data directory that is locked by this process.
 #[derive(Debug)]
 pub struct DataDir {
     disk: std::sync::Arc<dyn Disk>,
@@ -127,11 +116,11 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks the directory and reads whose it is.
+    /// Locks the directory and reads its identity.
     ///
     /// # Errors
     ///
-    /// All but [`Error::Foreign`] and [`Error::NoRoom`]. Nothing was written.
+    /// Returns any error except [`Error::Foreign`] and [`Error::NoRoom`]. Nothing is written.
     pub fn open(disk: std::sync::Arc<dyn Disk>) -> Result<Self, Error> {
         let lock = disk.lock().map_err(|source| {
             if source.kind() == io::ErrorKind::WouldBlock {
@@ -142,8 +131,7 @@ impl DataDir {
         let contents = match read(disk.as_ref())? {
             Some(bytes) => {
                 let identity = Identity::decode(&bytes)?;
-                // Its name may be in memory only, from a process that was
-                // killed before it could sync.
+                // A previous process may have been killed before it synced the rename.
                 disk.sync_dir("").map_err(failed("sync", "the data directory"))?;
                 Contents::Member(identity)
             }
@@ -155,34 +143,34 @@ impl DataDir {
         Ok(Self { disk, contents, lock })
     }
 
-    /// What the directory is.
+    /// Returns the state of the directory.
     #[must_use]
     pub fn contents(&self) -> Contents {
         self.contents
     }
 
-    /// See [`disk::Lock::place`].
+    /// Returns the [location](disk::Lock::location) of the directory's lock.
     ///
     /// # Errors
     ///
-    /// What the operating system said. The place is unknown.
+    /// Fails if the operating system does not provide the location.
     pub fn place(&self) -> io::Result<String> {
         self.lock.place()
     }
 
-    /// The disk below it.
+    /// Returns the underlying disk.
     #[must_use]
     pub fn disk(&self) -> &std::sync::Arc<dyn Disk> {
         &self.disk
     }
 
-    /// Makes an empty directory a member's: an empty log, then the identity.
-    /// For the member that it already is, it answers with the identity.
+    /// Bootstraps an empty directory by creating an empty log and then the identity. If the
+    /// directory already belongs to this node, returns the existing identity.
     ///
     /// # Errors
     ///
-    /// [`Error::Foreign`] if it already is somebody else's, and nothing was
-    /// written; [`Error::NoRoom`]; [`Error::Io`], and the call may be repeated by a new process.
+    /// Returns [`Error::Foreign`], without writing, if the directory belongs to another node, and
+    /// [`Error::NoRoom`] if the volume is too small. After [`Error::Io`], a new process may retry.
     pub fn found(
         &mut self,
         cluster_id: [u8; 16],
@@ -199,18 +187,19 @@ impl DataDir {
         let identity = Identity::draw(cluster_id, node_id, entropy);
         let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create(disk, config, &identity))?;
-        // An interrupted recovery leaves one, and it would count for a new log.
+        // An interrupted recovery may have left a checkpoint, which must not apply to the new log.
         checkpoint::keep_only(disk, &[]).map_err(failed("remove", "checkpoint"))?;
         self.write_identity(identity)?;
         Ok(identity)
     }
 
-    /// Gives an empty directory a checkpoint to begin with, and a log behind it. It stays empty, and the call
-    /// may be repeated, until [`DataDir::write_identity`].
+    /// Restores an empty directory from a checkpoint that ends at `covers`, and creates a log that
+    /// continues after it. The directory still counts as empty, and the call may be repeated, until
+    /// [`DataDir::write_identity`].
     ///
     /// # Errors
     ///
-    /// As [`DataDir::found`].
+    /// Fails like [`DataDir::bootstrap`].
     pub(crate) fn begin_with(
         &self,
         identity: &Identity,
@@ -228,11 +217,11 @@ impl DataDir {
         others.map_err(failed("remove", "checkpoint"))
     }
 
-    /// The last step: from now on the directory is that of this member.
+    /// Writes the identity, which commits a bootstrap or recovery.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`].
+    /// Returns [`Error::Io`] if the write fails.
     pub(crate) fn write_identity(&mut self, identity: Identity) -> Result<(), Error> {
         let disk = self.disk.as_ref();
         let write = || -> io::Result<()> {
@@ -249,7 +238,7 @@ impl DataDir {
 }
 
 impl Identity {
-    /// That of a new volume and a new log.
+    /// Generates the identity of a new volume and log.
     pub(crate) fn draw(cluster_id: [u8; 16], node_id: u64, entropy: &dyn Entropy) -> Self {
         let (mut disk_id, mut wal_id) = ([0; 16], [0; 16]);
         entropy.fill(&mut disk_id);
@@ -292,11 +281,11 @@ impl Identity {
     }
 }
 
-/// Checks that the first files of a new log fit on its volume.
+/// Checks that the initial segments of a new log fit on the volume.
 ///
 /// # Errors
 ///
-/// [`Error::NoRoom`]. A volume that does not report its size is taken to have room.
+/// Returns [`Error::NoRoom`]. A volume that does not report its size passes the check.
 pub fn check_room(volume: Option<Volume>, config: &wal::Config) -> Result<(), Error> {
     let Some(Volume { total_bytes, free_bytes }) = volume else { return Ok(()) };
     let needed_bytes = config.new_log_bytes();
@@ -306,7 +295,7 @@ pub fn check_room(volume: Option<Volume>, config: &wal::Config) -> Result<(), Er
     Ok(())
 }
 
-/// One that finds no room is reported with the room that it needs.
+/// Runs `create`, and reports a full disk together with the space that the log needs.
 fn create_log(
     disk: &dyn Disk,
     config: &wal::Config,
@@ -325,14 +314,14 @@ fn read(disk: &dyn Disk) -> Result<Option<Vec<u8>>, Error> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other.map_err(failed("open", FILE))?,
     };
-    // One more, so that a longer file is seen.
+    // Read one extra byte to detect an overlong file.
     let mut bytes = vec![0; IDENTITY_LEN + 1];
     let read = file.read_at(&mut bytes, 0).map_err(failed("read", FILE))?;
     bytes.truncate(read);
     Ok(Some(bytes))
 }
 
-/// Whether the log holds more than what an interrupted founding leaves.
+/// Returns whether the log contains more than an interrupted bootstrap would leave.
 fn holds_a_used_log(disk: &dyn Disk) -> Result<bool, Error> {
     let names = match disk.list(wal::DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -441,7 +430,7 @@ mod tests {
         assert!(states > 30, "only {states} crash states");
     }
 
-    /// What a recovery brings back, as far as a directory is concerned.
+    /// Returns a minimal checkpoint, as a recovery would produce it.
     fn checkpoint(covers: wal::LogId) -> Checkpoint {
         let state = State::from_image(stored::State {
             feature_level: 1,
@@ -459,7 +448,7 @@ mod tests {
         let (disk, covers) = (SimDisk::new(), wal::LogId { term: 7, index: 1 << 40 });
         let mut dir = open(&disk).unwrap();
         let identity = Identity::draw(CLUSTER, 3, &SeededEntropy::new(1));
-        // A call that was interrupted has left another one.
+        // The first iteration simulates an interrupted recovery.
         for covers in [wal::LogId { term: 6, index: 9 }, covers] {
             dir.begin_with(&identity, &checkpoint(covers), &config()).unwrap();
         }

@@ -1,16 +1,16 @@
-//! The file calls that the Writer needs, on one directory.
+//! The file operations that the Writer needs, relative to one root directory.
 //!
-//! Everything durable of a replica lies below one root; paths are relative to
-//! it, with `/`, and `""` is the root itself. [`RealDisk`] is the file system;
-//! [`SimDisk`] has the same semantics in memory, and the faults.
+//! Paths use `/` as the separator, and `""` is the root. [`RealDisk`] uses the file system.
+//! [`SimDisk`] has the same semantics in memory, and adds fault injection.
 //!
-//! What a caller may rely on, and no more:
-//! - written bytes are durable after [`File::sync`] of that file said so;
-//! - a file that was created, renamed or removed is so durably after
-//!   [`Disk::sync_dir`] of its directory said so;
-//! - after a call failed, what it wanted may be done, half done or undone.
+//! Callers may rely on these guarantees only:
+//! - Written bytes are durable once [`File::sync`] on that file has succeeded.
+//! - A creation, rename or removal is durable once [`Disk::sync_dir`] on its directory has
+//!   succeeded.
+//! - A failed operation may have been applied completely, partially or not at all.
 //!
-//! Absent on purpose: append mode, truncation, memory maps, direct I/O.
+//! All methods return the error of the operating system, such as `NotFound` for a missing file.
+//! Append mode, truncation, memory maps and direct I/O are deliberately not offered.
 
 mod sim;
 
@@ -25,168 +25,105 @@ use futures::future::{self, BoxFuture};
 use pyramid_protocol::create_directory;
 pub use sim::{Operation, OperationKind, SECTOR_BYTES, SimDisk};
 
-/// One directory with all that is below it.
+/// A directory tree.
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// Creates an empty file, in the place of an older one of that name.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Creates an empty file, replacing any existing file of that name.
     fn create(&self, path: &str) -> io::Result<Arc<dyn File>>;
 
-    /// Opens a file to read and to write.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound`, or what the file system said.
+    /// Opens a file for reading and writing.
     fn open(&self, path: &str) -> io::Result<Arc<dyn File>>;
 
-    /// Gives a file another name in the same directory, in the place of an
-    /// older file of that name.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound`, or what the file system said.
+    /// Renames a file within its directory, replacing any existing file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound`, or what the file system said.
     fn remove(&self, path: &str) -> io::Result<()>;
 
-    /// The names in a directory, sorted, without `.` and `..`.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound`, or what the file system said.
+    /// Returns the sorted names in a directory, without `.` and `..`.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
-    /// Creates a directory. One that exists is left as it is.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Creates a directory unless it already exists.
     fn create_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// Makes durable which names a directory holds.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said. The names may be durable or not.
+    /// Makes the entries of a directory durable. After an error they may or may not be durable.
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// How large the volume is that holds the directory.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Returns the size and free space of the volume that holds the directory.
     fn volume(&self) -> io::Result<Volume>;
 
-    /// Takes the directory for this process until the lock is dropped.
-    ///
-    /// # Errors
-    ///
-    /// `WouldBlock` when somebody else has it, or what the file system said.
+    /// Locks the directory until the returned guard is dropped. Fails with `WouldBlock` if another
+    /// process holds the lock.
     fn lock(&self) -> io::Result<Box<dyn Lock>>;
 
-    /// Waits while a simulated disk stalls. A log that runs as a task calls this before it writes,
-    /// because [`File::sync`] must not block the only thread of a simulation.
+    /// Waits while a simulated disk is stalled. A log that runs as a task calls this before it
+    /// writes, because [`File::sync`] must not block the simulation's only thread.
     fn resumed(&self) -> BoxFuture<'_, ()> {
         Box::pin(future::ready(()))
     }
 }
 
-/// The volume that holds a directory.
+/// The capacity of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// Its size. Unit: bytes.
+    /// The size of the volume.
     pub total_bytes: u64,
-    /// What this process may still use. Unit: bytes.
+    /// The space that is still available to this process.
     pub free_bytes: u64,
 }
 
 /// An open file.
 pub trait File: Send + Sync + fmt::Debug {
-    /// Writes all of `bytes` at `at` bytes from the start.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said. Any part may be written.
+    /// Writes all of `bytes` at offset `at`. After an error, any part may have been written.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Reads from `at` until `buffer` is full or the file ends; answers with
-    /// the number of bytes read.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Reads from offset `at` until `buffer` is full or the file ends, and returns the number of
+    /// bytes read.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize>;
 
-    /// Makes durable what was written and the length.
+    /// Makes the written data and the file length durable.
     ///
-    /// # Errors
-    ///
-    /// What the file system said. After a failure nothing is known about the
-    /// bytes written since the last success, and a success of a later call
-    /// says nothing about them.
+    /// After an error, the state of the data written since the last successful sync is unknown,
+    /// even if a later sync succeeds.
     fn sync(&self) -> io::Result<()>;
 
-    /// Unit: bytes.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 }
 
-/// A directory that is taken. It is free again when this is dropped.
+/// A lock on a directory, which is released on drop.
 pub trait Lock: Send + Sync + fmt::Debug {
-    /// Identifies the lock among all machines, until its machine boots again. Two processes with the
-    /// same place never hold it at the same time. A copy of the directory has another place.
-    ///
-    /// # Errors
-    ///
-    /// What the operating system said. The place is unknown.
+    /// Identifies the lock uniquely across machines, until its machine reboots. Two processes with
+    /// the same location never hold the lock concurrently. A copy of the directory has a different
+    /// location.
     fn place(&self) -> io::Result<String>;
 }
 
-/// Whether the disk had no room, which may pass, unlike every other error.
+/// Returns whether the error means that the disk is full, which is the only transient disk error.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-// The file system: buffered writes, `fdatasync`, `flock`.
 
-/// The file whose lock stands for the whole directory.
+/// The file that is locked on behalf of the whole directory.
 const LOCK_FILE: &str = "lock";
 
-/// Where Linux says which boot of which machine this is: random, and the same in all containers.
+/// The Linux boot id, which is random per boot and identical in all containers of a machine.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// A directory of the file system.
+/// A directory in the file system, accessed with buffered writes, `fdatasync` and `flock`.
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
 }
 
 impl Volume {
-    /// The volume that holds a directory.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Returns the capacity of the volume that holds `directory`.
     pub fn of(directory: &Path) -> io::Result<Self> {
         let volume = nix::sys::statvfs::statvfs(directory)?;
         let bytes = |blocks: u64| blocks.saturating_mul(volume.fragment_size());
@@ -198,11 +135,7 @@ impl Volume {
 }
 
 impl RealDisk {
-    /// Opens the directory; creates it when it is missing.
-    ///
-    /// # Errors
-    ///
-    /// What the file system said.
+    /// Opens the directory, creating it if necessary.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         create_directory(&root, 0o777)?;
@@ -245,7 +178,7 @@ impl Disk for RealDisk {
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(self.path(dir))? {
-            // A name that is not UTF-8 is none of ours.
+            // The Writer only creates UTF-8 names.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -282,7 +215,7 @@ struct RealFile(fs::File);
 
 impl File for RealFile {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        // Goes on after a short write and after an interruption.
+        // `write_all_at` retries after short writes and interruptions.
         self.0.write_all_at(bytes, at)
     }
 
@@ -314,8 +247,8 @@ struct RealLock(fs::File);
 
 impl Drop for RealLock {
     fn drop(&mut self) {
-        // Closing alone would not do: a child process that has just been made has a copy of the file
-        // until it is another program. A failure leaves what closing does.
+        // Unlock explicitly: a forked child shares the descriptor until it calls exec, so closing
+        // alone might not release the lock. If this fails, closing is the fallback.
         self.0.unlock().ok();
     }
 }

@@ -1,4 +1,4 @@
-//! Reads live batches: those that are in the write-ahead log and in no committed chunk.
+//! Reads live batches, which are in the write-ahead log but not yet in a committed chunk.
 
 use std::io;
 
@@ -11,42 +11,36 @@ use crate::state::entry::{self, stored_append};
 use crate::state::live_index::LiveBatch;
 use crate::state::view::View;
 
-/// Tag and length in front of a batch in an answer. Unit: bytes.
+/// The size of the protobuf tag and length that precede a batch in a response.
 const FIELD_LEN_MAX: usize = 6;
 
-/// Why live batches cannot be read.
+/// The reason why live batches cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// They have gone to the object store, or the stream is deleted: look at the state again.
+    /// The batches were shipped or the stream was deleted. The caller should reread the state.
     #[error("the records are not live any more")]
     Moved,
-    /// The log on this disk cannot be read.
+    /// The local log cannot be read.
     #[error("read log index {index}")]
     Log {
-        /// Which entry.
         index: u64,
-        /// What the disk said.
         source: wal::ReadError,
     },
-    /// The entry is not what the index says: the index or the log is broken.
+    /// The entry does not match the live index, so one of them is corrupt.
     #[error("log index {index} does not hold the batch at offset {offset}")]
     Entry {
-        /// Which entry.
         index: u64,
-        /// The batch that should lie in it.
         offset: Offset,
-        /// What is wrong.
         source: entry::Error,
     },
 }
 
-/// Whole batches from the one that holds `from` on: at least one, then up to `bytes_max` encoded
-/// bytes or `end`.
-/// Empty if `from` is at or above `end`.
+/// Reads whole batches, starting with the one that contains `from`. Returns at least one batch, and
+/// stops at `end` or after `bytes_max` encoded bytes. Returns no batches if `from >= end`.
 ///
 /// # Errors
 ///
-/// [`Error`].
+/// Fails if the batches are no longer live or the log cannot be read.
 pub async fn read(
     view: &View,
     wal: &Wal,
@@ -63,17 +57,18 @@ pub async fn read(
     if let Ok(batches) = batches(&places, cached, batch) {
         return Ok(batches);
     }
-    // Not all of them are in memory.
+    // Some entries are not cached.
     read_log(view, wal, stream_id, places).await
 }
 
-/// Like [`read`], for a caller that keeps many batches, such as those of a chunk: they do not keep much
-/// larger entries in memory. It always reads on a thread that may block, because so many batches take
-/// milliseconds, also if all of them are in memory.
+/// Reads batches like [`read`], for callers that retain many of them, such as the chunk builder.
+///
+/// Small batches are copied so that they do not pin large entries in memory. The read always runs
+/// on a blocking thread, because it takes milliseconds even if all entries are cached.
 ///
 /// # Errors
 ///
-/// [`Error`].
+/// Fails like [`read`].
 pub async fn read_many(
     view: &View,
     wal: &Wal,
@@ -86,7 +81,7 @@ pub async fn read_many(
     read_log(view, wal, stream_id, places).await
 }
 
-/// Where the batches lie that a read returns.
+/// Looks up the batches of a read in the live index.
 fn find(
     view: &View,
     stream_id: StreamId,
@@ -105,7 +100,7 @@ fn places(live: impl Iterator<Item = LiveBatch>, end: Offset, bytes_max: usize) 
     let mut bytes = 0;
     let mut places: Vec<LiveBatch> = Vec::new();
     for place in live.take_while(|place| place.base < end) {
-        // In an answer a batch takes its fixed fields and the tag and length of its field as well.
+        // The encoded size also includes the batch's fixed fields and its protobuf framing.
         bytes += usize::try_from(place.len_bytes).unwrap_or(usize::MAX) + FIXED_LEN + FIELD_LEN_MAX;
         if bytes > bytes_max && !places.is_empty() {
             break;
@@ -119,7 +114,7 @@ fn is_live(view: &View, stream_id: StreamId, place: LiveBatch) -> bool {
     view.read(|_, live| live.batch_at(stream_id, place.base)) == Some(place)
 }
 
-/// Reads batches of one stream from memory or from the segments of the log, on a thread that may block.
+/// Reads batches of one stream from the cache or the segments, on a blocking thread.
 async fn read_log(
     view: &View,
     wal: &Wal,
@@ -128,19 +123,20 @@ async fn read_log(
 ) -> Result<Vec<Batch>, Error> {
     let Some(first) = places.first().copied() else { return Ok(Vec::new()) };
     let (wal, threads) = (wal.clone(), wal.threads());
-    // With one handle, the log finds each entry from where the one before was.
+    // Reusing one handle lets each read continue from the cursor of the previous one.
     let reading =
         threads.spawn_blocking(move || batches(&places, |index| payload(&wal, index), small_batch));
     match reading.await {
-        // A chunk or a deletion takes a stream's first live batch first.
+        // Shipping and deletion always remove the first live batch of a stream first.
         Ok(Err(Error::Log { source: wal::ReadError::Moved { .. }, .. }))
             if !is_live(view, stream_id, first) =>
         {
             Err(Error::Moved)
         }
-        // The log must keep what is live. A caller that looked again at once would never end.
+        // A live batch that is missing from the log is an error. Reporting it as moved would make
+        // the caller retry forever.
         Ok(read) => read,
-        // A blocking task is lost only when the process ends.
+        // A blocking task is cancelled only when the process is exiting.
         Err(error) => {
             let source = io::Error::other(error);
             let source = wal::ReadError::Io { path: "wal".to_owned(), source };
@@ -154,14 +150,14 @@ fn payload(wal: &Wal, index: u64) -> Result<Bytes, wal::ReadError> {
     Ok(entry.ok_or(wal::ReadError::Moved { index })?.payload)
 }
 
-/// Takes batches out of their entries, whose payloads `payload` returns.
+/// Extracts batches from the entries that `payload` loads.
 fn batches(
     places: &[LiveBatch],
     payload: impl Fn(u64) -> Result<Bytes, wal::ReadError>,
     batch: fn(&Bytes, LiveBatch) -> Result<Batch, Error>,
 ) -> Result<Vec<Batch>, Error> {
     let mut batches = Vec::with_capacity(places.len());
-    // Neighbouring batches of a stream often lie in one entry.
+    // Consecutive batches of a stream are often in the same entry.
     let mut entry: Option<(u64, Bytes)> = None;
     for place in places {
         let index = place.index;
@@ -177,7 +173,7 @@ fn batches(
     Ok(batches)
 }
 
-/// The batch at `place`. It keeps all of its entry in memory.
+/// Extracts a batch without copying, which keeps its whole entry in memory.
 fn batch(payload: &Bytes, place: LiveBatch) -> Result<Batch, Error> {
     let stored = stored_append(payload, place.op).map_err(|source| Error::Entry {
         index: place.index,
@@ -193,8 +189,8 @@ fn batch(payload: &Bytes, place: LiveBatch) -> Result<Batch, Error> {
     })
 }
 
-/// Like [`batch`], but copies a small part of an entry. An entry has appends to many streams, so the batches
-/// of one stream could keep as much as the whole log in memory.
+/// Extracts a batch, and copies it if it is a small part of its entry. Entries contain appends to
+/// many streams, so the batches of one stream could otherwise pin the whole log in memory.
 fn small_batch(payload: &Bytes, place: LiveBatch) -> Result<Batch, Error> {
     let mut batch = batch(payload, place)?;
     if batch.records.len() < payload.len() / 2 {
@@ -221,7 +217,7 @@ mod tests {
         Batch::new(Offset::START, 1, &records).encode()
     }
 
-    /// A stream of one-record batches without end.
+    /// Returns an endless sequence of single-record batches.
     fn stream_of(value_bytes: usize) -> impl Iterator<Item = LiveBatch> {
         let len_bytes = u32::try_from(batch_of(value_bytes).len() - FIXED_LEN).unwrap();
         (0..).map(move |base| LiveBatch {

@@ -1,12 +1,12 @@
-//! The leader's two clocks. Each entry of the appender is stamped with both.
+//! The leader's two clocks. The appender stamps every entry with both.
 //!
-//! Log time is the time that records get. It follows the wall clock and never goes back: if it is
-//! ahead, because the wall clock was ahead once, it runs at half speed until the wall clock has caught
-//! up.
+//! Log time is the timestamp of records. It follows the wall clock but never goes backwards. If it
+//! is ahead, because the wall clock was once wrong, it runs at half speed until the wall clock
+//! catches up.
 //!
-//! Running time measures ages: of records, of objects that wait for their deletion, and of idle
-//! producers. It continues from the newest entry of the log and advances with the monotonic clock only.
-//! So it stands still while no leader runs, and no jump of the wall clock makes anything old.
+//! Running time measures the age of records, of objects awaiting deletion, and of idle producers.
+//! It resumes from the newest log entry and advances with the monotonic clock only. It therefore
+//! pauses while there is no leader, and a jump of the wall clock cannot expire anything.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use tokio::time::Instant;
 /// How often log time is compared with the wall clock.
 pub const RESYNC_EVERY: Duration = Duration::from_secs(600);
 
-/// A larger difference between log time and the wall clock is logged.
+/// Differences between log time and the wall clock are logged above this threshold.
 const LOGGED_DIFFERENCE: Duration = Duration::from_secs(60);
 
 /// The leader's source of log time and running time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogTime {
-    /// The moment of the three times below.
+    /// The instant at which the three values below were sampled.
     set_at: Instant,
     log_ms: u64,
     wall_ms: u64,
@@ -29,10 +29,10 @@ pub struct LogTime {
 }
 
 impl LogTime {
-    /// At the start of a term. `log_ms` and `running_ms` are those of the newest entry applied.
+    /// Starts the clocks for a new term from the times of the newest applied entry.
     #[must_use]
     pub fn start(log_ms: u64, running_ms: u64, wall_ms: u64, now: Instant) -> Self {
-        // After a stop the wall clock is always ahead.
+        // The wall clock is always ahead after downtime, so this is not a warning.
         if log_ms > 0 && is_far_ahead(wall_ms, log_ms) {
             tracing::info!(wall_ms, log_ms, "log time moves forward to the wall clock");
         }
@@ -40,7 +40,7 @@ impl LogTime {
         Self { set_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
     }
 
-    /// Log time. Unit: milliseconds since 1970 UTC.
+    /// Returns the log time in milliseconds since the Unix epoch.
     #[must_use]
     pub fn log_ms(&self, now: Instant) -> u64 {
         let elapsed_ms = self.elapsed_ms(now);
@@ -48,13 +48,13 @@ impl LogTime {
         at_half_speed.max(self.wall_ms.saturating_add(elapsed_ms))
     }
 
-    /// Running time. Unit: milliseconds.
+    /// Returns the running time in milliseconds.
     #[must_use]
     pub fn running_ms(&self, now: Instant) -> u64 {
         self.running_ms.saturating_add(self.elapsed_ms(now))
     }
 
-    /// Compares log time with the wall clock if that is due.
+    /// Resynchronizes log time with the wall clock if that is due.
     #[must_use]
     pub fn resync(self, now: Instant, wall_ms: impl FnOnce() -> u64) -> Self {
         if now.saturating_duration_since(self.set_at) < RESYNC_EVERY {
@@ -116,7 +116,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn log_time_runs_at_half_speed_until_the_wall_clock_has_caught_up() {
-        // An hour ahead: the wall clock needs two hours.
+        // Log time is one hour ahead, so the wall clock needs two hours to catch up.
         let (mut now, ahead_ms) = (Instant::now(), 60 * MINUTE_MS);
         let mut time = LogTime::start(ahead_ms, 0, 0, now);
         for minute in 1..=150 {

@@ -1,11 +1,11 @@
-//! Consensus: the only module that names openraft.
+//! Raft consensus. This is the only module that uses openraft.
 //!
-//! The rest of the Writer sees [`Consensus`]: propose bytes, learn what became of them, ask for a
-//! read barrier, watch who leads.
+//! The rest of the Writer uses [`Consensus`] to propose entries, wait for read barriers and watch
+//! leadership. The remaining types adapt the WAL and the [`View`] to openraft's traits.
 //!
-//! openraft runs on a runtime of one thread of its own, so that elections and group commit never
-//! wait behind requests. Its randomness comes from a seed ([`DeterministicRng`]), in production a
-//! random one.
+//! openraft runs on a dedicated single-threaded runtime, so that elections and group commit never
+//! queue behind requests. Its randomness comes from a seed ([`DeterministicRng`]), which is random
+//! in production.
 
 #[cfg(test)]
 mod suite;
@@ -56,58 +56,58 @@ use crate::state::Applied;
 use crate::state::entry::{self, Entry, Stamp};
 use crate::state::view::View;
 
-/// Log entries that openraft hands to the log at once.
+/// The maximum number of entries that openraft appends to the log in one call.
 const APPEND_ENTRIES_MAX: u64 = 4096;
 
-/// Timings of elections. Unit of all: as [`Duration`], resolution of 1 ms.
+/// The Raft timers, with a resolution of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// A leader tells that it is there this often.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// A replica that hears nothing waits a random time from here …
+    /// The lower bound of the randomized election timeout.
     pub election_min: Duration,
-    /// … to here, then stands for election.
+    /// The upper bound of the randomized election timeout.
     pub election_max: Duration,
 }
 
-/// Why Raft could not be started. The process must end.
+/// Raft could not be started. The process must exit.
 #[derive(Debug, thiserror::Error)]
 #[error("start raft: {0}")]
 pub struct StartError(String);
 
-/// What became of a proposal that was not applied.
+/// The reason why a proposal was not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It is in no log and never will be.
+    /// The entry is not in any log and never will be.
     #[error("this replica does not lead")]
     NotProposed,
-    /// It was in the log; whether it will be applied is not known.
+    /// The entry was in the log, and may or may not be applied.
     #[error("leadership was lost while the entry was on its way")]
     Unknown,
 }
 
-/// A proposal on its way.
+/// A proposal that is in flight.
 pub struct Proposed(
     openraft::alias::OneshotReceiverOf<TypeConfig, openraft::raft::ClientWriteResult<TypeConfig>>,
 );
 
 impl Proposed {
-    /// Waits until the entry is applied here.
+    /// Waits until the entry is applied locally.
     ///
     /// # Errors
     ///
-    /// [`ProposeError`].
+    /// Fails if this replica is not the leader or loses leadership.
     pub async fn applied(self) -> Result<(LogId, Arc<Applied>), ProposeError> {
         match self.0.await {
             Ok(Ok(written)) => Ok((wal_log_id(&written.log_id), written.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotProposed),
-            // The channel closes without an answer only when Raft stops.
+            // The channel closes without a result only when Raft stops.
             Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
         }
     }
 }
 
-/// The cloneable end of Raft.
+/// A cloneable handle to the Raft node.
 #[derive(Clone)]
 pub struct Consensus {
     raft: Raft<TypeConfig, StateMachine>,
@@ -115,17 +115,17 @@ pub struct Consensus {
     node_id: u64,
 }
 
-/// Makes the tables of openraft's statistics, once in a process: it takes as long as reading back a
-/// log, beside which it can be done.
+/// Initializes the lookup tables of openraft's histograms. This takes about as long as opening the
+/// log, so the caller runs the two concurrently.
 pub fn prepare() {
     drop(base2histogram::Histogram::<()>::new());
 }
 
-/// Starts Raft on the runtime that calls; all of openraft's tasks live there.
+/// Starts Raft. All of openraft's tasks run on the calling runtime.
 ///
 /// # Errors
 ///
-/// The log cannot be read back, or the settings contradict each other.
+/// Fails if the log cannot be read or the timings are inconsistent.
 pub async fn start(
     node_id: u64,
     wal: Wal,
@@ -139,11 +139,11 @@ pub async fn start(
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new term: it may not know what it had acknowledged, and
-        // the appender numbers its entries within a term.
+        // A restarted leader must win a new term: it may not know what it has acknowledged, and the
+        // appender numbers its entries within a term.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::Never,
-        // Only what is asked for is purged: checkpoints know how far.
+        // Purge only on request, because the checkpointer knows how far it is safe.
         max_in_snapshot_log_to_keep: u64::MAX,
         max_append_entries: Some(APPEND_ENTRIES_MAX),
         quorum_loss_probe_interval: Some(millis(timing.election_max) * 2),
@@ -168,12 +168,13 @@ fn voters(membership: &Membership) -> usize {
 }
 
 impl Consensus {
-    /// Makes this replica the only voter of a new cluster. If there are voters, it stands for
-    /// election without waiting for the timer: where there is a leader, its voters say so.
+    /// Makes this replica the only voter of a new cluster. If the cluster already has voters, it
+    /// starts an election without waiting for the timeout; voters that have a leader reject the
+    /// pre-vote.
     ///
     /// # Errors
     ///
-    /// Raft has stopped.
+    /// Fails if Raft has stopped.
     pub async fn found(&self, host: String, disk_id: Bytes) -> Result<(), StartError> {
         let members = BTreeMap::from([(self.node_id, Node { host, disk_id })]);
         match self.raft.initialize(members).await {
@@ -186,11 +187,11 @@ impl Consensus {
         }
     }
 
-    /// Puts an encoded entry behind all that were proposed before.
+    /// Proposes an encoded entry, which is ordered after all earlier proposals.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::NotProposed`] if Raft has stopped.
+    /// Returns [`ProposeError::NotProposed`] if Raft has stopped.
     pub async fn propose(&self, payload: Bytes) -> Result<Proposed, ProposeError> {
         let (responder, answer) = ProgressResponder::complete_only();
         self.raft
@@ -200,13 +201,13 @@ impl Consensus {
         Ok(Proposed(answer))
     }
 
-    /// The stamp of the newest entry of the appender that is flushed here.
+    /// Watches the stamp of the newest appender entry that is flushed locally.
     #[must_use]
     pub fn flushed(&self) -> watch::Receiver<Stamp> {
         self.flushed.clone()
     }
 
-    /// The term that this replica leads, if it does.
+    /// Returns the current term if this replica is the leader.
     #[must_use]
     pub fn leads(&self) -> Option<u64> {
         let metrics = self.raft.server_metrics();
@@ -214,19 +215,19 @@ impl Consensus {
         (metrics.state == ServerState::Leader).then(|| wal_vote(&metrics.vote).term)
     }
 
-    /// The leader that this replica knows, if it knows one.
+    /// Returns the node id of the leader, if it is known.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.raft.server_metrics().borrow_watched().current_leader
     }
 
-    /// The newest term that this replica has seen.
+    /// Returns the newest term that this replica has seen.
     #[must_use]
     pub fn term(&self) -> u64 {
         wal_vote(&self.raft.server_metrics().borrow_watched().vote).term
     }
 
-    /// The last entry that is committed, as far as this replica knows.
+    /// Returns the commit index known to this replica.
     #[must_use]
     pub fn committed(&self) -> Option<u64> {
         let metrics = self.raft.data_metrics();
@@ -234,22 +235,23 @@ impl Consensus {
         metrics.cluster_committed.as_ref().map(|committed| wal_log_id(committed).index)
     }
 
-    /// Waits until [`Consensus::leads`] may have changed. `false` once Raft has stopped.
+    /// Waits until leadership may have changed. Returns `false` once Raft has stopped.
     pub async fn leadership_changed(&self, since: &mut LeadershipWatch) -> bool {
         since.0.changed().await.is_ok()
     }
 
-    /// For [`Consensus::leadership_changed`].
+    /// Returns a watch for use with [`Consensus::leadership_changed`].
     #[must_use]
     pub fn watch_leadership(&self) -> LeadershipWatch {
         LeadershipWatch(self.raft.server_metrics())
     }
 
-    /// Proves that this replica still leads and has applied all that was committed before the call.
+    /// Confirms that this replica is still the leader and has applied all entries that were
+    /// committed before the call.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::NotProposed`]: ask another replica.
+    /// Returns [`ProposeError::NotProposed`] if this replica is not the leader.
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         self.raft
             .ensure_linearizable(ReadPolicy::ReadIndex)
@@ -258,8 +260,8 @@ impl Consensus {
             .map_err(|_| ProposeError::NotProposed)
     }
 
-    /// Lets the log forget the entries up to `upto`, which a published snapshot must hold. It is done
-    /// some time after the call, or after a later one.
+    /// Requests a purge of the entries up to `upto`, which a published snapshot must cover. The
+    /// purge is asynchronous and may require a later call.
     pub async fn purge(&self, upto: u64) {
         let known = {
             let metrics = self.raft.data_metrics();
@@ -270,7 +272,7 @@ impl Consensus {
         let asked = if known.is_some_and(|known| known >= upto) {
             trigger.purge_log(upto).await
         } else {
-            // It must have heard of the snapshot first.
+            // openraft must learn of the snapshot before it can purge.
             trigger.snapshot().await
         };
         if let Err(error) = asked {
@@ -278,17 +280,18 @@ impl Consensus {
         }
     }
 
-    /// Ends Raft and waits for its tasks.
+    /// Stops Raft and waits for its tasks.
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
     }
 
-    /// Waits until Raft stops by itself: a broken disk, or an entry that cannot be applied.
+    /// Waits until Raft stops on its own, after a disk failure or an entry that cannot be applied,
+    /// and returns the reason.
     pub async fn stopped(&self) -> String {
-        // The metrics that tell why change with each entry, and each change would wake the waiter.
-        // These change with the leadership, and end with Raft.
+        // The full metrics contain the reason, but change with every entry and would cause a
+        // wake-up each time. The server metrics change only with leadership, and close with Raft.
         let mut leadership = self.watch_leadership();
         while self.leadership_changed(&mut leadership).await {}
         let metrics = self.raft.metrics();
@@ -301,44 +304,43 @@ impl Consensus {
     }
 }
 
-/// Remembers which leadership was seen last.
+/// Tracks the last observed leadership state.
 pub struct LeadershipWatch(
     openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
 );
 
-// openraft's log on our write-ahead log.
-//
-// Entries become the payloads of `entry.rs` and back. Nothing is decided here: the WAL reports a
-// flush in order, rejects gaps, and ends the process when the disk fails.
 
-/// Most bytes of entries that are handed out at once to be sent to another replica.
+/// The maximum bytes of entries that are read at a time for replication.
 const SEND_BYTES_MAX: u64 = 4 << 20;
 
-/// Most bytes of entries that are read at once to be applied.
+/// The maximum bytes of entries that are read at a time to be applied.
 const APPLY_BYTES_MAX: u64 = 8 << 20;
 
-/// So little is written on Raft's own thread: to wake the thread of the log and to be woken by it takes
-/// as long as the disk. With more, Raft gets the next entry ready meanwhile. Unit: bytes.
+/// Appends up to this size are written on the Raft thread, because the round trip to the WAL thread
+/// takes as long as the disk write. For larger appends it is better to prepare the next entry
+/// during the write.
 const HERE_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Clone)]
 pub(crate) struct LogStore {
     wal: Wal,
     flushed: watch::Sender<Stamp>,
-    /// Of the newest configuration. With others, entries are on their way to them during the flush.
+    /// The number of voters in the newest membership. With several voters, replication must proceed
+    /// during the flush.
     voters: usize,
 }
 
 impl LogStore {
-    /// The log, and the stamp of the newest entry of the appender that is flushed here.
+    /// Returns the store, and a watch on the stamp of the newest flushed appender entry.
     pub(crate) fn new(wal: Wal, voters: usize) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
         (Self { wal, flushed, voters }, newest)
     }
 
-    /// Reads `start..end`, or a prefix of it of about `bytes_max`.
+    /// Reads the entries in `start..end`, or a prefix of about `bytes_max`.
     fn read(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<EntryOf>> {
-        // What Raft asks for is in memory, except at a start, when nobody else waits.
+        // This blocks on the disk only during startup, when no request is waiting. Later reads hit
+        // the cache.
         self.wal.entries(start..end, Some(bytes_max))?.into_iter().map(from_wal).collect()
     }
 
@@ -445,7 +447,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RangeInclusive<LogIdOf>,
     ) -> io::Result<Vec<LogIdOf>> {
         let (first, last) = (wal_log_id(range.start()), wal_log_id(range.end()));
-        // The default reads entries from all over the log, to find what this log knows.
+        // The default implementation searches the entries, but the WAL already knows the terms.
         Ok(self.wal.last_of_terms(first.index..=last.index).into_iter().map(log_id).collect())
     }
 
@@ -454,7 +456,6 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-/// The stamp of the newest entry that has one.
 fn newest_stamp<'a>(payloads: impl DoubleEndedIterator<Item = &'a Bytes>) -> Option<Stamp> {
     payloads.rev().find_map(entry::stamp_of)
 }
@@ -534,18 +535,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: LogIdOf) -> io::Result<()> {
         let upto = wal_log_id(&upto);
-        // The entry that published the snapshot is committed, and all up to `upto` was shipped before.
+        // The entry that published the snapshot is committed, and everything up to `upto` was
+        // shipped before it.
         let committed = self.wal.log_state().committed.map_or(0, |committed| committed.index);
         let purged = wal::Purged { upto, complete_at: committed.max(upto.index) };
-        // Raft stands still until this returns, and on a full disk the mark may wait for long. Until it
-        // is flushed a start finds more than is needed.
+        // Do not wait for the flush: Raft is blocked until this returns, and a full disk can delay
+        // the mark indefinitely. If the mark is lost, a restart merely finds extra entries.
         self.wal.purge(purged, Box::new(drop))?;
         Ok(())
     }
 }
 
 fn report(done: oneshot::Sender<io::Result<()>>, result: io::Result<()>) {
-    // Nobody waits any more only when Raft has stopped.
     drop(done.send(result));
 }
 
@@ -553,12 +554,8 @@ fn stopped() -> io::Error {
     io::Error::other("the write-ahead log has stopped")
 }
 
-// openraft's state machine on [`View`]: decode, apply, answer.
-//
-// A snapshot is only the word that there is one in the object store: openraft learns how far it may
-// purge, and never carries its bytes.
 
-/// Where a published snapshot lies.
+/// The descriptor of a published snapshot.
 pub(crate) type Published = Arc<SnapshotDescriptor>;
 
 pub(crate) struct StateMachine {
@@ -617,7 +614,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Newest {
-        // openraft calls only the one above.
+        // openraft only calls `try_create_snapshot_builder`.
         Newest(self.view.snapshot().unwrap_or_default())
     }
 
@@ -626,7 +623,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         _snapshot: Published,
     ) -> io::Result<()> {
-        // A replica that begins with a snapshot has it in its checkpoint before Raft starts.
+        // A replica that starts from a snapshot loads it as a checkpoint before Raft starts.
         Err(io::Error::other(format!("a snapshot up to {:?} came too late", meta.last_log_id)))
     }
 
@@ -647,12 +644,11 @@ fn snapshot(published: Published) -> io::Result<SnapshotOf<TypeConfig, Published
     Ok(SnapshotOf::<TypeConfig, Published> { meta, snapshot: published })
 }
 
-/// Going on without the entry would make this replica differ from all others.
 fn unknown_entry(index: u64, error: &entry::Error) -> io::Error {
     io::Error::other(format!("log index {index}: {error}"))
 }
 
-/// Builds nothing: the newest published snapshot is the snapshot.
+/// A snapshot builder that returns the newest published snapshot instead of building one.
 pub(crate) struct Newest(Published);
 
 impl RaftSnapshotBuilder<TypeConfig> for Newest {
@@ -663,10 +659,6 @@ impl RaftSnapshotBuilder<TypeConfig> for Newest {
     }
 }
 
-// Connections to other replicas.
-//
-// There is one replica, so there is nobody to reach. Every call says so, and openraft backs off;
-// an unreachable peer can never be taken for a vote.
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NoPeers;
@@ -707,7 +699,7 @@ impl RaftNetworkV2<TypeConfig> for NoPeers {
         _rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // The default grants everything: a lost connection would then count as a "yes".
+        // The default implementation grants every pre-vote, even for an unreachable peer.
         Err(RPCError::Unreachable(unreachable()))
     }
 
@@ -722,32 +714,30 @@ impl RaftNetworkV2<TypeConfig> for NoPeers {
     }
 }
 
-// The thread that Raft and the appender live on: a runtime of its own, so that elections and group
-// commit never wait behind requests.
 
-/// The thread. It ends with [`RaftThread::stop`], or when dropped.
+/// The thread that runs Raft and the appender. It exits on [`RaftThread::stop`] or on drop.
 pub(crate) struct RaftThread {
     runtime: Handle,
     stop: CancellationToken,
-    /// `None`: its tasks are on the runtime that started it.
+    /// This is `None` in a simulation, where the tasks run on the caller's runtime.
     thread: Option<JoinHandle<()>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
 impl RaftThread {
-    /// Starts it.
+    /// Starts the thread.
     ///
     /// # Errors
     ///
-    /// The operating system gives no thread.
+    /// Fails if the operating system cannot create a thread.
     pub(crate) fn start(threads: Threads) -> io::Result<Self> {
         let tasks = Mutex::default();
         if threads == Threads::One {
             let (runtime, stop) = (Handle::current(), CancellationToken::new());
             return Ok(Self { runtime, stop, thread: None, tasks });
         }
-        // Nothing there waits for a socket. So a wake is a futex, and none at all while it runs;
-        // with sockets each wake would be a write to the poll.
+        // The runtime needs no I/O driver. Without one, a wake-up is a futex call, or free while
+        // the thread is running; with one, every wake-up would be a write to the poller.
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let handle = runtime.handle().clone();
         let stop = CancellationToken::new();
@@ -758,7 +748,7 @@ impl RaftThread {
         Ok(Self { runtime: handle, stop, thread: Some(thread), tasks })
     }
 
-    /// Starts a task there.
+    /// Spawns a task on the thread.
     pub(crate) fn spawn<F>(&self, task: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -769,11 +759,11 @@ impl RaftThread {
         task
     }
 
-    /// Runs a task there and waits for it.
+    /// Runs a task on the thread and waits for its result.
     ///
     /// # Panics
     ///
-    /// If the task panics.
+    /// Panics if the task panics.
     pub(crate) async fn run<F>(&self, task: F) -> F::Output
     where
         F: Future + Send + 'static,
@@ -782,7 +772,7 @@ impl RaftThread {
         self.spawn(task).await.expect("the task neither panics nor is it cancelled")
     }
 
-    /// Ends the thread, with all tasks that are still there.
+    /// Aborts the remaining tasks and joins the thread.
     pub(crate) fn stop(&mut self) {
         self.stop.cancel();
         for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {

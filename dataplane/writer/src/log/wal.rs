@@ -1,29 +1,29 @@
-//! The write-ahead log of one replica: Raft's entries, votes and marks, in one
-//! order, on one disk.
+//! The write-ahead log of one replica: Raft entries, votes and marks, in a single sequence on one
+//! disk.
 //!
-//! The way of an entry: [`Wal::append`] puts it into the live cache and the
-//! queue; the WAL's thread, or the one that calls [`Wal::append_here`], takes
-//! what is queued, builds one block, writes and syncs it, and then reports in
-//! order. There is one block in flight and no
-//! timer: what queues during a flush is the next block.
+//! [`Wal::append`] adds an entry to the cache and the queue. The WAL thread, or the caller itself
+//! for [`WriteOn::Caller`], drains the queue into one block, writes and syncs it, and runs the
+//! callbacks in order. One block is in flight at a time, and there is no timer: requests that
+//! arrive during a flush form the next block.
 //!
 //! ```text
-//! wal/0000000000000000.wal   a segment; its name is the LSN of its first byte
-//! wal/0000000004000000.wal   the next one, one segment size further
-//! wal/spare-7.wal            zero-filled and synced ahead, or a segment that was purged: the next one
+//! wal/0000000000000000.wal   a segment, named after the LSN of its first byte
+//! wal/0000000004000000.wal   the next segment
+//! wal/spare-7.wal            a future segment: zero-filled and synced, or recycled after a purge
 //! wal/spare-8.tmp            a spare that is still being filled
 //! ```
 //!
-//! The LSN is the byte position in an endless log. Segments hold [`block`]s,
-//! blocks hold [`frame`]s. All integers are little endian.
+//! The log sequence number (LSN) is the byte position in the unbounded log. Segments contain
+//! [`block`]s, and blocks contain [`frame`]s. All integers are little endian.
 //!
-//! - [`core`] decides: a step machine without I/O.
-//! - [`driver`] carries out, on a thread of its own or as a task.
-//! - [`recovery`] reads the log at the start and gives the verdict.
-//! - [`log`] is what is readable: ids, the live cache and a sparse index.
+//! - [`core`] is a state machine without I/O that decides what to write.
+//! - [`files`] decides when segments are created, recycled and removed.
+//! - [`driver`] performs the I/O, on a thread or as a task.
+//! - [`recovery`] scans and validates the log at startup.
+//! - [`log`] tracks the readable entries, with a cache and a sparse index.
 //!
-//! A purge is a mark in the log. Once that is flushed, segments before the next
-//! entry are used again or removed.
+//! A purge is recorded as a mark in the log. Once the mark is flushed, the segments before the
+//! first remaining entry are recycled or removed.
 
 pub mod block;
 pub mod core;
@@ -54,12 +54,12 @@ pub use segment::{DIR, create, create_after};
 
 use crate::log::disk::Volume;
 
-/// The name of a Raft entry: who led when it was made, and its place.
+/// Identifies a Raft entry by its term and index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
-    /// Raft's term.
+    /// The term in which the entry was created.
     pub term: u64,
-    /// The place in the log. `u64::MAX` is none on disk and never an index.
+    /// The log index. `u64::MAX` is reserved to encode "none" on disk.
     pub index: u64,
 }
 
@@ -69,76 +69,73 @@ impl fmt::Display for LogId {
     }
 }
 
-/// Whose directory it is.
+/// Identifies a replica, its volume and its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster, drawn when it was bootstrapped.
+    /// The cluster id, which is chosen at bootstrap.
     pub cluster_id: [u8; 16],
-    /// The member of the cluster. `u64::MAX` is no node.
+    /// The Raft node id. `u64::MAX` is reserved.
     pub node_id: u64,
-    /// This volume.
+    /// The id of the volume.
     pub disk_id: [u8; 16],
-    /// The log on it; seeds its checksums.
+    /// The id of the log, which seeds its checksums.
     pub wal_id: [u8; 16],
 }
 
-/// Told once: the request is durable, or the log has failed.
+/// Called once, when the request is durable or the log has failed.
 pub type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Whom this replica voted for.
+/// The vote that this replica has cast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vote {
-    /// Raft's term.
+    /// The term of the vote.
     pub term: u64,
-    /// The candidate. `u64::MAX` is none on disk and never a node.
+    /// The candidate. `u64::MAX` is reserved to encode "none" on disk.
     pub node_id: u64,
-    /// Whether a majority granted it.
+    /// Whether a majority has granted the vote.
     pub committed: bool,
 }
 
 /// One Raft entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its name.
+    /// The term and index of the entry.
     pub id: LogId,
-    /// Opaque here.
+    /// The encoded entry, which is opaque to the WAL.
     pub payload: Bytes,
 }
 
-/// Entries up to `upto` are gone.
+/// A mark that records that the entries up to `upto` are purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Purged {
-    /// The last one that is gone.
+    /// The last purged entry.
     pub upto: LogId,
-    /// The index that must be applied before this replica serves: only then is
-    /// every record at or below `upto` in a committed chunk.
+    /// The index that must be applied before this replica may serve. Only then is every record at
+    /// or below `upto` in a committed chunk.
     pub complete_at: u64,
 }
 
-/// Sizes and waits. Tests use small ones.
+/// The sizes and delays of a log. Tests use small values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Unit: bytes, a multiple of 4 KiB. Fixed for the life of a log.
+    /// The segment size, a multiple of 4 KiB. It cannot be changed for an existing log.
     pub segment_bytes: u64,
-    /// What is queued is cut into blocks of about this size; a larger frame
-    /// goes alone. Unit: bytes.
+    /// The target size of a block. A larger frame gets a block of its own.
     pub block_bytes_max: u64,
-    /// The largest payload of an entry. A block with it must fit in a segment.
-    /// Unit: bytes.
+    /// The maximum payload size of an entry. A block with such an entry must fit in a segment.
     pub entry_bytes_max: u64,
-    /// The budget of the log on its volume, with its spare files. Unit: bytes.
+    /// The disk budget of the log, including spare segments.
     pub wal_bytes_max: u64,
-    /// Payloads kept in memory for readers; what is not flushed is kept beyond
-    /// it. Unit: bytes.
+    /// The size of the entry cache. Unflushed entries stay cached even beyond this limit.
     pub cache_bytes_max: u64,
-    /// How long a data block stays the last one before an idle block follows.
+    /// The idle time after which a data block is followed by an idle block.
     pub idle_after: Duration,
-    /// Zero-filled segments kept ready.
+    /// The number of spare segments to keep ready.
     pub spares_min: usize,
 }
 
 impl Config {
-    /// The sizes of the format, for a given budget and cache.
+    /// Returns the production configuration for the given budget and cache size.
     #[must_use]
     pub const fn new(wal_bytes_max: u64, cache_bytes_max: u64) -> Self {
         Self {
@@ -154,13 +151,10 @@ impl Config {
 }
 
 impl Config {
-    /// # Panics
-    ///
-    /// If the largest block does not fit in a segment, or blocks do not fill
-    /// one.
+    /// Panics if the largest block does not fit in a segment, or the segment size is unaligned.
     fn check(&self) {
         let frames = self.block_bytes_max.max(self.entry_bytes_max + 32);
-        // Besides a head of 168 bytes and a commit mark of 48.
+        // A block may also contain a 168-byte segment head and a 48-byte commit mark.
         let largest = block::block_len(frames + 216);
         let segment_bytes = self.segment_bytes;
         assert!(
@@ -169,119 +163,113 @@ impl Config {
         );
     }
 
-    /// What a new log needs on its volume: a file to write to, and the spare ones. With less it refuses
-    /// appends. Unit: bytes.
+    /// Returns the disk space that a new log needs for its first segment and its spares. With less
+    /// space, the log refuses appends.
     #[must_use]
     pub fn new_log_bytes(&self) -> u64 {
         let files = u64::try_from(1 + self.spares_min).unwrap_or(u64::MAX);
         files.min(self.files_max()) * self.segment_bytes
     }
 
-    /// Files that the budget allows, with the spare ones: at least one to write to and one to continue in.
+    /// Returns the number of files, including spares, that the budget allows. The minimum is two:
+    /// the current segment and the next.
     fn files_max(&self) -> u64 {
         (self.wal_bytes_max / self.segment_bytes).max(2)
     }
 
-    /// Spare files that appends leave when no more can be made: for entries that free space, and for
-    /// chunks and checkpoints that find no room on the same volume. Appends need two files themselves.
+    /// Returns the number of spares that appends must leave unused when no more can be created.
+    /// They are reserved for entries that free space, and for chunks and checkpoints on the same
+    /// volume. Appends need at least two files themselves.
     fn spares_reserved(&self) -> u64 {
         u64::from(self.spares_min > 1 && self.files_max() > 2)
     }
 
-    /// The part of the budget that appends may use. Unit: bytes.
+    /// Returns the part of the budget that appends may use.
     fn append_bytes_max(&self) -> u64 {
         let files = self.files_max() - self.spares_reserved();
         self.wal_bytes_max.min(files * self.segment_bytes)
     }
 }
 
-/// The default budget of the log, whatever the volume. Unit: bytes.
+/// The upper limit of the default budget.
 pub const WAL_BYTES_MAX: u64 = 32 << 30;
 
-/// The budget of a log on a volume, if none was chosen. Unit: bytes.
+/// Returns the default budget of a log on `volume`.
 #[must_use]
 pub fn default_bytes_max(volume: Option<Volume>) -> u64 {
     volume.map_or(WAL_BYTES_MAX, |volume| (volume.total_bytes / 10 * 6).min(WAL_BYTES_MAX))
 }
 
-/// Segments beyond the budget, for entries that cannot be refused, such as those of an election.
+/// The number of segments allowed beyond the budget for entries that cannot be refused, such as
+/// those of an election.
 pub const RESERVE_SEGMENTS: u64 = 4;
 
-/// What a checkpoint knows of the log: what it holds need not be read again.
+/// The log state recorded in a checkpoint, which lets recovery skip the covered entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
-    /// The last entry that is in the checkpoint.
+    /// The last entry that the checkpoint covers.
     pub covers: LogId,
-    /// The log was flushed up to here when the checkpoint was written. Unit: bytes of log.
+    /// The LSN up to which the log was flushed when the checkpoint was written.
     pub flushed_lsn: u64,
-    /// Where terms began in the log then, rising in index.
+    /// The first entry of each term at that time, in ascending order.
     pub terms: Vec<LogId>,
 }
 
-/// What a log held when it was opened.
+/// The state of a log at the time it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
     /// The last vote.
     pub vote: Option<Vote>,
-    /// The last commit mark; never beyond the last entry.
+    /// The last commit mark, which never exceeds the last entry.
     pub committed: Option<LogId>,
-    /// What is gone.
+    /// The last purge mark.
     pub purged: Option<Purged>,
-    /// The last entry, or what was purged last if no entry is left.
+    /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
-    /// The first entry that can be read, if there is one.
+    /// The index of the first readable entry, if any.
     pub first_index: Option<u64>,
-    /// The last index held at the first open since this volume was last
-    /// compared with the bucket; `None` if the log was empty then.
+    /// The last index at the first open since this volume was last verified against the bucket, or
+    /// `None` if the log was empty then.
     pub opened_at: Option<u64>,
-    /// What the scan found, for the operator's log.
+    /// Statistics of the recovery scan, for logging.
     pub report: Report,
 }
 
-/// Why a request was not taken. Nothing was changed.
+/// The reason why a request was rejected. The log is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The entries do not continue the log. The caller is wrong about it.
+    /// The entries are not contiguous with the log, which is a bug in the caller.
     #[error("entry {got} does not follow, the log continues at {expected}")]
     Gap {
-        /// The index that the log takes next.
         expected: u64,
-        /// The index that was to be appended.
         got: u64,
     },
 
-    /// The entry can never be stored.
+    /// The entry exceeds the maximum payload size.
     #[error("entry {index} has {len_bytes} bytes, at most {len_bytes_max} fit")]
     TooLarge {
-        /// Its place.
         index: u64,
-        /// Its payload. Unit: bytes.
         len_bytes: u64,
-        /// Unit: bytes.
         len_bytes_max: u64,
     },
 
-    /// The cut would remove an entry that is committed: a broken invariant of
-    /// Raft. The replica must stop.
+    /// The truncation would remove committed entries. This violates a Raft invariant, and the
+    /// replica must stop.
     #[error("cutting the log after {after:?} would remove committed entries up to {committed}")]
     CutsCommitted {
-        /// Where the cut was to be.
         after: Option<LogId>,
-        /// The commit mark.
         committed: LogId,
     },
 
-    /// The vote is older than the last one: a broken invariant of Raft. The
-    /// replica must stop.
+    /// The vote is older than the last one. This violates a Raft invariant, and the replica must
+    /// stop.
     #[error("vote of term {term} after one of term {last_term}")]
     VoteWentBack {
-        /// The new one.
         term: u64,
-        /// The last one.
         last_term: u64,
     },
 
-    /// The log has stopped, see [`Wal::fatal`].
+    /// The log has stopped. See [`Wal::fatal`].
     #[error("the log has stopped")]
     Stopped,
 }
@@ -292,28 +280,24 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Why the log stopped for good. Nothing after it is acknowledged; only a new
-/// start, which scans the log, can go on.
+/// An error that stops the log permanently. No further writes are acknowledged until a restart has
+/// scanned the log.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Fatal {
-    /// The disk refused. What was written last is unknown.
+    /// A disk operation failed, and the result of the last write is unknown.
     #[error("{action} {path}")]
     Io {
-        /// What was tried, as a verb.
         action: &'static str,
-        /// The file or directory.
         path: String,
-        /// What the operating system said.
         source: Arc<io::Error>,
     },
 
-    /// The budget and its reserve are used up. Raise the budget.
+    /// Both the budget and its reserve are exhausted.
     #[error(
         "the log needs another segment, but its budget of {wal_bytes_max} bytes and the reserve \
          are used up; raise the WAL budget"
     )]
     BudgetUsedUp {
-        /// Unit: bytes.
         wal_bytes_max: u64,
     },
 }
@@ -328,31 +312,30 @@ impl From<Fatal> for io::Error {
     }
 }
 
-// How much of its budget the log uses, and what follows for appends and for background work.
 
-/// Appends are refused above this share of the budget. Unit: percent.
+/// Appends are refused above this percentage of the budget.
 const REFUSE_PERCENT: u64 = 90;
 
-/// Chunks are sealed sooner above this share of the budget. Unit: percent.
+/// Chunks are sealed early above this percentage of the budget.
 const PRESSURE_PERCENT: u64 = 70;
 
-/// Chunks and snapshots are made with the priority of appends above this share of the budget. Unit: percent.
+/// Chunks and snapshots are built at the priority of appends above this percentage of the budget.
 const CATCH_UP_PERCENT: u64 = 50;
 
-/// How much of the budget is used.
+/// The usage of the log's budget, which drives throttling and background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// Unit: bytes of log, and of the live index where it was added.
+    /// The size of the log, plus the live index if [`Usage::with_memory`] has added it.
     pub used_bytes: u64,
-    /// The part of the budget that appends may use. Unit: bytes.
+    /// The part of the budget that appends may use.
     pub max_bytes: u64,
-    /// The disk had no room for a segment made ahead.
+    /// Whether the disk was full when the log last created a spare or wrote a block.
     pub is_short_of_room: bool,
 }
 
 impl Usage {
-    /// The same with what is kept in memory because of the log. It counts twice: in the budget of the
-    /// log, and in one of its own, whichever is used more.
+    /// Adds memory whose size depends on the log. The memory is charged to both the log's budget
+    /// and its own limit, and the higher utilization applies.
     #[must_use]
     pub fn with(self, memory_bytes: usize, memory_bytes_max: u64) -> Self {
         let memory_bytes = u64::try_from(memory_bytes).unwrap_or(u64::MAX);
@@ -361,21 +344,21 @@ impl Usage {
         Self { used_bytes: self.used_bytes.saturating_add(memory_bytes).max(share), ..self }
     }
 
-    /// Whether to seal sooner and to slow down.
+    /// Returns whether to seal chunks early and throttle appends.
     #[must_use]
     pub fn is_under_pressure(&self) -> bool {
         self.is_short_of_room || self.is_above(PRESSURE_PERCENT)
     }
 
-    /// Whether appends must be refused, retryably. Commands that free space go
-    /// on, from a reserve.
+    /// Returns whether appends must get a retryable refusal. Commands that free space continue to
+    /// be accepted from a reserve.
     #[must_use]
     pub fn refuses_appends(&self) -> bool {
         self.is_short_of_room || self.is_above(REFUSE_PERCENT)
     }
 
-    /// The priority of chunks and snapshots, without which the log gets no shorter. Usually they wait for
-    /// appends. A log that fills up shows that they do not keep up then.
+    /// Returns the priority for building chunks and snapshots, which are needed to purge the log.
+    /// They normally yield to appends, until a filling log shows that they are falling behind.
     #[must_use]
     pub fn background_priority(&self) -> Priority {
         if self.is_short_of_room || self.is_above(CATCH_UP_PERCENT) {
@@ -385,8 +368,8 @@ impl Usage {
         }
     }
 
-    /// How much of what is usually let in should be let in, so that the log fills slower and
-    /// slower between pressure and refusal. Unit: per mille.
+    /// Returns the fraction of the admission budget to use, in thousandths. It falls linearly to
+    /// zero between the pressure and refusal thresholds.
     #[must_use]
     pub fn admitted_permille(&self) -> u32 {
         let used = u128::from(self.used_bytes) * 1000 / u128::from(self.max_bytes.max(1));
@@ -401,16 +384,17 @@ impl Usage {
     }
 }
 
-/// What the log may take before it needs a file that is not there yet.
+/// The space that the log can use before it needs another file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Room {
-    /// Unit: bytes.
+    /// The free space in the existing files.
     pub bytes: u64,
-    /// The same for appends, which leave a spare file if it may be the last one. Unit: bytes.
+    /// The free space for appends, which must leave one spare if no more can be created.
     pub append_bytes: u64,
-    /// How much of it appends leave, for what frees space and for the next start. Unit: bytes.
+    /// The part of the space that is reserved for entries that free space, and for the next
+    /// startup.
     pub kept_bytes: u64,
-    /// There will be no other file for now: the disk is full, or the budget is used up.
+    /// Whether no further file can be created, because the disk is full or the budget is exhausted.
     pub is_last: bool,
 }
 

@@ -1,8 +1,8 @@
-//! Which pushers are attached, what they report, and who of them has which lease: the leader's memory,
-//! never the log.
+//! Tracks attached pushers, their reports and their leases. This state is kept in the leader's
+//! memory and never written to the log.
 //!
-//! The offset check of the application gives safety; reports only show lag, and leases only save
-//! work.
+//! Safety comes from the application's offset check. Reports only show lag, and leases only avoid
+//! duplicate work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,62 +19,61 @@ use crate::log::log_time::LogTime;
 use crate::log::raft::Consensus;
 use crate::member::rights::Caller;
 
-/// Most streams that are remembered of one pusher.
+/// The maximum number of stream reports that are kept per pusher.
 const REPORTS_MAX: usize = 10_000;
 
-/// Most bytes that are remembered of what a pusher says of one stream to people.
+/// The maximum length of the status message that is kept per stream report.
 const MESSAGE_BYTES_MAX: usize = 1_000;
 
-/// Most pushers that are attached to one subscription at once.
+/// The maximum number of pushers that are attached to one subscription.
 const PUSHERS_PER_SUBSCRIPTION_MAX: usize = 1_024;
 
-/// The subscription has as many pushers as it may. The pusher attaches again later.
+/// The subscription has reached its pusher limit. The pusher should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{PUSHERS_PER_SUBSCRIPTION_MAX} pushers are attached to this subscription, which is the most; attach again when one has gone"
 )]
 pub struct Full;
 
-/// All attached pushers.
+/// The registry of attached pushers.
 #[derive(Clone, Default)]
 pub struct Attachments(Arc<Mutex<Held>>);
 
 #[derive(Default)]
 struct Held {
     pushers: BTreeMap<u64, Pusher>,
-    /// The next pusher's.
     next_id: u64,
-    /// Of each subscription that has any pusher, or a lease that has not run out.
+    /// The subscriptions that have a pusher or an unexpired lease.
     of_subscription: BTreeMap<String, Joined>,
-    /// The term that this replica leads in, and from when on it grants leases.
+    /// The term in which this replica is the leader, and the time from which it grants leases.
     leads: Option<(u64, Instant)>,
 }
 
-/// The pushers of one subscription.
+/// The pushers and leases of one subscription.
 #[derive(Default)]
 struct Joined {
     ids: BTreeSet<u64>,
     leases: Leases,
-    /// Counts changes of the leases.
+    /// Counts changes to the leases.
     changes: watch::Sender<u64>,
 }
 
-/// One attached pusher.
+/// An attached pusher.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Pusher {
-    /// The identity that it has proved.
+    /// The authenticated identity of the pusher.
     pub caller: Caller,
-    /// What it says of itself.
+    /// The pusher's description of itself.
     pub hello: pb::AttachHello,
-    /// What it said last, by stream.
+    /// The latest report for each stream.
     pub reports: BTreeMap<String, pb::StreamReport>,
-    /// Whether it cannot push one of them now.
+    /// Whether the pusher is retrying or halted on any stream.
     pub is_troubled: bool,
-    /// When it said something last.
+    /// When the pusher last sent a message.
     pub heard: Instant,
 }
 
-/// Attached until dropped.
+/// A guard that keeps a pusher attached until it is dropped.
 pub struct Attached {
     attachments: Attachments,
     subscription: String,
@@ -82,21 +81,21 @@ pub struct Attached {
     changes: watch::Receiver<u64>,
 }
 
-/// What a pusher of an Exclusive subscription holds.
+/// The leases that a pusher of an Exclusive subscription holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Look {
-    /// Until when it has the lease, for each stream that was asked for.
+    /// The expiry of the pusher's lease on each requested stream.
     pub(crate) leased: Vec<Option<Instant>>,
-    /// When something may be different although nobody says anything.
+    /// When a timer may next change the leases.
     pub(crate) again: Option<Instant>,
 }
 
 impl Attachments {
-    /// Adds a pusher that has said hello.
+    /// Registers a pusher.
     ///
     /// # Errors
     ///
-    /// Its subscription has as many as it may.
+    /// Fails if the subscription has reached its pusher limit.
     pub fn attach(&self, mut hello: pb::AttachHello, caller: Caller) -> Result<Attached, Full> {
         for text in [&mut hello.pod, &mut hello.version] {
             text.truncate(text.floor_char_boundary(NAME_BYTES_MAX));
@@ -104,7 +103,7 @@ impl Attachments {
         let now = Instant::now();
         let mut held = self.held();
         let Held { pushers, next_id, of_subscription, leads: _ } = &mut *held;
-        // Those that nobody attached to again keep their leases until they run out, no longer.
+        // Drop subscriptions that have no pushers and whose leases have expired.
         of_subscription.retain(|_, joined| {
             !joined.ids.is_empty() || joined.leases.next_end().is_some_and(|end| now < end)
         });
@@ -122,13 +121,13 @@ impl Attachments {
         Ok(Attached { attachments: self.clone(), subscription, id, changes })
     }
 
-    /// The pushers attached now.
+    /// Returns the currently attached pushers.
     #[must_use]
     pub fn pushers(&self) -> Vec<Pusher> {
         self.held().pushers.values().cloned().collect()
     }
 
-    /// This replica leads in a term, or in none. In a new one all leases are forgotten.
+    /// Sets the term in which this replica is the leader, if any. A change clears all leases.
     fn lead(&self, term: Option<u64>) {
         let mut held = self.held();
         if held.leads.map(|(term, _)| term) == term {
@@ -141,7 +140,7 @@ impl Attachments {
         }
     }
 
-    /// Learns when this replica leads, until `shutdown`.
+    /// Tracks leadership changes until `shutdown`.
     pub(crate) async fn follow_terms(
         self,
         mut serving: watch::Receiver<Option<LogTime>>,
@@ -169,7 +168,7 @@ impl Attachments {
 }
 
 impl Attached {
-    /// Takes what the pusher says of some of its streams.
+    /// Stores the pusher's reports for some of its streams.
     pub fn report(&self, report: pb::AttachReport) {
         let mut held = self.attachments.held();
         let Some(pusher) = held.pushers.get_mut(&self.id) else { return };
@@ -186,14 +185,14 @@ impl Attached {
         pusher.is_troubled = pusher.reports.values().any(is_trouble);
     }
 
-    /// What its reports take. Unit: bytes.
+    /// Returns the encoded size of the stored reports.
     pub(crate) fn reports_bytes(&self) -> usize {
         let held = self.attachments.held();
         let reports = held.pushers.get(&self.id).map(|pusher| pusher.reports.values());
         reports.into_iter().flatten().map(pb::StreamReport::encoded_len).sum()
     }
 
-    /// Removes the reports of streams that the pusher does not have any more: it sends no others for them.
+    /// Removes the reports of streams that are no longer assigned, which would otherwise go stale.
     pub(crate) fn retain_reports(&self, is_assigned: impl Fn(&str) -> bool) {
         if let Some(pusher) = self.attachments.held().pushers.get_mut(&self.id) {
             pusher.reports.retain(|stream, _| is_assigned(stream));
@@ -201,12 +200,13 @@ impl Attached {
         }
     }
 
-    /// Changes of the leases of its subscription. Look at them after this call, not before.
+    /// Watches the leases of the subscription. Read them after this call to avoid missing a change.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.clone()
     }
 
-    /// The leases that it holds of these streams of an Exclusive subscription; sorted by name.
+    /// Updates the leases of an Exclusive subscription, and returns those of this pusher. `streams`
+    /// must be sorted by name.
     pub(crate) fn leases(&self, streams: &[String]) -> Look {
         let now = Instant::now();
         let mut held = self.attachments.held();
@@ -233,7 +233,7 @@ impl Attached {
         }
     }
 
-    /// There are no leases in a subscription that is not Exclusive.
+    /// Clears the leases of a subscription that is not Exclusive.
     pub(crate) fn no_leases(&self) {
         let mut held = self.attachments.held();
         if let Some(joined) = held.of_subscription.get_mut(&self.subscription)
@@ -243,11 +243,11 @@ impl Attached {
         }
     }
 
-    /// The pusher has said that it stops: what it held is free at once.
+    /// Releases the pusher's leases immediately after a graceful close.
     pub(crate) fn leave(self) {
         let mut held = self.attachments.held();
         let Some(joined) = held.of_subscription.get_mut(&self.subscription) else { return };
-        // Nothing is granted to it again until it is dropped.
+        // Remove the pusher first, so that it gets no new leases before it is dropped.
         joined.ids.remove(&self.id);
         if joined.leases.free(self.id) {
             joined.changes.send_modify(|count| *count += 1);
@@ -255,7 +255,7 @@ impl Attached {
     }
 }
 
-/// Whether a pusher cannot push something now.
+/// Returns whether the report shows that the pusher cannot currently push its stream.
 fn is_trouble(report: &pb::StreamReport) -> bool {
     match report.state() {
         PushState::Retrying
@@ -273,7 +273,7 @@ fn is_trouble(report: &pb::StreamReport) -> bool {
     }
 }
 
-/// What it held runs out by itself: it may still push until then.
+/// Detaches the pusher but leaves its leases to expire, because it may still be pushing.
 impl Drop for Attached {
     fn drop(&mut self) {
         let mut held = self.attachments.held();
@@ -286,47 +286,44 @@ impl Drop for Attached {
     }
 }
 
-// [`Leases`]: which pusher of an Exclusive subscription pushes which stream. Pure.
-//
-// A lease lasts [`LEASE`] from the last word of its holder. Whoever is quiet for longer has lost it,
-// whatever its connection looks like. A free stream goes to the pusher that holds the fewest, of
-// several to the one that attached first; those whose application gives trouble come last. A lease
-// that is held never moves: the pusher that would get it has not shown yet that its application
-// answers.
-//
-// Leases only save work. Two that push the same stream, because a clock runs wrong or a message is
-// late, are told apart by the application's offset check.
 
-/// How long a lease lasts without a word of its holder. After a change of the leader nothing is
-/// granted for as long: those that the leader before has granted run out meanwhile.
+/// How long a lease lasts after its holder's last message. A new leader grants no leases for this
+/// long, so that those of the previous leader expire first.
 pub const LEASE: Duration = Duration::from_secs(3);
 
-/// One who could push.
+/// A pusher that is eligible for leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Candidate {
-    /// Attached earlier: smaller.
+    /// Pushers that attached earlier have smaller ids.
     id: u64,
-    /// When it last said something.
     heard: Instant,
-    /// Whether it says that it cannot push something.
     is_troubled: bool,
 }
 
-/// The leases of one subscription.
+/// The leases of one Exclusive subscription, which assign each stream to one pusher.
+///
+/// A lease expires [`LEASE`] after its holder's last message, whatever the state of the connection.
+/// A free stream goes to the pusher with the fewest leases, and ties go to the one that attached
+/// first. Failing pushers come last. A held lease is never rebalanced, because the new holder has
+/// not yet shown that its application responds.
+///
+/// Leases only avoid duplicate work. If clock skew or a late message makes two pushers push the
+/// same stream, the application's offset check resolves the conflict.
 #[derive(Debug, Default)]
 struct Leases(BTreeMap<String, Lease>);
 
 #[derive(Debug)]
 struct Lease {
     holder: u64,
-    /// The pod of the holder; empty: it has said none.
+    /// The pod of the holder, or an empty string if it is unknown.
     pod: String,
     until: Instant,
 }
 
 impl Leases {
-    /// Renews the leases of those who were heard, ends the others, and grants what is free if
-    /// `grants`. `candidates` are in the order of their ids. Whether any lease was ended or granted.
+    /// Renews the leases of active pushers and expires the others. If `may_grant` is set, also
+    /// grants the free streams. `candidates` must be sorted by id. Returns whether any lease
+    /// expired or was granted.
     fn update<'a>(
         &mut self,
         now: Instant,
@@ -372,8 +369,8 @@ impl Leases {
         changed
     }
 
-    /// A pusher has come again before its leases ran out: they stay its own. Pods are different
-    /// pushers, one that says no pod is always a new one.
+    /// Transfers the leases of a reconnecting pod to its new attachment. A pusher without a pod
+    /// name is always treated as new.
     fn take_over(&mut self, pod: &str, id: u64, heard: Instant) {
         if pod.is_empty() {
             return;
@@ -384,24 +381,24 @@ impl Leases {
         }
     }
 
-    /// Frees all that somebody holds, because it has said that it stops. Whether it held any.
+    /// Releases all leases of `holder`, and returns whether there were any.
     fn free(&mut self, holder: u64) -> bool {
         let before = self.0.len();
         self.0.retain(|_, lease| lease.holder != holder);
         self.0.len() != before
     }
 
-    /// Ends all. Whether there was any.
+    /// Releases all leases, and returns whether there were any.
     fn clear(&mut self) -> bool {
         !std::mem::take(&mut self.0).is_empty()
     }
 
-    /// Until when somebody holds the stream.
+    /// Returns the expiry of the stream's lease if the pusher `by` holds it.
     fn held(&self, stream: &str, by: u64) -> Option<Instant> {
         self.0.get(stream).filter(|lease| lease.holder == by).map(|lease| lease.until)
     }
 
-    /// When the next one runs out, unless its holder is heard before.
+    /// Returns the earliest expiry of any lease.
     fn next_end(&self) -> Option<Instant> {
         self.0.values().map(|lease| lease.until).min()
     }
@@ -467,7 +464,7 @@ mod tests {
         attachments.attach(hello, Caller::Local).unwrap()
     }
 
-    /// Which of the streams a and b each of them holds.
+    /// Returns which of the streams `a` and `b` each pusher holds.
     fn held<const N: usize>(all: [&Attached; N]) -> [[bool; 2]; N] {
         let streams = ["a".to_owned(), "b".to_owned()];
         all.map(|one| {
@@ -497,7 +494,7 @@ mod tests {
         advance(Duration::from_millis(1)).await;
         assert_eq!(held([&one, &other]), [[true, false], [false, true]]);
 
-        // The same term changes nothing; another one does, and so does none.
+        // The same term keeps the leases. A new term or the loss of leadership clears them.
         attachments.lead(Some(1));
         assert_eq!(held([&one, &other]), [[true, false], [false, true]]);
         for term in [None, Some(2)] {
@@ -539,11 +536,11 @@ mod tests {
         advance(LEASE / 2).await;
         assert_eq!(held([&other]), [[true; 2]]);
 
-        // The same pod again, on a new connection, goes on.
+        // The same pod keeps its leases on a new connection.
         drop(other);
         let other = exclusive(&attachments, "2");
         assert_eq!(held([&other]), [[true; 2]]);
-        // Without anybody, nothing is remembered for longer than a lease.
+        // A subscription without pushers is dropped once its leases expire.
         drop(other);
         assert_eq!(attachments.held().of_subscription.len(), 1);
         advance(LEASE).await;
@@ -570,14 +567,14 @@ mod tests {
         names.chars().map(String::from).collect()
     }
 
-    /// Candidates by id, each heard so many seconds after `begin`.
+    /// Builds candidates from pairs of id and seconds between `begin` and the last message.
     fn heard(begin: Instant, all: &[(u64, u32)]) -> Vec<Candidate> {
         let candidate =
             |&(id, after)| Candidate { id, heard: begin + SECOND * after, is_troubled: false };
         all.iter().map(candidate).collect()
     }
 
-    /// Who holds which stream.
+    /// Formats each stream followed by the id of its holder.
     fn holders(leases: &Leases) -> String {
         leases.0.iter().map(|(stream, lease)| format!("{stream}{} ", lease.holder)).collect()
     }
@@ -620,7 +617,7 @@ mod tests {
         let all = heard(begin, &[(2, 2)]);
         assert_eq!(update(&mut leases, begin + SECOND * 2, "a", &all), (false, "a1 ".into()));
         assert_eq!(update(&mut leases, begin + SECOND * 3, "a", &all), (true, "a2 ".into()));
-        // Said, it is free at once.
+        // A released lease is available immediately.
         assert!(leases.free(2));
         assert!(!leases.free(2));
         let all = heard(begin, &[(3, 3)]);
@@ -637,7 +634,7 @@ mod tests {
         let all = heard(begin, &[(2, 0), (3, 0), (4, 0)]);
         let told = update(&mut leases, begin, "abcdef", &all);
         assert_eq!(told, (true, "a4 b2 c3 d3 e2 f4 ".into()));
-        // Another one, and nothing is free.
+        // A new pusher gets nothing while no stream is free.
         let all = heard(begin, &[(2, 0), (3, 0), (4, 0), (5, 0)]);
         assert!(!update(&mut leases, begin, "abcdef", &all).0);
         let told = update(&mut leases, begin, "bf", &all);

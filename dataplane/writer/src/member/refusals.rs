@@ -1,4 +1,4 @@
-//! Outcomes of the state machine → answers on the wire. The only place that words them.
+//! Converts outcomes and errors into the responses and refusals that clients receive.
 
 use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
@@ -10,7 +10,7 @@ use crate::log::wal::Usage;
 use crate::member::attachments::Full;
 use crate::state::{Appended, ControlRefused, Outcome, Refused};
 
-/// What a producer is told.
+/// Wraps the result of an append in a response.
 pub(crate) fn append_response(answer: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
     let answer = match answer {
         Ok(appended) => append_response::Answer::Appended(appended),
@@ -19,7 +19,8 @@ pub(crate) fn append_response(answer: Result<pb::Appended, Refusal>) -> pb::Appe
     pb::AppendResponse { answer: Some(answer) }
 }
 
-/// `epoch` is the present one, for duplicates whose place is forgotten.
+/// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
+/// duplicates whose offsets are no longer known.
 pub(crate) fn appended(outcome: Outcome, epoch: u32) -> Result<pb::Appended, Refusal> {
     match outcome {
         Outcome::Appended(appended) => Ok(placed(appended, false)),
@@ -127,7 +128,7 @@ pub(crate) fn closed() -> Refusal {
     )
 }
 
-/// How long a pusher waits before it asks again whether another one has gone. Unit: milliseconds.
+/// How long a pusher should wait before it retries a full subscription.
 const ATTACH_RETRY_AFTER_MS: u32 = 5_000;
 
 pub(crate) fn attachments_full(full: Full) -> Refusal {
@@ -135,7 +136,7 @@ pub(crate) fn attachments_full(full: Full) -> Refusal {
         .with_retry_after_ms(ATTACH_RETRY_AFTER_MS)
 }
 
-/// How long a producer waits before it asks again whether there is room. Unit: milliseconds.
+/// How long a producer should wait before it retries while the log is full.
 const WAL_RETRY_AFTER_MS: u32 = 1_000;
 
 pub(crate) fn wal_full(usage: Usage) -> Refusal {
@@ -169,7 +170,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Invalid, message)
 }
 
-/// Why a command did nothing.
+/// Converts the state machine's reason for rejecting a command.
 pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
     match refused {
         ControlRefused::Voided => failure(Failure::Dropped),
@@ -187,7 +188,7 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
             Reason::AlreadyExists,
             format!("a stream of this name exists, with id {stream_id}"),
         ),
-        // Ids have 53 random bits: to draw one again is a bug of the generator.
+        // Ids have 53 random bits, so a collision indicates a broken generator.
         ControlRefused::IdUsed => Refusal::new(Reason::Dropped, "the drawn id is in use; retry"),
         ControlRefused::OtherKek => {
             Refusal::new(Reason::Dropped, "the key-encryption key has just changed; retry")
@@ -220,7 +221,7 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
             format!("the feature level is {level} already and never goes down"),
         ),
         ControlRefused::UsedUp => invalid("a counter of the stream is used up"),
-        // Only the shipper sends commands that can be refused so, and it looks at them itself.
+        // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefused::NotContiguous { .. }
         | ControlRefused::KeyNotStored
         | ControlRefused::OtherKeyObject

@@ -1,11 +1,13 @@
-//! Who calls, and what they may do. Decisions are pure functions of the caller and State.
+//! Authorization. Every decision is a pure function of the caller and the [`State`].
 //!
-//! Rights are part of State: a change of them is an entry of the log, and the leader, who alone
-//! serves, has applied it before anybody is told that it is done. A call that lasts looks again
-//! when [`View::configuration`](crate::state::view::View::configuration) has moved, never at each record.
+//! Permissions are part of the replicated state. Only the leader serves, and it applies a change
+//! before acknowledging it. Streaming calls recheck their permission when
+//! [`View::configuration`](crate::state::view::View::configuration) changes, rather than for every
+//! record.
 //!
-//! Who has no right at all to a stream is answered as if there were no such stream. So a right is
-//! always looked at before anything else of a stream: its id, its offsets, whether it is closed.
+//! A caller without any permission on a stream gets the same response as if the stream did not
+//! exist. Permissions are therefore checked before anything else about a stream, such as its id,
+//! its offsets or whether it is closed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,63 +22,59 @@ use tonic::{Extensions, Request, Status};
 
 use crate::state::{State, Stream};
 
-/// Whose producers those of connections without TLS are. No identity reads like it.
+/// The owner of producers that are created without TLS. It is not a valid SPIFFE id, so it cannot
+/// collide with one.
 const LOCAL: &str = "local";
 
-/// Who is at the other end of a connection.
+/// The client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A connection without TLS, of this machine: it may do everything.
+    /// A loopback connection without TLS, which has all permissions.
     Local,
     /// A client with a certificate.
     Known {
-        /// The identity that it has proved.
+        /// The identity in the certificate.
         identity: SpiffeId,
-        /// The uid of its namespace, if its certificate has one.
+        /// The uid of the client's namespace, if the certificate contains one.
         namespace_uid: Option<Arc<str>>,
     },
 }
 
-/// What somebody may do with a stream.
+/// An operation that a caller may be allowed to perform on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// Append to it, as itself or as a producer.
+    /// Allows appending, with or without a producer.
     Append,
-    /// Read its records. A subscription gives this right to the streams of its own namespace; those of
-    /// other namespaces must list the reader.
+    /// Allows reading records. A subscription grants this for streams in its own namespace; streams
+    /// in other namespaces must list the reader.
     Read,
-    /// Trim and seal it.
+    /// Allows trimming and sealing.
     Manage,
 }
 
-/// Whether somebody may do something.
+/// The result of a permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It may.
+    /// The caller has the permission.
     Allowed,
-    /// It may not, but it has another right to this stream and so knows of it.
+    /// The caller lacks the permission but has another one, so it may know that the stream exists.
     Denied,
-    /// It has no right to this stream: to this caller there is none of this name.
+    /// The caller has no permission on the stream, which must appear not to exist.
     Hidden,
 }
 
 const RIGHTS: [Right; 3] = [Right::Append, Right::Read, Right::Manage];
 
 impl Caller {
-    /// Who sends a request.
+    /// Returns the caller of a request.
     ///
     /// # Errors
     ///
-    /// Its connection does not say. Nothing is allowed then.
+    /// Fails if the connection has no peer information, so that nothing is allowed.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Refusal> {
         Self::from_extensions(request.extensions())
     }
 
-    /// Who sends a request with these extensions.
-    ///
-    /// # Errors
-    ///
-    /// As [`Caller::of`].
     pub(crate) fn from_extensions(extensions: &Extensions) -> Result<Self, Refusal> {
         match extensions.get::<Peer>() {
             Some(Peer { identity: Some(identity), namespace_uid, .. }) => {
@@ -88,7 +86,7 @@ impl Caller {
         }
     }
 
-    /// Whose names of producers this caller's are.
+    /// Returns the identity under which this caller's producers are stored.
     #[must_use]
     pub fn identity(&self) -> &str {
         match self {
@@ -97,7 +95,7 @@ impl Caller {
         }
     }
 
-    /// Whether the caller may do this with the stream.
+    /// Checks one permission on a stream.
     #[must_use]
     pub fn may(&self, right: Right, stream: &Stream, state: &State) -> Access {
         if self.has(right, stream, state) {
@@ -109,13 +107,13 @@ impl Caller {
         }
     }
 
-    /// Whether the caller has any right to the stream.
+    /// Returns whether the caller has any permission on the stream.
     #[must_use]
     pub fn sees(&self, stream: &Stream, state: &State) -> bool {
         RIGHTS.into_iter().any(|right| self.has(right, stream, state))
     }
 
-    /// Whether the caller may attach to the subscription.
+    /// Returns whether the caller may attach to the subscription.
     #[must_use]
     pub fn may_attach(&self, subscription: &Subscription) -> bool {
         match self {
@@ -129,9 +127,9 @@ impl Caller {
         }
     }
 
-    /// Whether the caller belongs to a namespace that was deleted since, and created again: `object` in it,
-    /// with the name `namespace/name`, has declared another uid. A certificate outlives its namespace by up to a
-    /// day, and must not open what the new owner has.
+    /// Returns whether the caller's namespace was deleted and recreated, as shown by a different
+    /// namespace uid in `object`, whose name is `namespace/name`. A certificate outlives its
+    /// namespace by up to a day, and must not grant access to the new owner's data.
     fn is_former(&self, name: &str, object: &ObjectRef) -> bool {
         let Self::Known { identity, namespace_uid: Some(uid) } = self else { return false };
         let namespace = name.split_once('/').map(|(namespace, _)| namespace);
@@ -141,8 +139,8 @@ impl Caller {
             && object.namespace_uid != **uid
     }
 
-    /// Whether a producer of this name's owner is the caller's. A caller that may do everything may
-    /// also speak for others.
+    /// Returns whether the caller may use a producer that belongs to this identity. Local callers
+    /// may use any producer.
     #[must_use]
     pub fn owns(&self, producers_identity: &str) -> bool {
         match self {
@@ -156,8 +154,8 @@ impl Caller {
             Self::Local => return true,
             Self::Known { identity, .. } => identity,
         };
-        // A closed stream has lost the object that gave the rights. The identities in its lists may be
-        // those of a new namespace with the old name.
+        // The object that granted the permissions of a closed stream is gone. The listed identities
+        // may now belong to a new namespace with the same name.
         if stream.closed || self.is_former(stream.name.as_str(), &stream.object) {
             return false;
         }
@@ -172,7 +170,7 @@ impl Caller {
         }
     }
 
-    /// The refusal of a stream that does not exist, or that the caller has no right to.
+    /// Returns the refusal for a stream that does not exist or is hidden from the caller.
     #[must_use]
     pub fn no_stream(&self, name: &str) -> Refusal {
         let message = match self {
@@ -184,7 +182,7 @@ impl Caller {
         Refusal::new(Reason::NotFound, message)
     }
 
-    /// The refusal of a subscription that does not exist, or that the caller may not attach to.
+    /// Returns the refusal for a subscription that does not exist or is hidden from the caller.
     #[must_use]
     pub fn no_subscription(&self, name: &str) -> Refusal {
         let message = match self {
@@ -196,7 +194,6 @@ impl Caller {
         Refusal::new(Reason::NotFound, message)
     }
 
-    /// The refusal of a caller that lacks one right and has another.
     #[must_use]
     pub fn denied(&self, right: Right, name: &str) -> Refusal {
         let identity = self.identity();
@@ -208,11 +205,11 @@ impl Caller {
         )
     }
 
-    /// The access as an answer.
+    /// Requires a permission on a stream.
     ///
     /// # Errors
     ///
-    /// It is not allowed.
+    /// Returns the refusal for the client if the permission is missing.
     pub fn check(&self, right: Right, stream: &Stream, state: &State) -> Result<(), Refusal> {
         match self.may(right, stream, state) {
             Access::Allowed => Ok(()),
@@ -232,7 +229,7 @@ impl fmt::Display for Right {
     }
 }
 
-/// Lets only the operator call, whatever the method.
+/// An interceptor that admits only the operator and local callers.
 pub(crate) fn operator_only(request: Request<()>) -> Result<Request<()>, Status> {
     match Caller::of(&request)? {
         Caller::Local => Ok(request),
@@ -245,19 +242,21 @@ pub(crate) fn operator_only(request: Request<()>) -> Result<Request<()>, Status>
     }
 }
 
-// [`Fence`]: of two operators that take themselves for the leader, the later one is right.
 
-/// The latest leader that has called; clones are the same. It is this process's memory: after a
-/// restart the first call counts, and the generations of objects still hold.
+/// Fences off deposed operators by remembering the highest operator term seen. Clones share the
+/// term.
+///
+/// The term is not persisted. After a restart the first call sets it, and object generations still
+/// protect against stale updates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fence(Arc<AtomicU64>);
 
 impl Fence {
-    /// Lets a call pass that is of the latest leader, or of nobody who leads.
+    /// Admits a call that carries the latest term or no term.
     ///
     /// # Errors
     ///
-    /// It is of an earlier leader, or says something else than a term.
+    /// Fails if the term is stale or malformed.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<(), Refusal> {
         let term = OperatorTerm::find(metadata)
             .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
@@ -316,7 +315,8 @@ mod tests {
         Caller::Known { identity: identity.parse().unwrap(), namespace_uid: None }
     }
 
-    /// A state with streams `a` and `b`, where `a` has these rights, and these subscriptions.
+    /// Returns a state with the streams `a` and `b`, these permissions on `a`, and these
+    /// subscriptions.
     fn state(rights: StreamRights, subscriptions: Vec<Subscription>) -> State {
         let object = || Some(ObjectRef { uid: "u".into(), generation: 1, ..Default::default() });
         let create = |name: &str, stream_id, rights| {
@@ -363,7 +363,7 @@ mod tests {
         }
     }
 
-    /// What a caller may do with a stream: append, read, manage.
+    /// Returns the caller's append, read and manage access to a stream.
     fn access(caller: &Caller, state: &State, stream: &str) -> [Access; 3] {
         let stream = state.stream_by_name(&stream.parse().unwrap()).unwrap();
         RIGHTS.map(|right| caller.may(right, stream, state))
@@ -480,10 +480,10 @@ mod tests {
         };
         assert_eq!(access(Some("old"), "new", "a/orders"), Access::Hidden);
         assert_eq!(access(Some("new"), "new", "a/orders"), Access::Allowed);
-        // A Writer without Kubernetes knows no uids.
+        // Without Kubernetes there are no namespace uids.
         assert_eq!(access(None, "new", "a/orders"), Access::Allowed);
         assert_eq!(access(Some("old"), "", "a/orders"), Access::Allowed);
-        // Another namespace has given the right to a name, and knows nothing of its uid.
+        // A grant from another namespace is by name, so the uid is not compared.
         assert_eq!(access(Some("old"), "new", "b/orders"), Access::Allowed);
     }
 

@@ -1,4 +1,4 @@
-//! What an operator watches: how much there is, how far it is shipped, what pushers say.
+//! `Admin.WatchStats`: periodic totals of streams and unshipped data, and the pushers' reports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use crate::member::Member;
 use crate::member::rights::{Access, Caller, Right};
 use crate::state::State;
 
-/// Between two messages, unless said otherwise, and the bounds of what may be said.
+/// The default interval between messages. The next two constants bound the requested interval.
 const INTERVAL_MS: u32 = 10_000;
 const INTERVAL_MS_MIN: u32 = 100;
 const INTERVAL_MS_MAX: u32 = 3_600_000;
 
-/// Streams of pushers in one message.
+/// The maximum number of stream reports in one message.
 const STREAMS_MAX: usize = 1_000;
-/// More than a message has without its pushers. Unit: bytes.
+/// An upper bound on the size of a message without its pushers.
 const TOTALS_BYTES: usize = 64;
-/// More than the tag and the length of an inner message. Unit: bytes.
+/// An upper bound on the size of the tag and length of a nested message.
 const INNER_BYTES: usize = 8;
 
-/// One message at once, then one every interval.
+/// Returns a stream that yields one message immediately, and then one per interval.
 pub(crate) fn watch(
     member: Arc<Member>,
     request: pb::WatchStatsRequest,
@@ -54,7 +54,7 @@ fn stats(member: &Member) -> pb::WatchStatsResponse {
             let reports = pusher.reports.into_values().take(STREAMS_MAX);
             let caller = &pusher.caller;
             let streams = reports.map(|report| with_end(state, caller, report)).collect();
-            // It is the longest part, and no client of this call reads it.
+            // Omit the hash, which is the largest field and is not used by clients of this call.
             let hello = pb::AttachHello { trust_bundle_sha256: String::new(), ..pusher.hello };
             pb::AttachedPusher { hello: Some(hello), streams }
         });
@@ -68,7 +68,7 @@ fn stats(member: &Member) -> pb::WatchStatsResponse {
     })
 }
 
-/// The pushers, and their streams, that fit into one message.
+/// Truncates the pushers and their streams to fit in one message.
 fn fitted(pushers: impl Iterator<Item = pb::AttachedPusher>) -> Vec<pb::AttachedPusher> {
     let mut left = STREAMS_MAX;
     let mut room = STATS_BYTES_MAX - TOTALS_BYTES;
@@ -86,8 +86,8 @@ fn fitted(pushers: impl Iterator<Item = pb::AttachedPusher>) -> Vec<pb::Attached
     pushers.collect()
 }
 
-/// The end of a stream that the pusher may not read stays out: the operator shows it to the owner of
-/// the subscription.
+/// Adds the stream's next offset to a report, unless the pusher may not read the stream. The
+/// operator shows the result to the owner of the subscription.
 fn with_end(state: &State, caller: &Caller, report: pb::StreamReport) -> pb::AttachedStream {
     let name: Option<StreamName> = report.stream.parse().ok();
     let stream = name.and_then(|name| state.stream_by_name(&name));
@@ -99,7 +99,7 @@ fn with_end(state: &State, caller: &Caller, report: pb::StreamReport) -> pb::Att
 mod tests {
     use super::*;
 
-    /// With this many streams, of which each has a text of this length.
+    /// Returns a pusher with `streams` reports, each with a message of `text_len` bytes.
     fn pusher(streams: usize, text_len: usize) -> pb::AttachedPusher {
         let message = "x".repeat(text_len);
         let report = pb::StreamReport { message, ..pb::StreamReport::default() };

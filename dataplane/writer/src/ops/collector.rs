@@ -1,4 +1,4 @@
-//! What is looked at when somebody asks for metrics.
+//! The metrics that are computed at scrape time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,57 +18,57 @@ use crate::ops::health::Vitals;
 use crate::state::live_index::LiveIndex;
 use crate::state::{State, Stream};
 
-/// Most series of one kind. Of more streams there are only totals; of more lags, the largest.
+/// The maximum number of series per metric. Beyond it, per-stream offsets are omitted and only the
+/// largest lags are reported.
 const SERIES_MAX: usize = 1_000;
 
-/// Memory of a stream without chunks and producers, with its names and rights. Unit: bytes.
+/// The estimated memory of a stream with its names and permissions, without chunks and producers.
 const STREAM_BYTES: usize = 3_000;
 
-/// Memory that State takes for a committed chunk. Unit: bytes.
+/// The estimated memory of a committed chunk in the state.
 const CHUNK_BYTES: usize = 300;
 
-/// The same for a producer, with the appends that are remembered of it. Unit: bytes.
+/// The estimated memory of a producer, including its deduplication history.
 const PRODUCER_BYTES: usize = 1_500;
 
-/// Looks at a replica.
+/// Collects the gauges of a replica.
 pub(crate) struct Collected {
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) vitals: Arc<Vitals>,
 }
 
-/// What is read under the lock of the state.
+/// The values that are read under the state lock.
 #[derive(Default)]
 struct Contents {
     streams: u64,
     subscriptions: u64,
     live_bytes: u64,
-    /// Log time of the oldest record that is in no committed chunk.
+    /// The log time of the oldest unshipped record.
     live_since_ms: Option<u64>,
     live_index_bytes: u64,
     memory_bytes: u64,
     open_seals: u64,
     streams_deleting: u64,
-    /// Running time of the oldest seal whose range waits to be uploaded.
+    /// The running time of the oldest seal that is waiting to be uploaded.
     oldest_sealed_ms: Option<u64>,
-    /// Empty if there are more than [`SERIES_MAX`].
+    /// This is empty if there are more than [`SERIES_MAX`] streams.
     next_offsets: Vec<(StreamName, Offset)>,
-    /// At most [`SERIES_MAX`], the largest first.
+    /// The [`SERIES_MAX`] largest closed streams, in descending order.
     closed_streams: Vec<ClosedStream>,
     lags: Lags,
 }
 
-/// A stream whose object is gone and whose records are kept.
+/// A stream whose Kubernetes object is gone but whose records are retained.
 struct ClosedStream {
     name: StreamName,
-    /// The stream id as text.
     id: String,
     size_bytes: u64,
 }
 
-/// How far applications are behind: all of it in numbers, and where most is missing.
+/// The lag of applications, as totals and as the largest individual lags.
 #[derive(Debug, Default, PartialEq)]
 struct Lags {
-    /// At most [`SERIES_MAX`], the largest first.
+    /// The [`SERIES_MAX`] largest lags, in descending order.
     largest: Vec<Lag>,
     records: u64,
     max_records: u64,
@@ -194,7 +194,7 @@ fn log(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     )
 }
 
-/// Of which the newest one is always needed.
+/// Returns the number of KEKs in use. The newest one always counts.
 fn keys_needed(member: &Member) -> u64 {
     let keks = member.chunks.keks.now();
     count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
@@ -249,7 +249,7 @@ fn client_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
     )
 }
 
-/// What a stream takes in State, estimated from what it holds. Unit: bytes.
+/// Estimates the memory that a stream takes in the state.
 fn memory_bytes(stream: &Stream) -> usize {
     let chunks = stream.chunks.len() + stream.marked.len();
     STREAM_BYTES + chunks * CHUNK_BYTES + stream.producers.len() * PRODUCER_BYTES
@@ -409,8 +409,8 @@ fn closed_streams(state: &State, live: &LiveIndex) -> Vec<ClosedStream> {
     closed
 }
 
-/// One for each subscription, stream and pod: a pusher that attaches again is there twice for a
-/// moment, and a series may be named once only. The last one counts.
+/// Computes one lag per subscription, stream and pod. A reconnecting pusher briefly appears twice,
+/// but series must be unique, so the newer attachment wins.
 fn lags(state: &State, pushers: &[Pusher]) -> Lags {
     let mut lags: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
     for Pusher { hello, reports, .. } in pushers {
@@ -423,14 +423,14 @@ fn lags(state: &State, pushers: &[Pusher]) -> Lags {
     Lags::of(lags.into_iter().collect())
 }
 
-/// Subscription, stream and pod, and how many records are missing there.
+/// A subscription, stream and pod, with the lag in records.
 type Missing<'a> = ((&'a str, &'a str, &'a str), u64);
 
 impl Lags {
-    /// However many pushers one subscription has: the others are still seen where it matters.
+    /// Keeps the largest lags, so that a subscription with many pushers cannot hide the others.
     fn of(mut all: Vec<Missing<'_>>) -> Self {
         let records = all.iter().fold(0_u64, |sum, (_, records)| sum.saturating_add(*records));
-        // By name where two are as large, so that the same series are shown each time.
+        // Break ties by name, so that successive scrapes show the same series.
         all.sort_unstable_by_key(|(names, records)| (Reverse(*records), *names));
         let max_records = all.first().map_or(0, |(_, records)| *records);
         let largest =
@@ -442,7 +442,8 @@ impl Lags {
     }
 }
 
-/// Nothing is known of an application that has not answered yet, or of a stream that is gone.
+/// Returns the lag of a stream, or `None` if the application has not responded yet or the stream is
+/// gone.
 fn lag(state: &State, report: &pb::StreamReport) -> Option<u64> {
     let name: StreamName = report.stream.parse().ok()?;
     let stream = state.stream_by_name(&name)?;
@@ -462,7 +463,7 @@ fn seconds(ms: u64) -> f64 {
 mod tests {
     use super::*;
 
-    /// Lags of 1 record each, of so many pods.
+    /// Returns a lag of one record for each pod.
     fn crowd(pods: &[String]) -> Vec<Missing<'_>> {
         pods.iter().map(|pod| (("crowd", "s", pod.as_str()), 1)).collect()
     }

@@ -1,7 +1,9 @@
-//! What this replica answers to probes. Pure, but for [`Vitals`], which gathers what is decided from.
+//! The startup, liveness and readiness probes. [`Vitals`] samples the inputs, and pure functions
+//! evaluate them.
 //!
-//! A replica that reads its log for an hour is not restarted, a hung one is. Nothing that a restart
-//! cannot mend makes it unhealthy: no leader, a full disk, an object store that is away.
+//! A replica that replays its log for an hour is not restarted, but a hung one is. Problems that a
+//! restart cannot fix, such as a missing leader, a full disk or an unreachable object store, never
+//! fail the liveness probe.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,40 +20,39 @@ use crate::log::wal::Wal;
 use crate::member::Phase;
 use crate::state::entry::LogId;
 
-/// A leader that is lost is forgiven for this long: an election is no reason to move clients.
+/// How long a replica stays ready without a leader, so that an election does not move clients.
 const LEADER_LOSS_MAX: Duration = Duration::from_secs(10);
 
-/// A replica that is further behind does not get readers. Unit: entries.
+/// The maximum number of unapplied committed entries at which a replica is still ready.
 const BEHIND_MAX: u64 = 10_000;
 
-/// How far a replica has come.
+/// The lifecycle stage of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It waits to be founded.
+    /// The replica is waiting to be bootstrapped.
     Empty,
-    /// It reads its log, or applies what is in it.
+    /// The replica is reading or applying its log.
     Recovering,
-    /// It has recovered, and stands for election or looks for a leader.
+    /// The replica has replayed its log and is waiting for a leader.
     Recovered,
-    /// It takes requests.
     Serving,
-    /// It stops.
     Stopping,
 }
 
-/// All that answers are decided from, at one moment.
+/// The inputs of the probes at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Seen {
     stage: Stage,
-    /// For how long recovery, the runtime, Raft's thread and the log's thread have not moved;
-    /// `None`: it does not run.
+    /// How long the replay has made no progress. The next three fields are the equivalents for the
+    /// runtime and the two threads, with `None` for a thread that has not started.
     recovery_still: Duration,
     runtime_still: Duration,
     raft_still: Option<Duration>,
     disk_still: Option<Duration>,
-    /// For how long no leader is known; zero while one is, `None` if none ever was.
+    /// How long no leader has been known. This is zero while one is known, and `None` if none ever
+    /// was.
     leader_lost: Option<Duration>,
-    /// Entries that are committed and not applied.
+    /// The number of entries that are committed but not applied.
     behind: u64,
 }
 
@@ -90,23 +91,23 @@ fn ready(seen: &Seen) -> ProbeResult {
     }
 }
 
-/// Gathers what answers are decided from. One for each replica.
+/// Collects the inputs of a replica's probes.
 pub(crate) struct Vitals {
     phase: watch::Receiver<Phase>,
     shutdown: CancellationToken,
-    /// Beats at each read of the disk.
+    /// Beats on every disk read.
     pub(crate) reads: Pulse,
-    /// Of reads and of what is applied.
+    /// Tracks the progress of disk reads and of the applied index.
     recovery: Monitor,
     runtime: Beating,
-    /// Once the log is open.
+    /// Set once the log is open.
     opened: OnceLock<Opened>,
-    /// Once Raft runs.
+    /// Set once Raft is running.
     raft: OnceLock<(Consensus, Beating)>,
     leader: LastTrue,
 }
 
-/// Something that should beat.
+/// A heartbeat together with its stall monitor.
 struct Beating {
     pulse: Pulse,
     monitor: Monitor,
@@ -123,7 +124,7 @@ impl Beating {
 }
 
 struct Opened {
-    /// What was committed when it was opened; applied again before anything else.
+    /// The commit index when the log was opened. The replay is complete once it is applied.
     committed: Option<u64>,
     applied: watch::Receiver<Option<LogId>>,
     disk: Beating,
@@ -143,7 +144,7 @@ impl Vitals {
         })
     }
 
-    /// The log is open.
+    /// Records that the log has been opened.
     pub(crate) fn opened(
         &self,
         wal: &Wal,
@@ -151,18 +152,19 @@ impl Vitals {
         applied: watch::Receiver<Option<LogId>>,
     ) {
         let disk = Beating::new(wal.pulse());
-        // A replica opens its log once.
+        // A replica opens its log only once.
         self.opened.get_or_init(|| Opened { committed, applied, disk });
     }
 
-    /// Raft runs on a thread, which gives the returned pulse.
+    /// Records that Raft has started, and returns the pulse that its thread must beat.
     pub(crate) fn raft_runs(&self, consensus: Consensus) -> Pulse {
         let pulse = Pulse::default();
         self.raft.get_or_init(|| (consensus, Beating::new(pulse.clone())));
         pulse
     }
 
-    /// Shows for ever that the runtime runs, and looks at what must not be missed between probes.
+    /// Beats the runtime's pulse forever, and samples the inputs so that changes between two probes
+    /// are not missed.
     pub(crate) async fn keep_looking(self: Arc<Self>) {
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -173,13 +175,13 @@ impl Vitals {
         }
     }
 
-    /// The index applied last.
+    /// Returns the last applied index.
     pub(crate) fn applied(&self) -> Option<u64> {
         let applied = *self.opened.get()?.applied.borrow();
         applied.map(|applied| applied.index)
     }
 
-    /// Raft, once it runs.
+    /// Returns the Raft handle once Raft is running.
     pub(crate) fn consensus(&self) -> Option<&Consensus> {
         self.raft.get().map(|(consensus, _)| consensus)
     }
@@ -200,7 +202,8 @@ impl Vitals {
         let knows_leader = consensus.is_some_and(|consensus| consensus.leader().is_some());
         Seen {
             stage,
-            // A scan reads; what is applied moves also while it comes from memory.
+            // Either a disk read or an applied entry counts as progress, since entries may be
+            // cached.
             recovery_still: self
                 .recovery
                 .stalled_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
@@ -235,7 +238,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A replica that leads and serves, and of which everything has just moved.
+    /// A healthy leader on which nothing has stalled.
     const WELL: Seen = Seen {
         stage: Stage::Serving,
         recovery_still: Duration::ZERO,
@@ -246,7 +249,7 @@ mod tests {
         behind: 0,
     };
 
-    /// Nothing that a restart cannot mend.
+    /// A replica with only problems that a restart cannot fix.
     const UNLUCKY: Seen = Seen { leader_lost: None, behind: u64::MAX, ..WELL };
 
     fn answers(seen: Seen) -> [bool; 3] {

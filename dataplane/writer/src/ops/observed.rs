@@ -1,4 +1,4 @@
-//! Disk and object store as they are, and what is counted of them on the way.
+//! Wrappers that record metrics for the disk and the object store.
 
 use std::io;
 use std::ops::Range;
@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use crate::log::disk::{Disk, File, Lock, Volume};
 use crate::metrics::{Metrics, StoreCall, StoreResult};
 
-/// A disk whose reads show that a start goes on, and whose syncs of the log are timed.
+/// A disk that reports reads as startup progress and times the syncs of the log.
 #[derive(Debug)]
 pub(crate) struct ObservedDisk {
     pub(crate) disk: Arc<dyn Disk>,
-    /// Beats at each read.
+    /// Beats on every read.
     pub(crate) reads: Pulse,
     pub(crate) syncs: Histogram,
 }
@@ -29,7 +29,7 @@ pub(crate) struct ObservedDisk {
 struct ObservedFile {
     file: Arc<dyn File>,
     reads: Pulse,
-    /// `None`: not timed.
+    /// This is `None` for files whose syncs are not timed.
     syncs: Option<Histogram>,
 }
 
@@ -41,7 +41,8 @@ impl ObservedDisk {
 }
 
 impl Disk for ObservedDisk {
-    /// What is created is filled ahead of its use: its sync takes long and nobody waits for it.
+    /// New files are not timed: they are filled in the background, and their slow syncs delay no
+    /// request.
     fn create(&self, path: &str) -> io::Result<Arc<dyn File>> {
         Ok(self.observe(self.disk.create(path)?, false))
     }
@@ -108,7 +109,7 @@ impl File for ObservedFile {
     }
 }
 
-/// An object store whose calls are counted by their result, and timed.
+/// An object store that times its calls and counts them by result.
 #[derive(Debug)]
 pub(crate) struct ObservedStore {
     pub(crate) store: Arc<dyn ObjectStore>,
@@ -121,7 +122,7 @@ impl ObservedStore {
             Ok(_) => StoreResult::Ok,
             Err(Error::NotFound { .. }) => StoreResult::NotFound,
             Err(Error::ConditionFailed { .. }) => StoreResult::ConditionFailed,
-            // Only a reader of URLs meets one that has expired; asking anew helps.
+            // Only readers of URLs see an expiry, and requesting a new URL fixes it.
             Err(Error::Unavailable { .. } | Error::StorageFull { .. } | Error::Expired { .. }) => {
                 StoreResult::Unavailable
             }

@@ -1,4 +1,4 @@
-//! [`Running`]: a member with its tasks, from the first read of its directory to the last write.
+//! [`Running`], a cluster member with its background tasks, from startup to shutdown.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,16 +30,16 @@ use crate::objects::snapshot::Publisher;
 use crate::replica::{Error, Held, Parts, read_back, settings};
 use crate::state::view::View;
 
-/// How long a start waits for the object store.
+/// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
 
-/// The same for a new log: nothing in it can have been set back, and whoever founds it waits.
+/// The wait for a new log, which cannot have been rolled back and whose bootstrap call is waiting.
 const BUCKET_WAIT_NEW: Duration = Duration::from_secs(1);
 
-/// How long a stop waits for entries and votes that the log has not written yet.
+/// How long shutdown waits for the log to write its queued entries and votes.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Raft on its own thread; a log that is new gets its first membership.
+/// Starts Raft on its thread, and writes the initial membership if the log is new.
 async fn start_raft(
     thread: &RaftThread,
     parts: &Parts,
@@ -57,7 +57,7 @@ async fn start_raft(
     thread.run(starting).await.map_err(|error| Error::Raft(error.to_string()))
 }
 
-/// Where the objects of this cluster lie.
+/// Builds the accessor for this cluster's objects.
 fn chunks(parts: &Parts, identity: Identity, wal: &Wal) -> Result<Chunks, Error> {
     let Parts { config, disk, store, keks, threads, .. } = parts;
     let names = ObjectNames::new(&config.object_prefix, ClusterId::new(identity.cluster_id))
@@ -77,25 +77,26 @@ fn chunks(parts: &Parts, identity: Identity, wal: &Wal) -> Result<Chunks, Error>
     })
 }
 
-/// How this process claims the objects. Its place is hashed, because `cluster.json` is not
-/// encrypted.
+/// Describes this process for claiming the bucket. The lock location is hashed because
+/// `cluster.json` is not encrypted.
 fn claimant(parts: &Parts, identity: Identity, opened_at: Option<u64>) -> Claimant {
     let place = [identity.disk_id.as_slice(), parts.place.as_bytes()].concat();
     let take_over = parts.config.take_over;
     Claimant { place: Sha256::digest(place).into(), take_over, opened_at }
 }
 
-/// A member, with its tasks.
+/// A cluster member with its background tasks.
 pub(super) struct Running {
     pub(super) member: Arc<Member>,
     bucket: Arc<Bucket>,
     consensus: Consensus,
     wal: Wal,
-    /// Writes the log, if no thread does.
+    /// The task that runs the WAL driver, if it has no thread.
     writing: JoinSet<()>,
     raft_thread: RaftThread,
     appender: tokio::task::JoinHandle<()>,
-    /// One, once it serves. It has something to do after all others.
+    /// The checkpoint task, which is joined separately because it writes a final checkpoint after
+    /// the other tasks have stopped.
     keeper: JoinSet<Keeper>,
     tasks: JoinSet<()>,
 }
@@ -117,7 +118,7 @@ impl Running {
         let raft_thread =
             RaftThread::start(*threads).map_err(settings("start a thread for raft"))?;
         let consensus = start_raft(&raft_thread, parts, wal.clone(), &view, identity).await?;
-        // It ends with the thread.
+        // The heartbeat task stops with the thread.
         drop(raft_thread.spawn(vitals.raft_runs(consensus.clone()).keep_beating()));
         let (appender, handle) =
             Appender::new(consensus.clone(), Arc::clone(&view), Arc::clone(clock), wal.room());
@@ -166,7 +167,7 @@ impl Running {
         let served = running.serve(identity.cluster_id, bucket_wait, shutdown).await;
         if let Err(error) = served.and_then(|()| running.check_keys(config)) {
             shutdown.cancel();
-            // It did not start: that is what counts.
+            // The startup error takes precedence over any error from stopping.
             drop(running.stop().await);
             return Err(error);
         }
@@ -174,7 +175,7 @@ impl Running {
         Ok(running)
     }
 
-    /// Starts what a replica does by itself.
+    /// Spawns the background tasks.
     fn begin_work(&mut self, parts: &Parts, kept: Vec<Kept>, shutdown: &CancellationToken) {
         let Parts { config, wal, keks, threads, .. } = parts;
         let member = Arc::clone(&self.member);
@@ -223,8 +224,8 @@ impl Running {
         }
     }
 
-    /// Waits until this replica leads, the cluster is founded in its log, and the objects of the
-    /// cluster are claimed or the object store has not answered for `bucket_wait`.
+    /// Waits until this replica is the leader, the cluster is bootstrapped in its log, and the
+    /// bucket is claimed or has not responded within `bucket_wait`.
     async fn serve(
         &mut self,
         cluster_id: [u8; 16],
@@ -256,8 +257,9 @@ impl Running {
         }
     }
 
-    /// A KEK file of another cluster would be noticed only when nothing can be shipped or read, and
-    /// would wrap the keys of new streams meanwhile.
+    /// Checks that the KEK file can unwrap all stream keys. Otherwise, another cluster's file would
+    /// go unnoticed until shipping or reading fails, and would wrap the keys of new streams until
+    /// then.
     fn check_keys(&self, config: &Config) -> Result<(), Error> {
         let chunks = &self.member.chunks;
         let state = self.member.view.image().state;
@@ -265,9 +267,11 @@ impl Running {
         opened.map_err(settings(format!("--kek-file {}", config.kek_file.display())))
     }
 
+    /// Stops all tasks in order and closes the log.
+    ///
     /// # Errors
     ///
-    /// The log's last block is not on the disk. Nothing of it was acknowledged.
+    /// Fails if the log's last block could not be written. None of its entries was acknowledged.
     pub(super) async fn stop(mut self) -> Result<(), Error> {
         if let Err(error) = or_stop_log(&self.wal, &mut self.appender).await {
             tracing::warn!(%error, "the appender did not stop cleanly");
@@ -286,13 +290,13 @@ impl Running {
         while self.writing.join_next().await.is_some() {}
         let (wal, threads) = (self.wal, self.member.chunks.threads);
         let closed = threads.spawn_blocking(move || wal.close()).await;
-        // A blocking task is lost only when the process ends.
+        // A blocking task is cancelled only when the process is exiting.
         closed.unwrap_or(Ok(())).map_err(Error::Log)
     }
 }
 
-/// Waits for work that ends once the log has written what is queued. A log on a full volume may never do
-/// that: it is stopped after [`LOG_TIMEOUT`], which fails all that it has not written.
+/// Waits for work that depends on the log writing its queue. On a full volume that may never
+/// happen, so the log is stopped after [`LOG_TIMEOUT`], which fails all unwritten requests.
 async fn or_stop_log<T>(wal: &Wal, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     if let Ok(done) = timeout(LOG_TIMEOUT, &mut work).await {
@@ -308,13 +312,13 @@ async fn or_stop_log<T>(wal: &Wal, work: impl Future<Output = T>) -> T {
 
 async fn serving(appender: &AppenderHandle) {
     let mut time = appender.serving();
-    // The sender is gone only when the appender has stopped; then something else ends the replica.
+    // The sender is dropped only when the appender has stopped, and the caller handles that case.
     if time.wait_for(Option::is_some).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Waits until the log or Raft stops by itself. For ever, when there is none.
+/// Waits until the log, the bucket claim or Raft fails. Never completes if there is no member.
 pub(super) async fn failed(running: Option<&mut Running>) -> Error {
     let Some(running) = running else { return std::future::pending().await };
     tokio::select! {

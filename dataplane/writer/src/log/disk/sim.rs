@@ -1,16 +1,15 @@
-//! A disk in memory with the semantics of a real one, and its faults.
+//! An in-memory disk with realistic crash semantics and fault injection.
 //!
-//! What is written lies in the cache until it is synced, and may reach the
-//! disk before that in any part and any order. So a power cut leaves every
-//! synced byte and *any subset* of what was pending: sectors of 512 bytes, new
-//! lengths, and changes of names. [`SimDisk::pending`] counts these pieces and
-//! [`SimDisk::after_power_cut`] takes the subset that survives.
+//! Writes stay in a cache until they are synced, but any part of them may reach the disk earlier,
+//! in any order. A power cut therefore preserves all synced data plus *any subset* of the pending
+//! pieces: 512-byte sectors, file lengths and directory changes. [`SimDisk::pending`] counts these
+//! pieces, and [`SimDisk::after_power_cut`] selects the survivors.
 //!
-//! Of several writes to one sector the last one survives or none. Directories
-//! survive a power cut only when their own name was synced.
+//! Of several writes to one sector, either the last survives or none does. A directory survives a
+//! power cut only if its own entry was synced.
 //!
-//! Faults are placed by the index of the operation (each call that changes
-//! something counts as one), so a test can visit every one of them.
+//! Faults are injected by operation index, where each mutating call is one operation, so a test can
+//! enumerate all fault points.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,19 +20,19 @@ use tokio::sync::watch;
 
 use crate::log::disk::{Disk, File, Lock, Volume};
 
-/// What a disk writes whole or not at all. Unit: bytes.
+/// The unit of atomic writes.
 pub const SECTOR_BYTES: usize = 512;
 
-/// One call that changes something.
+/// One mutating call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// What was called.
+    /// The method that was called.
     pub kind: OperationKind,
-    /// The file or directory; of a rename the new name.
+    /// The file or directory. For a rename, this is the new name.
     pub path: String,
 }
 
-/// The calls that change something.
+/// The kinds of mutating calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperationKind {
     /// [`Disk::create`]
@@ -52,7 +51,7 @@ pub enum OperationKind {
     Sync,
 }
 
-/// The disk. Clones are the same disk.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -62,14 +61,14 @@ pub struct SimDisk {
 struct State {
     nodes: BTreeMap<u64, Arc<Node>>,
     next_node: u64,
-    /// Names as programs see them. `None` is a directory.
+    /// The paths that programs see. `None` denotes a directory.
     names: BTreeMap<String, Option<u64>>,
-    /// Names as they are on the disk.
+    /// The paths that would survive a power cut.
     durable_names: BTreeMap<String, Option<u64>>,
-    /// Changes of names that are not synced, oldest first.
+    /// The unsynced directory changes, oldest first.
     pending_names: Vec<NameChange>,
     trace: Vec<Operation>,
-    /// From this operation on everything fails.
+    /// The index of the operation from which all calls fail.
     crash_at: Option<usize>,
     crashed: bool,
     failures: BTreeMap<usize, io::ErrorKind>,
@@ -78,11 +77,11 @@ struct State {
     copies_on_write: bool,
     is_stalled: watch::Sender<bool>,
     locked: bool,
-    /// Numbers the copies of a disk.
+    /// Distinguishes the copies of a disk.
     copy: u64,
 }
 
-/// A piece that a power cut keeps or loses.
+/// A unit of pending data that a power cut either keeps or loses.
 #[derive(Clone, Copy, Debug)]
 enum Piece {
     Sector { node: u64, sector: usize },
@@ -91,79 +90,80 @@ enum Piece {
 }
 
 impl SimDisk {
-    /// An empty disk without limits and faults.
+    /// Creates an empty disk with unlimited capacity and no faults.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How many operations there were.
+    /// Returns the number of operations so far.
     #[must_use]
     pub fn operations(&self) -> usize {
         self.state().trace.len()
     }
 
-    /// All operations, oldest first.
+    /// Returns all operations, oldest first.
     #[must_use]
     pub fn trace(&self) -> Vec<Operation> {
         self.state().trace.clone()
     }
 
-    /// Lets the operation with this index and all calls after it fail.
+    /// Schedules a crash: the operation with this index and all later calls fail.
     pub fn crash_at(&self, operation: usize) {
         self.state().crash_at = Some(operation);
     }
 
-    /// Lets the operation with this index fail once. A sync that fails drops
-    /// what it should have written: programs still see it, the next sync
-    /// succeeds, and a power cut shows that it never reached the disk.
+    /// Schedules a single failure of the operation with this index.
+    ///
+    /// A failed sync drops the dirty data. Reads still return the data and the next sync succeeds,
+    /// but a power cut reveals that it never reached the disk.
     pub fn fail_at(&self, operation: usize, kind: io::ErrorKind) {
         self.state().failures.insert(operation, kind);
     }
 
-    /// Takes back the faults that were placed and did not happen.
+    /// Cancels all scheduled faults that have not occurred yet.
     pub fn mend(&self) {
         let mut state = self.state();
         state.crash_at = None;
         state.failures.clear();
     }
 
-    /// How many of the placed failures happened.
+    /// Returns the number of scheduled failures that have occurred.
     #[must_use]
     pub fn failures_hit(&self) -> u64 {
         self.state().failures_hit
     }
 
-    /// Whether the crash that was placed happened.
+    /// Returns whether the scheduled crash has occurred.
     #[must_use]
     pub fn crashed(&self) -> bool {
         self.state().crashed
     }
 
-    /// Limits the sum of all lengths; `None` lifts the limit.
+    /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state().capacity_bytes = bytes;
     }
 
-    /// Lets each write take room of its own from now on, also over bytes that are there, as on a file
-    /// system that never writes in place. The room comes back with the file.
+    /// Simulates a copy-on-write file system: from now on, overwrites consume additional space
+    /// until the file is removed.
     pub fn copy_on_write(&self) {
         self.state().copies_on_write = true;
     }
 
-    /// Lets a log that runs as a task wait before its next write, or continue.
+    /// Stalls or resumes a log that runs as a task, starting with its next write.
     pub fn set_stalled(&self, is_stalled: bool) {
         self.state().is_stalled.send_replace(is_stalled);
     }
 
-    /// How many pieces a power cut would keep or lose now.
+    /// Returns the number of pending pieces.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.state().pieces().len()
     }
 
-    /// The disk as a power cut leaves it; `keep` says for the index of each
-    /// pending piece whether it survives. Placed faults are gone.
+    /// Returns the disk after a power cut. `keep` selects the surviving pending pieces by index.
+    /// Scheduled faults are cleared.
     #[must_use]
     pub fn after_power_cut(&self, mut keep: impl FnMut(usize) -> bool) -> Self {
         let mut state = self.state().clone();
@@ -200,14 +200,14 @@ impl SimDisk {
         state.restart()
     }
 
-    /// The disk as the next process finds it when only the process died: the
-    /// cache is still there. Placed faults are gone.
+    /// Returns the disk after the process is killed, with the cache intact. Scheduled faults are
+    /// cleared.
     #[must_use]
     pub fn after_kill(&self) -> Self {
         self.state().clone().restart()
     }
 
-    /// A copy of the disk, at another place than the disk itself and its copies with other numbers.
+    /// Returns a copy of the disk whose lock location is determined by `number`.
     #[must_use]
     pub fn copy(&self, number: u64) -> Self {
         let copy = self.after_kill();
@@ -215,23 +215,23 @@ impl SimDisk {
         copy
     }
 
-    /// The bytes of a file as programs see them.
+    /// Returns the contents of a file, including unsynced writes.
     ///
     /// # Errors
     ///
-    /// `NotFound`.
+    /// Fails if the file does not exist.
     pub fn contents(&self, path: &str) -> io::Result<Vec<u8>> {
         let state = self.state();
         let node = state.file(path)?;
         Ok(state.nodes.get(&node).map(|node| node.live.clone()).unwrap_or_default())
     }
 
-    /// Replaces the bytes of a file, also those on the disk, as damage at rest
-    /// does: nothing is pending afterwards and nothing is counted.
+    /// Simulates corruption at rest by modifying a file durably. This is not counted as an
+    /// operation.
     ///
     /// # Errors
     ///
-    /// `NotFound`.
+    /// Fails if the file does not exist.
     pub fn damage(&self, path: &str, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let mut state = self.state();
         let node = state.file(path)?;
@@ -244,11 +244,11 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Removes a file from the disk, as damage at rest does.
+    /// Simulates the loss of a file at rest.
     ///
     /// # Errors
     ///
-    /// `NotFound`.
+    /// Fails if the file does not exist.
     pub fn lose(&self, path: &str) -> io::Result<()> {
         let mut state = self.state();
         state.file(path)?;
@@ -258,7 +258,6 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // The state is whole between two calls, also after a panic elsewhere.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -275,7 +274,7 @@ impl State {
         SimDisk { state: Arc::new(Mutex::new(self)) }
     }
 
-    /// Counts an operation; the error is the fault placed on it.
+    /// Records an operation and returns its injected fault, if any.
     fn begin(&mut self, kind: OperationKind, path: &str) -> io::Result<()> {
         let index = self.trace.len();
         self.crashed |= self.crash_at == Some(index);
@@ -337,7 +336,7 @@ impl State {
         self.pending_names.push(change);
     }
 
-    /// Everything pending that makes a difference.
+    /// Returns the pending pieces that differ from the durable state.
     fn pieces(&self) -> Vec<Piece> {
         let mut pieces = Vec::new();
         let changed = self.pending_names.iter().filter_map(NameChange::node);
@@ -379,7 +378,7 @@ impl Disk for SimDisk {
         let mut state = self.state();
         state.begin(OperationKind::Create, path)?;
         state.parent_exists(path)?;
-        // A name takes room too, or an empty file would fit on a full disk.
+        // A directory entry needs space too, so creating an empty file fails on a full disk.
         state.room_for(1)?;
         let node = state.next_node;
         state.next_node += 1;
@@ -506,7 +505,7 @@ impl File for SimFile {
         let crashed = state.crashed;
         state.node_mut(self.node, |node| match &begun {
             Ok(()) => node.sync(),
-            // What a crash finds unsynced stays pending.
+            // A crash leaves unsynced data pending.
             Err(_) if crashed => {}
             Err(_) => node.drop_dirty(),
         });
@@ -535,23 +534,21 @@ impl Drop for SimLock {
     }
 }
 
-// What a simulated disk consists of: the two sides of a file, and changes of
-// names.
 
-/// A file: what programs see, and what is on the disk.
+/// The cached and durable contents of a file.
 #[derive(Clone, Debug, Default)]
 struct Node {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// Sectors of `live` that the next sync writes.
+    /// The sectors of `live` that the next sync writes.
     dirty: BTreeSet<usize>,
     /// Whether the next sync writes the length.
     length_is_dirty: bool,
-    /// Room that overwritten bytes take besides the length. Unit: bytes.
+    /// The additional space that overwrites have consumed under copy-on-write.
     copied_bytes: u64,
 }
 
-/// A change of a directory.
+/// A change to a directory entry.
 #[derive(Clone, Debug)]
 enum NameChange {
     Put { path: String, node: Option<u64> },
@@ -559,7 +556,7 @@ enum NameChange {
     Remove { path: String, node: Option<u64> },
 }
 
-/// `Vec::resize` with zeros, which takes a step for each byte in a program without optimisation.
+/// Resizes `bytes` with zeros. `Vec::resize` is too slow for this in unoptimized builds.
 fn set_len(bytes: &mut Vec<u8>, len: usize) {
     match len.checked_sub(bytes.len()) {
         Some(missing) => bytes.extend_from_slice(&vec![0; missing]),
@@ -587,8 +584,8 @@ impl Node {
         start..(start + SECTOR_BYTES).min(self.live.len())
     }
 
-    /// Whether the sector of the disk has other bytes. What lies behind the
-    /// durable end reads as zeros once the length is there.
+    /// Returns whether the durable sector differs from the cached one. Bytes beyond the durable
+    /// length count as zeros.
     fn sector_differs(&self, sector: usize) -> bool {
         let range = self.range(sector);
         let live = self.live.get(range.clone()).unwrap_or_default();
@@ -598,7 +595,7 @@ impl Node {
         live != durable.as_slice()
     }
 
-    /// Lets one sector reach the disk, with the length that it needs.
+    /// Makes one sector durable, extending the durable length if necessary.
     fn flush(&mut self, sector: usize) {
         let range = self.range(sector);
         if self.durable.len() < range.end {
@@ -660,7 +657,6 @@ impl NameChange {
     }
 }
 
-/// The directory of a path.
 fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
@@ -673,7 +669,7 @@ fn len_of(bytes: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// A disk with `wal/a` that holds four synced sectors of ones.
+    /// Returns a disk on which `wal/a` holds four synced sectors of ones.
     fn disk_with_a_synced_file() -> SimDisk {
         let disk = SimDisk::new();
         disk.create_dir("wal").unwrap();

@@ -1,7 +1,7 @@
-//! openraft's own storage suite on the real write-ahead log and a real disk.
+//! Runs openraft's storage test suite against the real write-ahead log on a real disk.
 //!
-//! The state machine is a plain one in memory: the suite wants snapshots of what was applied, and
-//! ours returns only published ones.
+//! The suite uses a simple in-memory state machine, because it expects snapshots of the applied
+//! state and the Writer's state machine only returns published ones.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -92,7 +92,7 @@ impl RaftSnapshotBuilder<TypeConfig> for PlainMachine {
 
 struct Builder;
 
-/// Closes the log before its folder goes.
+/// Closes the log before its directory is removed.
 struct Guard {
     wal: Wal,
     _data_dir: Mutex<DataDir>,
@@ -107,7 +107,7 @@ impl Drop for Guard {
 
 impl StoreBuilder<TypeConfig, LogStore, PlainMachine, Guard> for Builder {
     async fn build(&self) -> Result<(Guard, LogStore, PlainMachine), StorageError<TypeConfig>> {
-        // Each case of the suite fills the files of a log of its own.
+        // Use small segments, because every test case zero-fills the files of a new log.
         let config = Config {
             segment_bytes: 1 << 20,
             block_bytes_max: 1 << 16,

@@ -1,5 +1,5 @@
-//! openraft's types, filled in. They are never written to disk as they are: [`super::log_store`]
-//! turns them into the entries of `entry.rs` and back.
+//! The openraft type configuration, and conversions to and from the Writer's own types. openraft's
+//! types are never written to disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::log::wal;
 use crate::state::Applied;
 
 openraft::declare_raft_types!(
-    /// One type configuration for production and simulation: randomness comes from a seed.
+    /// The type configuration for both production and simulation, with seeded randomness.
     pub(crate) TypeConfig:
         D = Payload,
         R = Arc<Applied>,
@@ -31,7 +31,7 @@ pub(crate) type EntryOf = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Node>;
 
-/// An encoded BATCH or CONTROL entry: the very bytes that the log holds.
+/// An encoded BATCH or CONTROL entry, exactly as it is stored in the log.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Payload(pub(crate) Bytes);
 
@@ -47,7 +47,7 @@ impl fmt::Display for Payload {
     }
 }
 
-/// Where a replica is found, and which disk it must have.
+/// The address of a replica and the id of the disk that it must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Node {
     pub(crate) host: String,

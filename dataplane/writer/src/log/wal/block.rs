@@ -1,7 +1,7 @@
-//! Blocks: what is written and synced at once.
+//! The block format. A block is the unit that is written and synced.
 //!
-//! A block begins at a multiple of 4 KiB: a header, frames, zeros up to the
-//! next multiple.
+//! A block starts at a multiple of 4 KiB. It consists of a header, frames, and zero padding up to
+//! the next multiple.
 //!
 //! ```text
 //! 0  4 magic "PWB1"        4  4 header_crc   crc32c of 8..64, seeded with crc32c of the WAL id
@@ -13,27 +13,26 @@
 //! 60 4 frames_crc          crc32c over the 32-byte headers of all frames
 //! ```
 //!
-//! `body_len` counts the frames, without the zeros. `first_index` is that of
-//! the first entry in the block, all ones if there is none. `term` is that of
-//! the last vote, for whoever looks at a hex dump. `prev_header_crc` of the
-//! first block of a log is zero.
+//! `body_len` is the length of the frames without the padding. `first_index` is the index of the
+//! first entry in the block, or all ones if there is none. `term` is the term of the last vote, and
+//! is only a debugging aid. `prev_header_crc` is zero in the first block of a log.
 //!
-//! With one block in flight `durable_lsn` is the block's own `lsn`.
+//! Because only one block is in flight, `durable_lsn` equals the block's own `lsn`.
 //!
-//! Behind the last block of a segment lie zeros, or, if its file was used before, old blocks. Those
-//! never count: a header names its LSN.
+//! The last block of a segment is followed by zeros or, in a recycled file, by stale blocks. Stale
+//! blocks are never accepted, because every header contains its LSN.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use crate::log::wal::frame::{self, Frame};
 
-/// Blocks begin at multiples of it. Unit: bytes.
+/// The alignment of blocks in bytes.
 pub const ALIGN: usize = 4096;
 
-/// [`ALIGN`] for arithmetic with LSNs.
+/// The value of [`ALIGN`] as a `u64`, for LSN arithmetic.
 pub const ALIGN_LSN: u64 = 4096;
 
-/// Unit: bytes.
+/// The length of a block header in bytes.
 pub const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 4] = b"PWB1";
@@ -41,84 +40,82 @@ const MAGIC: &[u8; 4] = b"PWB1";
 /// The block is the first of its segment.
 pub const FLAG_FIRST: u32 = 1;
 
-/// The block says nothing but that the one before is flushed.
+/// The block only confirms that the previous block is flushed.
 pub const FLAG_IDLE: u32 = 2;
 
-/// With [`FLAG_FIRST`]: the file of the segment held an older one.
+/// The segment's file was recycled. This flag is only set together with [`FLAG_FIRST`].
 pub const FLAG_USED: u32 = 4;
 
-/// The head of a block.
+/// The header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Where the block lies.
+    /// The position of the block in the log.
     pub lsn: u64,
-    /// All below is flushed.
+    /// The LSN below which the log was flushed when this block was written.
     pub durable_lsn: u64,
-    /// Unit: bytes.
+    /// The length of the frames in bytes.
     pub body_len: u32,
-    /// Frames in the body.
+    /// The number of frames in the body.
     pub frame_count: u32,
-    /// The `header_crc` of the block before.
+    /// The `header_crc` of the previous block.
     pub prev_header_crc: u32,
-    /// How often the log had been opened.
+    /// The number of times that the log had been opened.
     pub open_count: u32,
-    /// The index of the first entry.
+    /// The index of the first entry in the block.
     pub first_index: Option<u64>,
     /// The term of the last vote.
     pub term: u64,
-    /// [`FLAG_FIRST`], [`FLAG_IDLE`], [`FLAG_USED`].
+    /// A combination of [`FLAG_FIRST`], [`FLAG_IDLE`] and [`FLAG_USED`].
     pub flags: u32,
-    /// Over the headers of all frames.
+    /// The checksum of all frame headers.
     pub frames_crc: u32,
 }
 
-/// A header and its checksum, which the next block repeats.
+/// A header with its checksum, which the next block repeats to form a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checked {
-    /// The fields.
     pub header: Header,
-    /// Theirs.
     pub header_crc: u32,
 }
 
-/// The seed of all header checksums of a log: blocks of another one never count.
+/// Returns the seed of a log's header checksums, which makes blocks of other logs invalid.
 #[must_use]
 pub fn seed(wal_id: &[u8; 16]) -> u32 {
     crc32c::crc32c(wal_id)
 }
 
 impl Header {
-    /// Whether the block begins a segment.
+    /// Returns whether this is the first block of a segment.
     #[must_use]
     pub fn is_first(&self) -> bool {
         self.flags & FLAG_FIRST != 0
     }
 
-    /// Whether the block is an idle one.
+    /// Returns whether this is an idle block.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.flags & FLAG_IDLE != 0
     }
 
-    /// Whether the rest of the segment may hold old blocks.
+    /// Returns whether the rest of the segment may contain stale blocks.
     #[must_use]
     pub fn is_used(&self) -> bool {
         self.flags & FLAG_USED != 0
     }
 
-    /// Whether a newer program wrote something that this one does not know.
+    /// Returns whether a newer version has set flags that this version does not understand.
     #[must_use]
     pub fn has_unknown_flags(&self) -> bool {
         self.flags & !(FLAG_FIRST | FLAG_IDLE | FLAG_USED) != 0
     }
 
-    /// Bytes that the block takes, with the zeros.
+    /// Returns the length of the block, including padding.
     #[must_use]
     pub fn block_len(&self) -> u64 {
         block_len(u64::from(self.body_len))
     }
 
-    /// The header as bytes, and its checksum.
+    /// Returns the encoded header and its checksum.
     fn encode(&self, seed: u32) -> (Vec<u8>, u32) {
         let mut fields = Vec::with_capacity(HEADER_LEN);
         fields.put_u64_le(self.lsn);
@@ -139,16 +136,15 @@ impl Header {
         (bytes, header_crc)
     }
 
-    /// Reads the header at the start of `bytes`, which were found at `lsn`.
-    ///
-    /// `None` if there is no valid header that belongs there.
+    /// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was
+    /// written for `lsn`.
     #[must_use]
     pub fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<Checked> {
         Self::decode_anywhere(bytes, seed).filter(|checked| checked.header.lsn == lsn)
     }
 
-    /// Reads the header at the start of `bytes`, also if it was written for another place: a used file
-    /// still has those of its earlier segment.
+    /// Decodes the header at the start of `bytes` regardless of its LSN. A recycled file still
+    /// contains the headers of its previous segment.
     #[must_use]
     pub fn decode_anywhere(bytes: &[u8], seed: u32) -> Option<Checked> {
         let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
@@ -172,38 +168,37 @@ impl Header {
     }
 }
 
-/// Bytes that a block with such a body takes.
+/// Returns the padded length of a block with a body of `body_len` bytes.
 #[must_use]
 pub fn block_len(body_len: u64) -> u64 {
-    // The header is far below the alignment, so this cannot overflow for any
-    // body that a u32 counts.
+    // This cannot overflow, because the length of a body fits in a `u32`.
     (body_len + 64).next_multiple_of(ALIGN_LSN)
 }
 
-/// What the builder of a block cannot see from its frames.
+/// The header fields that cannot be derived from a block's frames.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
-    /// Where it will lie; all below must be flushed.
+    /// The position of the block. Everything before it must be flushed.
     pub lsn: u64,
-    /// The chain.
+    /// The `header_crc` of the previous block.
     pub prev_header_crc: u32,
-    /// How often the log has been opened.
+    /// The number of times that the log has been opened.
     pub open_count: u32,
     /// The term of the last vote.
     pub term: u64,
-    /// Whether it begins a segment.
+    /// Whether the block is the first of its segment.
     pub is_first: bool,
-    /// Whether it begins a segment whose file held an older one.
+    /// Whether the block is the first of a segment in a recycled file.
     pub is_used: bool,
-    /// Whether it says only that the block before is flushed.
+    /// Whether the block only confirms that the previous block is flushed.
     pub is_idle: bool,
 }
 
-/// Writes a whole block into `out`, in the place of what was there.
+/// Encodes a block into `out`, replacing its contents.
 ///
 /// # Panics
 ///
-/// If the frames have 4 GiB or more.
+/// Panics if the frames total 4 GiB or more.
 pub fn encode<'a>(
     place: Place,
     seed: u32,
@@ -245,11 +240,11 @@ pub fn encode<'a>(
     Checked { header, header_crc }
 }
 
-/// Reads all frames of a block.
+/// Decodes all frames of a block.
 ///
 /// # Errors
 ///
-/// If any frame is bad, or they are not those that the header was made for.
+/// Fails if a frame is invalid or the frames do not match the header.
 pub fn decode_body(header: &Header, mut body: Bytes) -> Result<Vec<Frame>, frame::Bad> {
     let mut frames = Vec::new();
     let mut frames_crc = 0;

@@ -1,12 +1,12 @@
-//! What to write next: the step machine of the log.
+//! The state machine that decides what the log writes next.
 //!
-//! It gets what is queued, what became of its last write and the time, and
-//! answers with the next disk operations and what is durable now. It does no
-//! I/O, so production, simulation and the crash tests run the same decisions.
+//! Its inputs are queued requests, write results and the time. Its outputs are the next disk
+//! operations and the requests that have become durable. It performs no I/O, so production,
+//! simulation and crash tests run the same logic.
 //!
-//! One block is in flight. While it is, requests queue and become the next
-//! block. [`Item`]s stay in the order of the requests, also commit marks; those
-//! only wait for company.
+//! One block is in flight at a time, and requests that arrive during the write form the next block.
+//! [`Item`]s are written in request order. Commit marks never trigger a write; they are piggybacked
+//! on the next block.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,81 +20,82 @@ use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Room, Vote};
 /// One frame in the queue.
 #[derive(Clone, Debug)]
 pub struct Item {
-    /// `None` waits for all before it and writes nothing.
+    /// The frame to write. `None` is a barrier that only waits for earlier items.
     pub frame: Option<Frame>,
-    /// The request is durable when this item is. `None`: more of it follows.
+    /// The request that is durable once this item is, or `None` if the request has more items.
     pub completes: Option<u64>,
 }
 
-/// What happened.
+/// An event for the state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// Requests came, or only time passed.
+    /// New requests arrived. The list is empty if only time has passed.
     Queue(Vec<Item>),
-    /// The last write ended.
+    /// The last write finished.
     Written {
-        /// Whether it is durable.
+        /// Whether the block is durable.
         result: Result<(), Fatal>,
-        /// Its memory, to be used again.
+        /// The block's buffer, for reuse.
         buffer: Vec<u8>,
     },
-    /// The disk had no room for the last write. Part of it may be done, and nothing of it is durable.
+    /// The last write failed because the disk is full. It may be partially written, and is not
+    /// durable.
     Refused(Write),
-    /// A spare is ready, or there was no room for it, or another piece of work is done.
+    /// A file operation finished.
     Spare {
-        /// See [`FileWork::number`].
+        /// The [`FileWork::number`] of the operation.
         number: u64,
-        /// How it went.
         result: SpareResult,
     },
-    /// Another file found no room on the volume: a spare is removed for it. See [`Core::has_given_room`].
+    /// Another file on the volume needs space, so a spare should be removed. See
+    /// [`Core::has_released_space`].
     GiveRoom,
-    /// Nothing more will be queued.
+    /// No more requests will be queued.
     Stop,
 }
 
-/// What to do now.
+/// The actions that the driver must take.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// The next write. The answer is [`Input::Written`] or [`Input::Refused`].
+    /// The next write. Its result is reported with [`Input::Written`] or [`Input::DiskFull`].
     pub write: Option<Write>,
-    /// What to do to a file, besides. The answer is [`Input::Spare`].
+    /// A background file operation. Its result is reported with [`Input::FileWorkDone`].
     pub file_work: Option<FileWork>,
-    /// What is durable now.
+    /// The progress of durability since the last step.
     pub flushed: Option<Flushed>,
-    /// When to come again if nothing happens before. Unit: time since the open.
+    /// The time, relative to the open, at which to step again if no event occurs.
     pub wake_at: Option<Duration>,
-    /// The end: nothing more is durable and nothing more is to be done.
+    /// The error that has stopped the log. Nothing more becomes durable.
     pub fatal: Option<Fatal>,
-    /// All that can be done is done, after [`Input::Stop`].
+    /// Whether all possible work is finished after [`Input::Stop`].
     pub stopped: bool,
 }
 
-/// Disk operations, in this order: rename a spare and sync the directory, write
-/// the block, sync the segment. All of them can be repeated: the whole block is
-/// written again then, so a sync that failed before does not matter.
+/// A block write. The driver renames the spare and syncs the directory if needed, writes the block,
+/// and syncs the segment. The sequence is safe to retry after a failed sync, because the whole
+/// block is rewritten.
 #[derive(Debug)]
 pub struct Write {
-    /// The segment. Unit: bytes of log.
+    /// The start LSN of the segment.
     pub start_lsn: u64,
-    /// The spare that becomes the segment first.
+    /// The spare that must be renamed to the segment first.
     pub spare: Option<u64>,
-    /// Where in the segment. Unit: bytes.
+    /// The byte offset within the segment.
     pub at: u64,
-    /// The block.
+    /// The encoded block.
     pub block: Vec<u8>,
 }
 
-/// What one write made durable.
+/// The requests and entries that a write has made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flushed {
-    /// All requests up to this one.
+    /// The sequence number up to which all requests are durable.
     pub sequence: Option<u64>,
-    /// The last entry that is durable.
+    /// The last durable entry.
     pub last: Option<LogId>,
-    /// Index of the first entry in the block, and where the block lies.
+    /// The index of the first entry in the block, and the LSN of the block.
     pub first_entry: Option<(u64, u64)>,
-    /// All below is durable. Unit: bytes of log.
+    /// The LSN below which the log is durable.
     pub end_lsn: u64,
 }
 
@@ -104,22 +105,22 @@ impl Flushed {
     }
 }
 
-/// Where a log goes on.
+/// The state at the end of the log, from which writing continues.
 #[derive(Clone, Copy, Debug)]
 pub struct Start {
-    /// Where the next block goes.
+    /// The LSN of the next block.
     pub position: u64,
-    /// Where the last segment ends.
+    /// The LSN at which the last segment ends.
     pub end: u64,
-    /// The block before.
+    /// The last valid block that was found when the log was opened.
     pub last_block: Checked,
-    /// That of this open.
+    /// The number of times that the log has been opened, including this time.
     pub open_count: u32,
     /// The last vote.
     pub vote: Option<Vote>,
     /// The last commit mark.
     pub committed: Option<LogId>,
-    /// What was purged.
+    /// The last purge mark.
     pub purged: Option<Purged>,
     /// The last entry.
     pub last: Option<LogId>,
@@ -127,25 +128,25 @@ pub struct Start {
     pub opened_at: Option<u64>,
 }
 
-/// The step machine.
+/// The state machine of the log.
 #[derive(Debug)]
 pub struct Core {
     config: Config,
     identity: Identity,
     seed: u32,
     queue: VecDeque<Item>,
-    /// Items in the queue that do not just ride along.
+    /// The number of queued frames, excluding commit marks.
     queued_frames: usize,
     in_flight: Option<InFlight>,
-    /// The write in flight, if the disk had no room for it, and when it is tried again.
+    /// The retry time and the write, if the in-flight write found the disk full.
     refused: Option<(Duration, Write)>,
     at: Start,
-    /// Where the last block ends. The next one may begin later, behind a gap. Unit: bytes of log.
+    /// The LSN at which the last block ends. The next block may start after a gap.
     end_lsn: u64,
     prev_header_crc: u32,
-    /// The next block begins with a head although no segment does.
+    /// Whether the next block needs a segment head even if it does not start a segment.
     head_is_due: bool,
-    /// When the last data block is to be followed by an idle one.
+    /// When an idle block should follow the last data block.
     idle_at: Option<Duration>,
     files: Files,
     buffer: Vec<u8>,
@@ -157,29 +158,28 @@ pub struct Core {
 struct InFlight {
     flushed: Flushed,
     is_idle: bool,
-    /// A mark in the block: what it frees may go when the block is durable.
+    /// The index of a purge mark in the block. Its segments are freed once the block is durable.
     purged: Option<u64>,
 }
 
-/// What a block is to hold.
+/// The contents of the next block.
 struct Plan {
-    /// Items from the front of the queue.
+    /// The number of items to take from the front of the queue.
     items: usize,
     is_idle: bool,
-    /// Unit: bytes of frames.
+    /// The encoded length of the frames.
     body_len: usize,
 }
 
 impl Core {
-    /// A log that was just opened.
+    /// Creates the state machine for a log that was just opened.
     #[must_use]
     pub fn new(config: Config, identity: Identity, start: Start, mut files: Files) -> Self {
-        // An earlier process may have ended before it gave them up.
+        // The previous process may have exited before it freed the purged segments.
         if let Some(purged) = start.purged {
             files.free(purged.upto.index);
         }
-        // A data block that was the last one of an earlier process is owed its
-        // idle block as well.
+        // If the previous process wrote a data block last, the idle block is still due.
         let idle_at = (!start.last_block.header.is_idle()).then_some(config.idle_after);
         Self {
             seed: block::seed(&identity.wal_id),
@@ -201,11 +201,12 @@ impl Core {
         }
     }
 
-    /// Bytes of log to the end of the block that was built last, from `needed_from` on: what lies before
-    /// it in the same segment goes with that, and a budget of less than a segment would never be free.
+    /// Returns the size of the log from `needed_from` to the end of the last block built. Purged
+    /// data in the same segment is excluded; otherwise a budget below one segment would always be
+    /// full.
     ///
-    /// Once the budget allows no other file, all counts that appends cannot use any more. So the log is under
-    /// pressure before they find no room, and something makes it shorter.
+    /// Once the budget allows no more files, all space that appends cannot use counts as used. The
+    /// log thus comes under pressure, which triggers a purge, before appends run out of space.
     #[must_use]
     pub fn used_bytes(&self, needed_from: u64) -> u64 {
         let needed = self.at.position.saturating_sub(needed_from.max(self.files.start_lsn()));
@@ -214,31 +215,32 @@ impl Core {
         needed.max(gone.unwrap_or_default())
     }
 
-    /// Where the last block ends. Unit: bytes of log.
+    /// Returns the LSN at which the last block ends.
     #[must_use]
     pub fn end_lsn(&self) -> u64 {
         self.end_lsn
     }
 
-    /// Whether the disk had no room for the last spare or the last write.
+    /// Returns whether the last spare or the last write found the disk full.
     #[must_use]
     pub fn is_short_of_room(&self) -> bool {
         self.refused.is_some() || self.files.is_short_of_room()
     }
 
-    /// Whether the last [`Input::GiveRoom`] has given room. `None`: it is still being done.
+    /// Returns whether the last [`Input::ReleaseSpace`] freed space, or `None` while it is in
+    /// progress.
     #[must_use]
     pub fn has_given_room(&self) -> Option<bool> {
         self.files.has_given_room()
     }
 
-    /// What may be written to the files that are there.
+    /// Returns the free space in the existing files.
     #[must_use]
     pub fn room(&self) -> Room {
         self.files.room(self.at.end - self.at.position, &self.config)
     }
 
-    /// Whether something waits for the file that is made now, or soon will.
+    /// Returns whether the current file operation is blocking other work, or soon will.
     #[must_use]
     pub fn waits_for_files(&self) -> bool {
         let left = self.at.end - self.at.position;
@@ -247,7 +249,7 @@ impl Core {
         self.is_stopping || is_waited_for || (!self.files.has_spare() && is_begun)
     }
 
-    /// Takes what happened and says what to do. `now` is the time since the open.
+    /// Processes one event and returns the resulting actions. `now` is the time since the open.
     pub fn step(&mut self, input: Input, now: Duration) -> Output {
         let mut output = Output::default();
         match input {
@@ -269,7 +271,7 @@ impl Core {
             Input::Refused(write) => self.refused = Some((self.files.write_refused(now), write)),
             Input::Spare { number, result } => {
                 if let (SpareResult::Ready, Some((at, _))) = (&result, &mut self.refused) {
-                    // There may be room now.
+                    // The operation may have freed space, so retry immediately.
                     *at = now;
                 }
                 if let Err(fatal) = self.files.done(number, result, now) {
@@ -287,7 +289,7 @@ impl Core {
             return output;
         }
         if let Some((_, write)) = self.refused.take_if(|(at, _)| *at <= now) {
-            // No file gets the room before it.
+            // The retried write takes precedence over new files.
             output.write = Some(write);
             return output;
         }
@@ -295,12 +297,12 @@ impl Core {
             output.file_work = self.files.make_room(&self.config, now);
             output.stopped = self.is_stopping && !self.files.is_working();
         } else if !self.is_stopping || self.queued_frames > 0 {
-            // A stop does not wait for what only a later append needs.
+            // During shutdown, do not create spares that only later appends would need.
             output.file_work = self.files.next_work(&self.config, now);
         }
         let idle_at = self.idle_at.filter(|_| self.in_flight.is_none());
         let refused_at = self.refused.as_ref().map(|(at, _)| *at);
-        // What was due and is not done waits for something else than time.
+        // Work that is overdue is waiting for an event, so it needs no timer.
         let wakes = [idle_at, refused_at, self.files.retry_at()].into_iter().flatten();
         output.wake_at = wakes.filter(|at| *at > now).min();
         output
@@ -311,13 +313,13 @@ impl Core {
         if !rides {
             self.queued_frames += usize::from(item.frame.is_some());
         } else if self.queue.back().is_some_and(is_rider) {
-            // The later mark says all that the earlier one does.
+            // The new commit mark supersedes the previous one.
             self.queue.pop_back();
         }
         self.queue.push_back(item);
     }
 
-    /// Builds the next block, if there is something to write and room for it.
+    /// Builds the next block if there is something to write and space for it.
     fn go_on(&mut self, now: Duration, output: &mut Output) {
         if self.queued_frames == 0 {
             let waiting = self.queue.iter().filter_map(|item| item.completes).max();
@@ -343,7 +345,7 @@ impl Core {
         };
         match self.place(&plan) {
             Some(spare) => output.write = Some(self.build(&plan, spare)),
-            // With a full disk there may never be a spare.
+            // Do not delay shutdown for a spare, which may never be created on a full disk.
             None => output.stopped = self.is_stopping && !self.files.is_working(),
         }
     }
@@ -351,7 +353,7 @@ impl Core {
     fn plan_data(&self) -> Plan {
         let mut plan = Plan { items: 0, is_idle: false, body_len: 0 };
         let len_max = usize::try_from(self.config.block_bytes_max).unwrap_or(usize::MAX);
-        // A commit mark never makes a block, so a large frame takes it along.
+        // A commit mark never forms a block on its own, so it joins even an oversized frame.
         let mut has_data = false;
         for item in &self.queue {
             let len = item.frame.as_ref().map_or(0, Frame::encoded_len);
@@ -365,7 +367,7 @@ impl Core {
         plan
     }
 
-    /// All that is queued then are commit marks.
+    /// Plans an idle block. The queue contains only commit marks at this point.
     fn plan_idle(&self) -> Plan {
         let riders = self.queue.iter().filter_map(|item| item.frame.as_ref());
         let riders_len: usize = riders.map(Frame::encoded_len).sum();
@@ -376,9 +378,9 @@ impl Core {
         }
     }
 
-    /// Moves to where the block fits. The inner answer is the spare that must
-    /// become a segment first, and whether it was used before; the outer one is
-    /// `None` if there is none yet.
+    /// Advances to a position where the block fits. Returns `None` if a spare is needed and none is
+    /// ready. Otherwise returns the spare that must become the next segment, if any, and whether it
+    /// was recycled.
     fn place(&mut self, plan: &Plan) -> Option<Option<(u64, bool)>> {
         let head_len = SegmentHead::LEN + crate::log::wal::frame::HEADER_LEN;
         let has_head = self.head_is_due || self.is_at_start();
@@ -388,7 +390,7 @@ impl Core {
             return Some(None);
         }
         let Some(spare) = self.files.begin_segment(self.at.end) else {
-            // An idle block is worth neither a file beyond the budget nor the end of the process.
+            // An idle block must neither exceed the budget nor stop the log.
             if !plan.is_idle {
                 self.files.wait_for_spare();
                 if self.files.are_used_up(&self.config) {
@@ -428,7 +430,7 @@ impl Core {
             open_count: self.at.open_count,
             term: self.at.vote.map_or(0, |vote| vote.term),
             is_first,
-            // A segment that was only begun before the open may have been a used file.
+            // An empty segment left by the previous process may be a recycled file.
             is_used: is_first && spare.is_none_or(|(_, is_used)| is_used),
             is_idle: plan.is_idle,
         };
@@ -468,14 +470,14 @@ impl Core {
         }
     }
 
-    /// Whether the next block begins a segment that has its file.
+    /// Returns whether the next block is the first of the current segment.
     fn is_at_start(&self) -> bool {
         self.at.position + self.config.segment_bytes == self.at.end
     }
 }
 
 impl Start {
-    /// Keeps up with a frame that is written.
+    /// Updates the state with a frame that is being written.
     fn note(&mut self, frame: &Frame) {
         match frame {
             Frame::Entry(entry) => self.last = Some(entry.id),
@@ -531,7 +533,7 @@ mod tests {
         }
     }
 
-    /// A core behind an idle block at 4096, with one spare.
+    /// Returns a core with two spares, whose log ends with an idle block before `position`.
     fn core_at(position: u64) -> Core {
         let header = Header {
             lsn: position - 4096,
@@ -569,7 +571,7 @@ mod tests {
         Item { frame: Some(Frame::Committed(LogId { term: 1, index })), completes: None }
     }
 
-    /// A request of one frame.
+    /// Returns a request that consists of one frame.
     fn item(frame: Frame, sequence: u64) -> Item {
         Item { frame: Some(frame), completes: Some(sequence) }
     }
@@ -583,7 +585,7 @@ mod tests {
         block::decode_body(&header, body).unwrap()
     }
 
-    /// The frames of the block that is to be written, without a head.
+    /// Returns the frames of the pending write, without any segment head.
     fn data(output: &Output) -> Vec<Frame> {
         let mut frames = frames(output.write.as_ref().expect("a write"));
         frames.retain(|frame| !matches!(frame, Frame::SegmentHead(_)));
@@ -630,7 +632,7 @@ mod tests {
     #[test]
     fn a_block_is_full_at_its_limit_and_a_larger_frame_goes_alone() {
         let mut core = core_at(8192);
-        // Each takes 4,096 bytes: two fill a block exactly.
+        // Each frame takes 4,096 bytes, so two fill a block exactly.
         let full = [entry(1, 4064), entry(2, 4064)];
         let larger = entry(4, 20_000);
         let queue = [full[0].clone(), full[1].clone(), entry(3, 1), larger.clone(), entry(5, 1)];
@@ -706,7 +708,7 @@ mod tests {
 
     #[test]
     fn a_block_that_does_not_fit_begins_the_next_segment() {
-        // 8 KiB are left: with head and headers the first fits exactly.
+        // 8 KiB remain. The first entry fits exactly, including the segment head and headers.
         for (len, spare, lsn) in [(7928, None, 57344), (7929, Some(4), 65536)] {
             let mut core = core_at(57344);
             let output = core.step(Input::Queue(vec![item(entry(1, len), 1)]), MS);

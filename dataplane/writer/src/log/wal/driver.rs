@@ -1,8 +1,8 @@
-//! Carries out what the core decides.
+//! Performs the I/O that the [`Core`] requests.
 //!
-//! The same [`Driver`] runs on a thread in production, as a task in a
-//! simulation ([`Driver::run`]) and step by step in tests ([`Driver::turn`]).
-//! Files are made, recycled and removed on a thread of their own in production, else in the turn.
+//! The same [`Driver`] runs on a thread in production, as a task in simulations ([`Driver::run`]),
+//! and step by step in tests ([`Driver::turn`]). In production, a second thread creates, recycles
+//! and removes files; otherwise the driver does that inline.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -22,49 +22,49 @@ use crate::log::wal::files::{FileWork, FileWorkKind, SpareResult};
 use crate::log::wal::log::Log;
 use crate::log::wal::{Callback, Config, Fatal, LogId, Room, segment};
 
-/// What the handle and the driver share.
+/// The state that the handle and the driver share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) seed: u32,
     inner: Mutex<Inner>,
-    /// Wakes a driver that is a thread.
+    /// Wakes a driver that runs on a thread.
     wake: Condvar,
-    /// Wakes a driver that is a task.
+    /// Wakes a driver that runs as a task.
     notify: Notify,
     pub(crate) files: RwLock<BTreeMap<u64, Arc<dyn File>>>,
     pub(crate) flushed: watch::Sender<Option<LogId>>,
-    /// All below is durable. Unit: bytes of log.
+    /// The LSN below which the log is durable.
     pub(crate) flushed_lsn: AtomicU64,
     pub(crate) fatal: watch::Sender<Option<Fatal>>,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) is_short_of_room: AtomicBool,
-    /// Tells only when there is more of it, or no more will come.
+    /// Notifies only when the space grows or its exhaustion changes.
     pub(crate) room: watch::Sender<Room>,
-    /// Of the thread that fills files.
+    /// Throttles the thread that fills spares.
     pace: Pace,
-    /// Of the thread that writes: beats when it is idle as well.
+    /// The heartbeat of the WAL thread, which also beats while idle.
     pub(crate) pulse: Pulse,
 }
 
-/// Under one lock, so that the queue has the order of the log.
+/// The log and its queue, under one lock so that both have the same order.
 ///
-/// The queue has no bound of its own: its entries are the ones in the live
-/// cache, and whoever proposes bounds the bytes in flight.
+/// The queue is unbounded. Its entries are shared with the cache, and the proposer limits the bytes
+/// in flight.
 pub(crate) struct Inner {
     pub(crate) log: Log,
     pub(crate) items: Vec<Item>,
     pub(crate) callbacks: Vec<(u64, Callback)>,
     pub(crate) sequence: u64,
-    /// Who waits for room on the volume, see [`Wal::give_room`](crate::log::wal::Wal::give_room).
+    /// The pending calls of [`Wal::release_space`](crate::log::wal::Wal::release_space).
     pub(crate) room_requests: Vec<oneshot::Sender<bool>>,
     spare: Option<(u64, SpareResult)>,
     pub(crate) is_stopping: bool,
-    /// The driver knows that it is to stop.
+    /// Whether [`Input::Stop`] has been passed to the core.
     stop_was_told: bool,
-    /// When the thread that drives looks again by itself. Unit: time since the open.
+    /// The time, relative to the open, at which the WAL thread wakes up on its own.
     looks_at: Duration,
-    /// Nothing is taken any more.
+    /// Whether the driver has exited, so that requests must be rejected.
     pub(crate) is_closed: bool,
 }
 
@@ -112,7 +112,6 @@ impl Shared {
     }
 
     pub(crate) fn inner(&self) -> MutexGuard<'_, Inner> {
-        // A panic while it is held ends the process.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -126,25 +125,25 @@ impl Shared {
     }
 }
 
-/// What a turn left.
+/// The state of the driver after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// Nothing to do until a request comes, or until this time since the open.
+    /// The driver is idle until the next request, or until this time since the open.
     Idle(Option<Duration>),
-    /// The log has stopped or failed; there will be no more turns.
+    /// The log has stopped or failed, and there are no more turns.
     Stopped,
 }
 
-/// Where files are made, recycled and removed.
+/// Where file operations run.
 #[derive(Debug)]
 pub(crate) enum FileWorker {
-    /// In the turn.
+    /// The driver runs them during its turn.
     Here,
-    /// On the thread that takes these pieces of work.
+    /// The driver sends them to a dedicated thread.
     Thread(SyncSender<FileWork>),
 }
 
-/// The one that writes.
+/// Writes the log's blocks and completes its requests.
 #[derive(Debug)]
 pub struct Driver {
     core: Core,
@@ -152,12 +151,12 @@ pub struct Driver {
     disk: Arc<dyn Disk>,
     file_worker: FileWorker,
     callbacks: Callbacks,
-    /// Those that the core knows of.
+    /// The requests to release space that were passed to the core.
     room_requests: Vec<oneshot::Sender<bool>>,
     opened_at: Instant,
 }
 
-/// Of requests that are not durable yet, oldest first.
+/// The callbacks of requests that are not durable yet, oldest first.
 #[derive(Default)]
 struct Callbacks(VecDeque<(u64, Callback)>);
 
@@ -180,7 +179,7 @@ impl Driver {
         }
     }
 
-    /// Writes until nothing is left to do at `now`, the time since the open.
+    /// Writes until no work remains at `now`, the time since the open.
     pub fn turn(&mut self, now: Duration) -> Turn {
         self.shared.pulse.beat();
         let mut input = self.queued();
@@ -196,10 +195,9 @@ impl Driver {
             }
             if let Some(write) = output.write {
                 let result = self.write(&write);
-                // Under load a turn has no end.
+                // Under sustained load, a turn never returns.
                 self.shared.pulse.beat();
-                // What came during the flush is in the queue before the next
-                // block is built.
+                // Queue the requests that arrived during the flush before the next block is built.
                 let queued = self.queued();
                 let taken = self.core.step(queued, now);
                 if let Some(fatal) = taken.fatal {
@@ -226,15 +224,15 @@ impl Driver {
         }
     }
 
-    /// Turns until the log stops or fails. For a simulation: it blocks while
-    /// the disk does.
+    /// Runs the driver as a task until the log stops or fails. This is meant for simulations,
+    /// because it blocks on the disk.
     ///
-    /// On a clock that is stopped no time passes in the disk, so `flush_takes`
-    /// passes before each turn: what comes meanwhile is written together.
+    /// Disk operations take no time on a paused clock, so the driver sleeps for `flush_time` before
+    /// each turn. Requests that arrive during the sleep share a block.
     ///
     /// # Cancel safety
     ///
-    /// Dropped between two turns, it leaves what is queued without an answer.
+    /// If the future is dropped between two turns, queued requests are not written.
     pub async fn run(mut self, flush_takes: Duration) {
         loop {
             if !flush_takes.is_zero() {
@@ -248,14 +246,14 @@ impl Driver {
                 Turn::Idle(Some(at)) => {
                     let wake =
                         tokio::time::timeout_at(self.opened_at + at, notified.notify.notified());
-                    // Both a request and the end of the wait are a reason to go on.
+                    // Either a request or the timeout starts the next turn.
                     wake.await.ok();
                 }
             }
         }
     }
 
-    /// Takes one thing that happened since the last look.
+    /// Takes the next pending event.
     fn queued(&mut self) -> Input {
         let mut inner = self.shared.inner();
         if let Some((number, result)) = inner.spare.take() {
@@ -286,7 +284,7 @@ impl Driver {
         });
         if let Some(has_given) = self.core.has_given_room() {
             for request in self.room_requests.drain(..) {
-                // Who asked may have given up.
+                // The caller may have stopped waiting.
                 request.send(has_given).ok();
             }
         }
@@ -342,7 +340,7 @@ impl Driver {
 
     fn begin_work(&self, work: FileWork) {
         if let Some(start_lsn) = work.kind.segment() {
-            // Whoever reads from it now finds out by its headers.
+            // Concurrent readers detect the reuse of the file from the block headers.
             self.shared.files.write().unwrap_or_else(PoisonError::into_inner).remove(&start_lsn);
         }
         match &self.file_worker {
@@ -351,14 +349,14 @@ impl Driver {
                 self.shared.inner().spare = Some((work.number, result));
             }
             FileWorker::Thread(works) => {
-                // The core asks for one at a time, so there is room. A thread
-                // that is gone has panicked, which ends the process.
+                // The core requests one operation at a time, so the channel has capacity. The
+                // thread exits early only by panicking, which terminates the process.
                 works.try_send(work).ok();
             }
         }
     }
 
-    /// Nothing after this is acknowledged.
+    /// Stops the log and fails all outstanding requests.
     fn fail(&mut self, fatal: &Fatal) {
         self.close();
         self.shared.fatal.send_replace(Some(fatal.clone()));
@@ -368,7 +366,7 @@ impl Driver {
     }
 
     fn close(&mut self) {
-        // Whoever ends waits for the thread that makes files.
+        // Shutdown waits for the file thread, so stop throttling it.
         self.shared.pace.hurry(true);
         let mut inner = self.shared.inner();
         inner.is_closed = true;
@@ -389,7 +387,7 @@ impl Drop for Driver {
     }
 }
 
-/// Whether a write may be tried again.
+/// Returns whether a write failed on a full disk and may be retried.
 fn found_no_room(result: &Result<(), Fatal>) -> bool {
     let Err(Fatal::Io { action, path, source }) = result else { return false };
     let is_full = disk::is_full(source);
@@ -424,16 +422,16 @@ pub(crate) fn do_work(
     }
 }
 
-// The driver on a thread of its own, and another one that makes, recycles and removes files.
-//
-// Whoever appends little may drive in the place of the thread ([`Seat::turn`]): waking the thread and
-// being woken by it takes longer than the disk.
 
-/// Who sits here drives. Empty once the log has stopped or failed.
+/// A driver that the WAL thread shares with appending threads. The lock holder runs the driver, and
+/// removes it once the log has stopped or failed.
+///
+/// A small append is faster on the caller's thread, because the round trip to the WAL thread takes
+/// longer than the disk write.
 #[derive(Clone, Debug)]
 pub(crate) struct Seat(Arc<Mutex<Option<Driver>>>);
 
-/// Starts both threads. They end when the log stops or fails.
+/// Starts the WAL thread and the file thread. They exit when the log stops or fails.
 pub(crate) fn start(mut driver: Driver) -> io::Result<(Seat, Vec<JoinHandle<()>>)> {
     let (works, wanted) = mpsc::sync_channel(1);
     driver.file_worker = FileWorker::Thread(works);
@@ -463,13 +461,13 @@ impl Seat {
         loop {
             let mut driver = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let Turn::Idle(wake_at) = drive(&mut driver) else { return };
-            // Also an idle thread shows now and then that it lives.
+            // An idle thread still wakes up periodically for its heartbeat.
             let now = opened_at.elapsed();
             let wait = wake_at
                 .map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
             let mut inner = shared.inner();
             inner.looks_at = now + wait;
-            // Not before: whoever drives next may have to be looked after earlier.
+            // Unlock only now, so that the next lock holder can move the wake-up time forward.
             drop(driver);
             let is_quiet = |inner: &mut Inner| {
                 inner.items.is_empty()
@@ -488,8 +486,8 @@ impl Seat {
         }
     }
 
-    /// Writes what is queued, on the thread that calls. `false`: somebody else does so now, or nobody
-    /// can any more.
+    /// Writes the queued requests on the calling thread. Returns `false` if another thread is
+    /// writing or the log has stopped.
     pub(crate) fn turn(&self, shared: &Shared) -> bool {
         let mut driver = match self.0.try_lock() {
             Ok(driver) => driver,
@@ -521,12 +519,8 @@ fn drive(seat: &mut Option<Driver>) -> Turn {
     turn
 }
 
-// How fast files are filled ahead of their use.
-//
-// Filling takes all that the disk gives, and each flush of the log would wait for it: appends took
-// ten times as long meanwhile.
 
-/// Between two pieces the disk is left to the log for so many times what the last piece took.
+/// After each piece, the file thread pauses for this multiple of the time that the piece took.
 const REST: u32 = 16;
 
 #[derive(Debug, Default)]
@@ -536,7 +530,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// Whether somebody waits for the file that is filled.
+    /// Sets whether other work is waiting for the file that is being filled.
     fn hurry(&self, hurries: bool) {
         let mut now = self.hurries.lock().unwrap_or_else(PoisonError::into_inner);
         if *now != hurries {
@@ -545,8 +539,8 @@ impl Pace {
         }
     }
 
-    /// Waits behind a piece that took so long, unless somebody waits for the file. Returns whether
-    /// somebody does.
+    /// Pauses after a piece that needed `took`, unless the file is urgent. Returns whether it is
+    /// urgent.
     fn rest(&self, took: Duration) -> bool {
         let now = self.hurries.lock().unwrap_or_else(PoisonError::into_inner);
         let rest = self.changed.wait_timeout_while(now, took * REST, |hurries| !*hurries);

@@ -1,71 +1,68 @@
-//! The files of the log: segments in use, those that are not needed any more, and spares. All of them
-//! together stay within the budget.
+//! Manages the files of the log within its budget: active segments, purged segments and spares.
 //!
-//! A segment that is not needed any more becomes a spare, as long as there are not too many: to use a
-//! file again costs one write of each byte, a new one is filled with zeros first.
+//! A purged segment is recycled as a spare unless there are enough spares already. Recycling halves
+//! the write volume, because a new file must be zero-filled first.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::log::wal::{Config, Fatal, RESERVE_SEGMENTS, Room};
 
-/// The first wait after there was no room.
+/// The initial retry delay when the disk is full.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// Waits double up to this one.
+/// The maximum retry delay. The delay doubles after each failure.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// Spares are kept up to this part of the budget.
+/// Spares may take up the budget divided by this number.
 const SPARES_PART: u64 = 8;
 
-/// This part of the last segment is kept from appends while there is no spare.
+/// The segment size divided by this number is reserved from appends while there is no spare.
 const KEPT_PART: u64 = 16;
 
-/// A segment in use.
+/// An active segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Where it begins. Unit: bytes of log.
+    /// The LSN of the segment's first byte.
     pub start_lsn: u64,
-    /// Index of the first entry in its first block, if there is one.
+    /// The index of the first entry in the segment's first block, if any.
     pub first_index: Option<u64>,
 }
 
-/// What is to be done to a file, besides the writes. The answer is
-/// [`Input::Spare`](crate::log::wal::core::Input::Spare) with the number.
+/// A background file operation. The driver reports its result with the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileWork {
-    /// Of this piece of work, and of the spare that it makes.
+    /// Identifies the operation, and the spare that it creates or removes.
     pub number: u64,
-    /// What it is.
     pub kind: FileWorkKind,
 }
 
-/// What is to be done to a file.
+/// The kinds of file operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileWorkKind {
-    /// Make a spare of zeros.
+    /// Creates a zero-filled spare.
     Fill,
-    /// Make a spare of the segment that begins here.
+    /// Turns the segment that starts at this LSN into a spare.
     Recycle(u64),
-    /// Remove the segment that begins here.
+    /// Removes the segment that starts at this LSN.
     Remove(u64),
-    /// Remove the spare with the number of this piece of work.
+    /// Removes the spare that has the number of this operation.
     Discard,
 }
 
-/// What became of a spare, or of another piece of work.
+/// The result of a file operation.
 #[derive(Debug)]
 pub enum SpareResult {
-    /// It can be used; the work is done.
+    /// The operation succeeded, and any spare that it created is ready.
     Ready,
     /// The disk is full.
     NoRoom,
-    /// The disk refused.
+    /// The operation failed with a disk error.
     Failed(Fatal),
 }
 
 impl FileWorkKind {
-    /// The segment that is not needed any more.
+    /// Returns the segment that this operation retires, if any.
     #[must_use]
     pub fn segment(self) -> Option<u64> {
         match self {
@@ -78,48 +75,49 @@ impl FileWorkKind {
 #[derive(Clone, Copy, Debug)]
 struct Spare {
     number: u64,
-    /// It may hold old blocks.
+    /// Whether the file may contain stale blocks.
     is_used: bool,
 }
 
-/// The files. One piece of work is done at a time.
+/// The files of the log. At most one file operation is in progress at a time.
 #[derive(Debug)]
 pub struct Files {
-    /// Oldest first.
+    /// The active segments, oldest first.
     segments: VecDeque<Segment>,
-    /// Not needed any more, oldest first, and still under their names.
+    /// The purged segments that have not been recycled or removed yet, oldest first.
     freed: VecDeque<u64>,
     ready: VecDeque<Spare>,
     working: Option<FileWork>,
     next_number: u64,
-    /// The wait after the last attempt, which found no room.
+    /// The current retry delay, if the last attempt found the disk full.
     wait: Option<Duration>,
     retry_at: Option<Duration>,
-    /// The oldest file that is to be given up, if there was no room for that. Part of the work may be done,
-    /// so it is repeated under its number. Those after it wait: a start must find no gap.
+    /// A recycle or remove operation that found the disk full. It may be partially done, so it is
+    /// retried under the same number. Later segments wait for it, because recovery must not find a
+    /// gap.
     repeated: Option<FileWork>,
-    /// When it is repeated.
+    /// When to retry the operation in `retry_work`.
     free_at: Option<Duration>,
-    /// The disk had no room for a write to a file that has its full length, as happens where a file system
-    /// never writes in place. Until there is room for another file, none is used again: that would not
-    /// give back what it takes.
+    /// Set when a write to a preallocated file found the disk full, as happens on copy-on-write
+    /// file systems. Segments are then removed instead of recycled until a new file can be created,
+    /// because recycling would not free their space.
     is_tight: bool,
-    /// A block that cannot be refused needs a spare, also one beyond the budget.
+    /// Whether a block that cannot be refused is waiting for a spare, even one beyond the budget.
     is_waited_for: bool,
-    /// Another file needs room on the volume, and a spare is removed for it.
+    /// Whether a spare is being removed because another file on the volume needs space.
     gives_room: bool,
-    /// Whether there may be more room since that was asked for.
+    /// Whether space may have been freed since the last such request.
     has_given: bool,
 }
 
 impl Files {
-    /// What an open found. `segments` are not empty, oldest first.
+    /// Creates the file set that recovery found. `segments` must be non-empty and oldest first.
     #[must_use]
     pub fn new(segments: impl IntoIterator<Item = Segment>, spares: &[u64]) -> Self {
         Self {
             segments: segments.into_iter().collect(),
             freed: VecDeque::new(),
-            // Nobody knows what they held.
+            // The history of these spares is unknown, so treat them as recycled.
             ready: spares.iter().map(|number| Spare { number: *number, is_used: true }).collect(),
             working: None,
             next_number: spares.iter().max().map_or(0, |last| last + 1),
@@ -134,22 +132,23 @@ impl Files {
         }
     }
 
-    /// Where the log begins. Unit: bytes of log.
+    /// Returns the LSN at which the oldest active segment starts.
     pub(super) fn start_lsn(&self) -> u64 {
         self.segments.front().map_or(0, |first| first.start_lsn)
     }
 
-    /// Whether another segment would exceed the budget and its reserve.
+    /// Returns whether another segment would exceed both the budget and its reserve.
     pub(super) fn are_used_up(&self, config: &Config) -> bool {
         len_of(self.segments.len()) >= config.files_max() + RESERVE_SEGMENTS
     }
 
-    /// A block needs the next spare and cannot be refused.
+    /// Records that a block that cannot be refused is waiting for a spare.
     pub(super) fn wait_for_spare(&mut self) {
         self.is_waited_for = true;
     }
 
-    /// Whether another file is within the budget, or in its reserve for a block that waits.
+    /// Returns whether another file fits in the budget, including the reserve if a block is
+    /// waiting.
     fn may_fill(&self, config: &Config) -> bool {
         let files = len_of(self.segments.len() + self.freed.len() + self.ready.len())
             + u64::from(self.repeated.is_some());
@@ -157,7 +156,8 @@ impl Files {
         files < config.files_max() + reserve
     }
 
-    /// Takes a spare for the segment that begins at `start_lsn`; whether it may hold old blocks.
+    /// Takes a spare for the segment at `start_lsn`. Returns its number and whether it may contain
+    /// stale blocks.
     pub(super) fn begin_segment(&mut self, start_lsn: u64) -> Option<(u64, bool)> {
         let spare = self.ready.pop_front()?;
         self.is_waited_for = false;
@@ -165,15 +165,15 @@ impl Files {
         Some((spare.number, spare.is_used))
     }
 
-    /// Says what the first block of the newest segment holds.
+    /// Records the first entry index in the first block of the newest segment.
     pub(super) fn began_with(&mut self, first_index: Option<u64>) {
         if let Some(last) = self.segments.back_mut() {
             last.first_index = first_index;
         }
     }
 
-    /// Gives up what lies before the entry behind `purged`. The segment that begins at or before
-    /// that entry stays: a start must find one.
+    /// Frees the segments that contain only entries up to `purged`. The last segment that starts at
+    /// or before the next entry is kept, because recovery needs it.
     pub(super) fn free(&mut self, purged: u64) {
         let begins_before =
             |segment: &Segment| segment.first_index.is_some_and(|first| first <= purged + 1);
@@ -182,7 +182,7 @@ impl Files {
         }
     }
 
-    /// The next piece of work, if there is one.
+    /// Starts and returns the next file operation, if one is needed.
     pub(super) fn next_work(&mut self, config: &Config, now: Duration) -> Option<FileWork> {
         if self.working.is_some() {
             return None;
@@ -194,7 +194,7 @@ impl Files {
             return Some(work);
         }
         self.gives_room = false;
-        // As after a start with a smaller budget.
+        // The files can exceed the budget after a restart with a smaller one.
         let is_over = len_of(self.segments.len() + self.ready.len()) > config.files_max();
         if is_over
             && !self.is_waited_for
@@ -235,7 +235,8 @@ impl Files {
         self.working
     }
 
-    /// The disk had no room for a write. Returns when it is tried again, unless a file goes before.
+    /// Handles a write that found the disk full. Returns when to retry it, unless a file is removed
+    /// earlier.
     pub(super) fn write_refused(&mut self, now: Duration) -> Duration {
         self.is_tight = true;
         let at = now + self.next_wait();
@@ -243,8 +244,8 @@ impl Files {
         at
     }
 
-    /// Another file found no room on the volume. A spare is removed for it, and for a while none takes its
-    /// place.
+    /// Schedules the removal of a spare because another file on the volume needs space. The spare
+    /// is not replaced for a while.
     pub(super) fn give_room(&mut self, now: Duration) {
         self.gives_room = true;
         self.has_given = false;
@@ -253,33 +254,33 @@ impl Files {
         self.retry_at = Some(now + RETRY_MAX);
     }
 
-    /// Whether that has given room. `None`: it is still being done.
+    /// Returns whether the last release freed space, or `None` while it is in progress.
     pub(super) fn has_given_room(&self) -> Option<bool> {
         (!self.gives_room).then_some(self.has_given)
     }
 
-    /// Gives up a file for a write that was refused, a spare if need be: without the write nothing that
-    /// frees space gets into the log.
+    /// Frees a file, or if necessary a spare, for a write that found the disk full. Until that
+    /// write succeeds, no entry that frees space can be written.
     pub(super) fn make_room(&mut self, config: &Config, now: Duration) -> Option<FileWork> {
         let work = self.next_work(config, now);
         if self.working.is_none() { self.discard_spare() } else { work }
     }
 
-    /// Begins to remove a spare, if there is one.
+    /// Starts removing a spare, if there is one.
     fn discard_spare(&mut self) -> Option<FileWork> {
         let Spare { number, .. } = self.ready.pop_back()?;
         self.working = Some(FileWork { number, kind: FileWorkKind::Discard });
         self.working
     }
 
-    /// The wait after another attempt that found no room.
+    /// Doubles and returns the retry delay.
     fn next_wait(&mut self) -> Duration {
         let wait = self.wait.map_or(RETRY_MIN, |wait| (wait * 2).min(RETRY_MAX));
         self.wait = Some(wait);
         wait
     }
 
-    /// Takes what became of the piece of work with this number.
+    /// Handles the result of the file operation with this number.
     pub(super) fn done(
         &mut self,
         number: u64,
@@ -291,7 +292,7 @@ impl Files {
         };
         match result {
             SpareResult::Ready | SpareResult::NoRoom if work.kind == FileWorkKind::Discard => {
-                // A spare that could not be removed is found by the next start.
+                // If the spare could not be removed, the next startup finds it.
                 self.has_given = true;
                 Ok(())
             }
@@ -312,7 +313,7 @@ impl Files {
             SpareResult::NoRoom => {
                 let wait = self.next_wait();
                 if work.kind == FileWorkKind::Fill {
-                    // What was filled of it is removed.
+                    // The partially filled file has been removed.
                     self.has_given = true;
                     self.retry_at = Some(now + wait);
                 } else {
@@ -333,8 +334,8 @@ impl Files {
         !self.ready.is_empty()
     }
 
-    /// What appends may still write, with `left_bytes` after the last block of the newest segment. `None`: the
-    /// budget allows another file. Unit: bytes.
+    /// Returns how many bytes appends may still write, given `left_bytes` of free space in the
+    /// newest segment. Returns `None` if the budget allows another file.
     pub(super) fn left_for_appends(&self, left_bytes: u64, config: &Config) -> Option<u64> {
         let (segments, spares) = (len_of(self.segments.len()), len_of(self.ready.len()));
         let reserved = config.spares_reserved();
@@ -348,10 +349,10 @@ impl Files {
         Some((left_bytes + spare_bytes).saturating_sub(config.segment_bytes / KEPT_PART))
     }
 
-    /// What may be written, with `left_bytes` behind the last block of the newest segment.
+    /// Returns the writable space, given `left_bytes` of free space in the newest segment.
     pub(super) fn room(&self, left_bytes: u64, config: &Config) -> Room {
         let (segments, spares) = (len_of(self.segments.len()), len_of(self.ready.len()));
-        // What is left before a spare may stay empty.
+        // The rest of the current segment may be skipped, so it does not add to the spares.
         let with = |spares: u64| left_bytes.max(spares * config.segment_bytes);
         let is_last = self.is_short_of_room() || segments + spares >= config.files_max();
         let reserved = if is_last { config.spares_reserved() } else { 0 };

@@ -1,11 +1,11 @@
-//! An empty log, for the tests of those who use one.
+//! A test fixture for code that needs a log.
 
 use std::sync::Arc;
 
 use crate::log::disk::SimDisk;
 use crate::log::wal::{self, Config, Driver, Identity, Wal};
 
-/// It writes when it is told to.
+/// Returns an empty log that only writes when the test turns its driver.
 pub(crate) fn empty() -> (Wal, Driver) {
     let disk = Arc::new(SimDisk::new());
     let config = Config {

@@ -1,4 +1,4 @@
-//! Frames: what lies in a block.
+//! The frame format. Frames are the contents of a block.
 //!
 //! ```text
 //! 0  1 type    1  1 flags, zero    2  2 zero
@@ -22,26 +22,26 @@
 //! 7 IDLE            none
 //! ```
 //!
-//! All ones in an index mean none, and in the node id of a vote, and in
-//! `opened_at`. A segment head is the first frame of each segment. It also is
-//! the first frame that is written after an open, so that `opened_at` is
-//! durable before anything new, and a frame of its own without `opened_at`
-//! once the volume was compared with the bucket.
+//! All ones means "none" in an index, in the node id of a vote, and in `opened_at`.
+//!
+//! A segment head is the first frame of each segment. It is also the first frame written after an
+//! open, so that `opened_at` is durable before any new entry. Another head, without `opened_at`, is
+//! written once the volume has been verified against the bucket.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use crate::log::wal::{Identity, LogEntry, LogId, Purged, Vote};
 
-/// Unit: bytes.
+/// The length of a frame header in bytes.
 pub const HEADER_LEN: usize = 32;
 
-/// All frames begin at a multiple of it. Unit: bytes.
+/// The alignment of frames in bytes.
 pub const ALIGN: usize = 8;
 
-/// None, in an index and in the node id of a vote.
+/// Encodes "none" in an index or in the node id of a vote.
 const NONE: u64 = u64::MAX;
 
-/// Where the checksum lies in the header.
+/// The position of the checksum in the header.
 const CRC_AT: std::ops::Range<usize> = 24..28;
 
 const ENTRY: u8 = 1;
@@ -52,51 +52,50 @@ const PURGED: u8 = 5;
 const SEGMENT_HEAD: u8 = 6;
 const IDLE: u8 = 7;
 
-/// One frame.
+/// An entry or mark in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     /// A Raft entry.
     Entry(LogEntry),
-    /// The vote from here on.
+    /// A new vote.
     Vote(Vote),
-    /// Entries up to here are committed.
+    /// Marks the entries up to this one as committed.
     Committed(LogId),
-    /// Entries behind this one are gone; `None`: all are.
+    /// Removes the entries after this one, or all entries for `None`.
     TruncateAfter(Option<LogId>),
-    /// Entries up to this one are gone.
+    /// Marks the entries up to this one as purged.
     Purged(Purged),
-    /// Whose log this is, and what earlier segments said.
+    /// Identifies the log and repeats the state from earlier segments.
     SegmentHead(SegmentHead),
-    /// Nothing: says that the block before it was flushed.
+    /// Confirms that the previous block was flushed.
     Idle,
 }
 
-/// What stands at the head of each segment, so that the ones before it may go.
+/// The first frame of a segment. It repeats all state that is needed to delete earlier segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHead {
-    /// Whose log this is.
+    /// The replica that owns the log.
     pub identity: Identity,
     /// The last vote before this frame.
     pub vote: Option<Vote>,
     /// The last commit mark before this frame.
     pub committed: Option<LogId>,
-    /// What was purged before this frame.
+    /// The last purge mark before this frame.
     pub purged: Option<Purged>,
     /// See [`crate::log::wal::Opened::opened_at`].
     pub opened_at: Option<u64>,
-    /// How often the log was opened.
+    /// The number of times that the log has been opened.
     pub open_count: u32,
 }
 
-/// What is wrong with bytes that should be a frame.
+/// The reason why a frame cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bad {
-    /// The bytes end before the frame does.
+    /// The input ends in the middle of the frame.
     Incomplete,
     /// The checksum does not match.
     Damaged,
-    /// The checksum matches, and this program does not know what it says. A
-    /// newer one wrote it.
+    /// The checksum matches, but the frame was written by a newer version and is not understood.
     Unknown {
         /// The type of the frame.
         kind: u8,
@@ -104,7 +103,7 @@ pub enum Bad {
 }
 
 impl Frame {
-    /// Bytes that the frame takes in a block.
+    /// Returns the encoded length of the frame, including padding.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         let payload_len = match self {
@@ -117,11 +116,11 @@ impl Frame {
         HEADER_LEN + payload_len.next_multiple_of(ALIGN)
     }
 
-    /// Appends the frame to `out`, which must end at a multiple of [`ALIGN`].
+    /// Appends the frame to `out`, whose length must be a multiple of [`ALIGN`].
     ///
     /// # Panics
     ///
-    /// If a payload has 4 GiB or more.
+    /// Panics if the payload is 4 GiB or larger.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut small = Vec::new();
         let (kind, id, payload) = match self {
@@ -163,11 +162,11 @@ impl Frame {
         out.resize(out.len().next_multiple_of(ALIGN), 0);
     }
 
-    /// Takes the frame at the start of `bytes`.
+    /// Decodes and consumes the frame at the start of `bytes`.
     ///
     /// # Errors
     ///
-    /// See [`Bad`]; `bytes` are then of no further use.
+    /// Fails if the frame is incomplete, damaged or unknown. `bytes` must not be used afterwards.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Bad> {
         let header = bytes.get(..HEADER_LEN).ok_or(Bad::Incomplete)?;
         let mut fields = header;
@@ -191,7 +190,7 @@ impl Frame {
         if crc32c::crc32c_append(crc32c::crc32c(&blank), &payload) != crc {
             return Err(Bad::Damaged);
         }
-        // A flag that is set would mean something that this program ignores.
+        // Unknown flags must not be ignored.
         let unknown = Bad::Unknown { kind };
         if rest != 0 {
             return Err(unknown);
@@ -215,7 +214,7 @@ impl Frame {
 }
 
 impl SegmentHead {
-    /// Unit: bytes.
+    /// The encoded length in bytes.
     pub const LEN: usize = 136;
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -258,7 +257,7 @@ fn put_log_id(out: &mut Vec<u8>, id: Option<LogId>) {
     out.put_u64_le(id.map_or(NONE, |id| id.index));
 }
 
-/// The outer `None`: the bytes end. The inner one: there is no id.
+/// Returns `None` if the input is too short, and `Some(None)` if it encodes "none".
 fn get_log_id(bytes: &mut impl bytes::Buf) -> Option<Option<LogId>> {
     let (term, index) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
     Some((index != NONE).then_some(LogId { term, index }))
@@ -348,7 +347,7 @@ pub(crate) mod tests {
         bytes
     }
 
-    /// Header and payload, without the zeros behind it.
+    /// Returns the length of header and payload, without padding.
     fn checked_len(bytes: &[u8]) -> usize {
         HEADER_LEN + usize::try_from(u32::from_le_bytes(bytes[4..8].try_into().unwrap())).unwrap()
     }

@@ -1,4 +1,4 @@
-//! What the Raft log store holds: the cloneable end of the log.
+//! [`Wal`], the cloneable handle through which the log is written and read.
 
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
@@ -21,22 +21,22 @@ use crate::log::wal::{
     ReadError, Room, Usage, Vote, block, recovery,
 };
 
-/// What the log holds now, flushed or not.
+/// The current state of the log, including unflushed changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogState {
     /// The last vote.
     pub vote: Option<Vote>,
     /// The last commit mark.
     pub committed: Option<LogId>,
-    /// What is gone.
+    /// The last purge mark.
     pub purged: Option<Purged>,
-    /// The last entry, or what was purged last if no entry is left.
+    /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
-    /// The first entry that can be read, if there is one.
+    /// The index of the first readable entry, if any.
     pub first_index: Option<u64>,
 }
 
-/// The log. Clones are the same log; each remembers where its last read ended.
+/// A handle to the log. Clones share the log, but each has its own read cursor.
 pub struct Wal {
     log: Arc<Running>,
     cursor: Mutex<Option<Cursor>>,
@@ -46,12 +46,11 @@ pub struct Wal {
 struct Running {
     shared: Arc<Shared>,
     identity: Identity,
-    /// That of this open.
     open_count: u32,
-    /// Where a read of the disk may block.
+    /// The threads on which disk reads may block.
     reads: Threads,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Of the thread that writes; nothing if the caller drives.
+    /// The driver of the WAL thread. It is unset if the caller runs the driver.
     seat: OnceLock<Seat>,
 }
 
@@ -75,8 +74,8 @@ impl fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Scans the log, makes it ready and starts its threads. The caller holds
-    /// the lock of the directory. `base` is what a checkpoint says of the log.
+    /// Recovers the log and starts its threads. The caller must hold the directory lock. `base`
+    /// comes from the newest checkpoint.
     ///
     /// # Errors
     ///
@@ -84,7 +83,7 @@ impl Wal {
     ///
     /// # Panics
     ///
-    /// If the largest block does not fit in a segment.
+    /// Panics if the largest block does not fit in a segment.
     pub fn open(
         disk: Arc<dyn Disk>,
         config: Config,
@@ -102,7 +101,7 @@ impl Wal {
         Ok((wal, opened))
     }
 
-    /// Like [`Wal::open`], but the caller drives.
+    /// Recovers the log like [`Wal::open`], but returns the driver for the caller to run.
     ///
     /// # Errors
     ///
@@ -110,7 +109,7 @@ impl Wal {
     ///
     /// # Panics
     ///
-    /// If the largest block does not fit in a segment.
+    /// Panics if the largest block does not fit in a segment.
     pub fn open_driven(
         disk: Arc<dyn Disk>,
         config: Config,
@@ -167,25 +166,23 @@ impl Wal {
         Ok((Self { log, cursor: Mutex::new(None) }, opened, driver))
     }
 
-    /// Queues entries behind the last one. They can be read at once; `on_flushed` is told, in the
-    /// order of the requests, when they are durable.
+    /// Appends entries and wakes the WAL thread. The entries are readable immediately. Callbacks
+    /// are called in request order once the entries are durable.
     ///
     /// # Errors
     ///
-    /// [`Error::Gap`], [`Error::TooLarge`], [`Error::Stopped`]; `on_flushed` is
-    /// dropped.
+    /// Returns [`Error::Gap`], [`Error::TooLarge`] or [`Error::Stopped`], and drops `on_flushed`.
     pub fn append(&self, entries: Vec<LogEntry>, on_flushed: Callback) -> Result<(), Error> {
         self.push(entries, on_flushed)?;
         self.log.shared.wake();
         Ok(())
     }
 
-    /// Like [`Wal::append`], but writes on the thread that calls, unless the log's own thread is just
-    /// writing: for those who would wait anyway. It blocks as long as the disk does.
+    /// Appends entries like [`Wal::append`], with a choice of the writing thread.
     ///
     /// # Errors
     ///
-    /// As [`Wal::append`].
+    /// Fails like [`Wal::append`].
     pub fn append_here(&self, entries: Vec<LogEntry>, on_flushed: Callback) -> Result<(), Error> {
         self.push(entries, on_flushed)?;
         let shared = &self.log.shared;
@@ -213,11 +210,11 @@ impl Wal {
         })
     }
 
-    /// Saves a vote; it counts from when `on_flushed` is told.
+    /// Saves a vote. It takes effect once `on_flushed` is called.
     ///
     /// # Errors
     ///
-    /// [`Error::VoteWentBack`], [`Error::Stopped`].
+    /// Returns [`Error::VoteWentBack`] or [`Error::Stopped`].
     pub fn save_vote(&self, vote: Vote, on_flushed: Callback) -> Result<(), Error> {
         self.queue(Some(on_flushed), |inner, _| {
             if let Some(last) = inner.log.vote.filter(|last| last.term > vote.term) {
@@ -229,14 +226,14 @@ impl Wal {
         })
     }
 
-    /// Saves how far entries are committed. It rides on the next block and may
-    /// be lost until then. A mark that is not above the last one is ignored.
+    /// Saves the commit mark. It is piggybacked on the next block and may be lost until then. A
+    /// mark that does not advance is ignored.
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`].
+    /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn save_committed(&self, committed: LogId) -> Result<(), Error> {
-        // Nobody is woken for what rides along.
+        // A commit mark does not trigger a write, so the driver is not woken.
         self.enqueue(None, |inner, _| {
             let is_new = inner.log.committed.is_none_or(|last| last.index < committed.index);
             if is_new {
@@ -248,11 +245,11 @@ impl Wal {
         })
     }
 
-    /// Cuts the entries behind `after`; `None` cuts all.
+    /// Removes the entries after `after`, or all entries for `None`.
     ///
     /// # Errors
     ///
-    /// [`Error::CutsCommitted`], [`Error::Stopped`].
+    /// Returns [`Error::CutsCommitted`] or [`Error::Stopped`].
     pub fn truncate_after(&self, after: Option<LogId>, on_flushed: Callback) -> Result<(), Error> {
         self.queue(Some(on_flushed), |inner, _| {
             inner.log.check_truncate(after)?;
@@ -263,12 +260,11 @@ impl Wal {
         })
     }
 
-    /// Says that entries up to `purged.upto` are gone. A mark that is not above
-    /// the last one changes nothing.
+    /// Purges the entries up to `purged.upto`. A mark that does not advance is ignored.
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`].
+    /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn purge(&self, purged: Purged, on_flushed: Callback) -> Result<(), Error> {
         self.queue(Some(on_flushed), |inner, _| {
             let last = inner.log.purged;
@@ -281,12 +277,12 @@ impl Wal {
         })
     }
 
-    /// Says that this volume was compared with the bucket and was not set back: what it holds at the
-    /// next open is what the next comparison begins with. See [`Opened::opened_at`].
+    /// Records that this volume was verified against the bucket and has not been rolled back. The
+    /// next verification starts from the log's state at the next open; see [`Opened::opened_at`].
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`].
+    /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn compared(&self, on_flushed: Callback) -> Result<(), Error> {
         let (identity, open_count) = (self.log.identity, self.log.open_count);
         self.queue(Some(on_flushed), |inner, _| {
@@ -306,8 +302,8 @@ impl Wal {
         })
     }
 
-    /// The entries that the log holds in `range`, in order, without a gap. With
-    /// `max_bytes` of payload at least one of them, then as many as fit.
+    /// Returns the contiguous entries that the log holds in `range`. With `max_bytes`, returns at
+    /// least one entry and then as many as fit.
     ///
     /// # Errors
     ///
@@ -320,48 +316,50 @@ impl Wal {
         read::entries(&self.log.shared, &self.cursor, range, max_bytes)
     }
 
-    /// One entry.
+    /// Returns the entry with this id.
     ///
     /// # Errors
     ///
-    /// [`ReadError::Moved`] if the log holds no such entry (any more), else see [`ReadError`].
+    /// Returns [`ReadError::Moved`] if the log does not contain the entry, or another
+    /// [`ReadError`].
     pub fn entry(&self, id: LogId) -> Result<LogEntry, ReadError> {
         let end = id.index.saturating_add(1);
         let entry = self.entries(id.index..end, None)?.pop();
         entry.filter(|entry| entry.id == id).ok_or(ReadError::Moved { index: id.index })
     }
 
-    /// One entry, if it is in memory.
+    /// Returns the entry at `index` if it is cached.
     #[must_use]
     pub fn cached(&self, index: u64) -> Option<LogEntry> {
         self.log.shared.inner().log.cached(index).cloned()
     }
 
-    /// The id of the entry at `index`, if the log holds one.
+    /// Returns the id of the entry at `index`, if the log contains it.
     #[must_use]
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         self.log.shared.inner().log.id_at(index)
     }
 
-    /// The last entry of each term in `range`, rising. The log must hold all of the range.
+    /// Returns the last entry of each term in `range`, in ascending order. The log must contain the
+    /// whole range.
     #[must_use]
     pub fn last_of_terms(&self, range: RangeInclusive<u64>) -> Vec<LogId> {
         self.log.shared.inner().log.last_of_terms(range)
     }
 
-    /// What the log holds, flushed or not.
+    /// Returns the current state of the log, including unflushed changes.
     #[must_use]
     pub fn log_state(&self) -> LogState {
         state_of(&self.log.shared.inner().log)
     }
 
-    /// Follows the last entry that is durable here. It goes back when the log is cut.
+    /// Watches the last locally durable entry. It moves backwards when the log is truncated.
     #[must_use]
     pub fn flushed(&self) -> watch::Receiver<Option<LogId>> {
         self.log.shared.flushed.subscribe()
     }
 
-    /// What a checkpoint of the state after the entry `covers` says of this log. That entry must be
+    /// Returns the log state to record in a checkpoint up to the entry `covers`, which must be
     /// flushed.
     #[must_use]
     pub fn base(&self, covers: LogId) -> Base {
@@ -371,13 +369,13 @@ impl Wal {
         Base { covers, flushed_lsn, terms }
     }
 
-    /// All below is durable here. Unit: bytes of log.
+    /// Returns the LSN below which the log is durable.
     #[must_use]
     pub fn flushed_lsn(&self) -> u64 {
         self.log.shared.flushed_lsn.load(Ordering::Acquire)
     }
 
-    /// How much of the budget is used.
+    /// Returns the usage of the budget.
     #[must_use]
     pub fn usage(&self) -> Usage {
         let shared = &self.log.shared;
@@ -388,14 +386,14 @@ impl Wal {
         }
     }
 
-    /// Follows what may be written to the files that are there.
+    /// Watches the free space in the existing files.
     #[must_use]
     pub fn room(&self) -> watch::Receiver<Room> {
         self.log.shared.room.subscribe()
     }
 
-    /// Removes a spare file, because another file found no room on the volume. For some seconds no other
-    /// spare is made, and appends are refused. Returns whether there may be more room now.
+    /// Removes a spare because another file on the volume needs space. For several seconds, no new
+    /// spare is created and appends are refused. Returns whether space may have been freed.
     pub async fn give_room(&self) -> bool {
         let (answer, given) = oneshot::channel();
         {
@@ -406,45 +404,44 @@ impl Wal {
             inner.room_requests.push(answer);
         }
         self.log.shared.wake();
-        // The log may stop before it answers.
+        // The log may stop before it replies.
         given.await.unwrap_or(false)
     }
 
-    /// Of the thread that writes, also while it has nothing to do.
+    /// Returns the heartbeat of the WAL thread, which also beats while idle.
     #[must_use]
     pub fn pulse(&self) -> Pulse {
         self.log.shared.pulse.clone()
     }
 
-    /// Waits until the log has failed. It never returns before.
+    /// Waits until the log fails, and returns the error.
     ///
     /// # Panics
     ///
-    /// Never: the log lives as long as this handle.
+    /// Never panics, because this handle keeps the sender alive.
     pub async fn fatal(&self) -> Fatal {
         let mut fatal = self.log.shared.fatal.subscribe();
         let failed = fatal.wait_for(Option::is_some).await;
         failed.ok().and_then(|fatal| fatal.clone()).expect("the handle keeps the sender")
     }
 
-    /// Where reads that may block belong.
+    /// Returns the threads on which blocking reads should run.
     #[must_use]
     pub fn threads(&self) -> Threads {
         self.log.reads
     }
 
-    /// Takes nothing more; what is queued is still written.
+    /// Rejects further requests. Requests that are already queued are still written.
     pub fn stop(&self) {
         self.log.shared.inner().is_stopping = true;
         self.log.shared.wake();
     }
 
-    /// Writes what is queued, takes nothing more and waits for the threads.
-    /// Blocks as long as the disk does.
+    /// Stops the log and blocks until its threads have written the queued requests and exited.
     ///
     /// # Errors
     ///
-    /// Why the log failed, now or earlier.
+    /// Returns the error that stopped the log, now or earlier.
     pub fn close(&self) -> Result<(), Fatal> {
         self.stop();
         let mut threads = self.log.threads.lock().unwrap_or_else(PoisonError::into_inner);
@@ -467,7 +464,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Queues a request and wakes nobody.
+    /// Queues a request, and has it written by `write_on`, or with the next block for `None`.
     fn enqueue(
         &self,
         callback: Option<Callback>,

@@ -1,13 +1,12 @@
-//! What is readable: ids, the live cache, and where older entries lie.
+//! The in-memory view of the log: entry ids, the entry cache, and a sparse index of the segments.
 //!
-//! An entry is readable from the moment it is queued. It stays in the cache at
-//! least until it is flushed; from then on it may be read from its segment.
+//! An entry is readable as soon as it is queued. It stays cached at least until it is flushed, and
+//! can be read from its segment afterwards.
 //!
-//! The index of the segments is sparse: one [`Sample`] for each
-//! [`SAMPLE_BYTES`] of log, and one at the head of each segment, so that it
-//! stays true when the segments before go. Samples rise in index and in LSN. An entry of the
-//! log always lies at or behind the last sample whose index is not above its
-//! own, because what is written again after a cut is written further behind.
+//! The index has one [`Sample`] per [`SAMPLE_BYTES`] of log, plus one at the start of each segment
+//! so that it stays valid when earlier segments are deleted. Samples ascend in both index and LSN.
+//! An entry is always stored at or after the last sample whose index does not exceed its own,
+//! because entries that are rewritten after a truncation get higher LSNs.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -15,23 +14,23 @@ use std::ops::{Range, RangeInclusive};
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::{Error, LogEntry, LogId, Purged, Vote};
 
-/// A read of one entry walks at most about this far. Unit: bytes.
+/// The distance between samples, which bounds the scan for a single entry.
 const SAMPLE_BYTES: u64 = 256 << 10;
 
-/// The logical log. Pure.
+/// The logical log. It performs no I/O.
 #[derive(Debug)]
 pub(crate) struct Log {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<Purged>,
     pub(crate) opened_at: Option<u64>,
-    /// The index of the first entry; below `next` unless there is none.
+    /// The index of the first entry. It is below `next` unless the log is empty.
     first: u64,
-    /// The index that the next entry must have; `None`: the log never held one.
+    /// The index that the next entry must have, or `None` if the log has never had an entry.
     next: Option<u64>,
-    /// Where terms begin, rising in index.
+    /// The first entry of each term, in ascending order.
     terms: VecDeque<LogId>,
-    /// The last entries, without a gap up to the end of the log.
+    /// A contiguous suffix of the log.
     cache: VecDeque<Cached>,
     cache_bytes: u64,
     cache_bytes_max: u64,
@@ -41,31 +40,31 @@ pub(crate) struct Log {
 #[derive(Debug)]
 struct Cached {
     entry: LogEntry,
-    /// The request that brought it. It may leave when that is flushed.
+    /// The request that appended the entry. The entry may be evicted once that request is flushed.
     sequence: u64,
 }
 
-/// A block from which a walk can start.
+/// A block from which a scan can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sample {
-    /// The first entry in the block.
+    /// The index of the first entry in the block.
     pub(crate) index: u64,
-    /// Where the block lies.
+    /// The LSN of the block.
     pub(crate) lsn: u64,
 }
 
-/// What lies before the segment that a scan begins with.
+/// A summary of the segments that recovery skips.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Before {
-    /// The first entry that can still be read; `None`: there is none before the scan.
+    /// The first readable entry, or `None` if the skipped segments contain none.
     pub(crate) first: Option<u64>,
-    /// Where terms begin, rising in index.
+    /// The first entry of each term, in ascending order.
     pub(crate) terms: Vec<LogId>,
-    /// The heads of the segments, rising in index.
+    /// The first block of each segment, in ascending order.
     pub(crate) samples: Vec<Sample>,
 }
 
-/// Frames of a log that cannot have been written in this order.
+/// The replayed frames could not have been written in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Contradiction;
 
@@ -86,8 +85,8 @@ impl Log {
         }
     }
 
-    /// Begins behind the first segment of the log: `head` repeats what was said before it, and `next`
-    /// is the first entry in the block with that head, if there is one.
+    /// Initializes the log for a replay that starts at a later segment. `head` is that segment's
+    /// head, and `next` is the first entry in the same block, if any.
     pub(crate) fn begin(&mut self, head: &SegmentHead, next: Option<u64>, before: &Before) {
         self.vote = head.vote;
         self.committed = head.committed;
@@ -102,12 +101,12 @@ impl Log {
         self.forget_before_first();
     }
 
-    /// The places that can be read.
+    /// Returns the range of readable indexes.
     pub(crate) fn indexes(&self) -> Range<u64> {
         self.first..self.next.unwrap_or(self.first)
     }
 
-    /// The last entry, or what was purged last.
+    /// Returns the last entry, or the last purged entry if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         let indexes = self.indexes();
         if indexes.is_empty() {
@@ -116,7 +115,7 @@ impl Log {
         self.id_at(indexes.end - 1)
     }
 
-    /// The id of the entry at `index`.
+    /// Returns the id of the entry at `index`.
     pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
         if !self.indexes().contains(&index) {
             return None;
@@ -130,7 +129,7 @@ impl Log {
         for entry in entries {
             let got = entry.id.index;
             let wanted = expected.unwrap_or(got);
-            // The last index is kept: it means none on the disk.
+            // `u64::MAX` is reserved to encode "none" on disk.
             if got != wanted || got == u64::MAX {
                 return Err(Error::Gap { expected: wanted, got });
             }
@@ -139,7 +138,7 @@ impl Log {
         Ok(())
     }
 
-    /// Takes an entry that was checked.
+    /// Appends an entry that has passed [`Log::check_append`].
     pub(crate) fn push(&mut self, entry: LogEntry, sequence: u64) {
         let index = entry.id.index;
         if self.indexes().is_empty() {
@@ -154,7 +153,8 @@ impl Log {
         self.cache.push_back(Cached { entry, sequence });
     }
 
-    /// Everything up to this request is flushed: the cache may shrink.
+    /// Records that all requests up to `sequence` are flushed, and evicts entries over the cache
+    /// limit.
     pub(crate) fn flushed(&mut self, sequence: u64) {
         while self.cache_bytes > self.cache_bytes_max
             && self.cache.front().is_some_and(|cached| cached.sequence <= sequence)
@@ -170,7 +170,7 @@ impl Log {
     }
 
     pub(crate) fn check_truncate(&self, after: Option<LogId>) -> Result<(), Error> {
-        // What was purged was committed, whether or not a mark has said it.
+        // Purged entries were committed, even if no commit mark covers them.
         let purged = self.purged.map(|purged| purged.upto);
         let committed = self.committed.into_iter().chain(purged).max_by_key(|last| last.index);
         match committed {
@@ -181,7 +181,7 @@ impl Log {
         }
     }
 
-    /// Cuts the log behind `after`.
+    /// Removes the entries after `after`.
     pub(crate) fn truncate_after(&mut self, after: Option<LogId>) {
         let indexes = self.indexes();
         let end = after.map_or(indexes.start, |after| after.index + 1);
@@ -189,7 +189,7 @@ impl Log {
             return;
         }
         self.next = Some(end);
-        // What was scanned may begin with entries behind the cut.
+        // A partial replay may have started after the truncation point.
         self.first = self.first.min(end);
         while self.terms.back().is_some_and(|run| run.index >= end) {
             self.terms.pop_back();
@@ -198,7 +198,8 @@ impl Log {
         while let Some(sample) = self.samples.pop_back_if(|sample| sample.index >= end) {
             cut = cut.or(Some(sample));
         }
-        // What comes next is written behind it. The sample before may lie in a segment that goes.
+        // New entries are written after the removed sample. Keep its LSN, because the previous
+        // sample may be in a segment that gets deleted.
         self.samples.extend(cut.map(|cut| Sample { index: end, ..cut }));
         while self.cache.back().is_some_and(|cached| cached.entry.id.index >= end) {
             if let Some(cached) = self.cache.pop_back() {
@@ -207,7 +208,7 @@ impl Log {
         }
     }
 
-    /// Forgets the entries up to `purged`. An older mark changes nothing.
+    /// Drops the entries up to `purged`. An older mark has no effect.
     pub(crate) fn purge(&mut self, purged: Purged) {
         if self.purged.is_some_and(|last| last.upto.index >= purged.upto.index) {
             return;
@@ -233,14 +234,14 @@ impl Log {
         }
     }
 
-    /// Takes a commit mark; it never goes back.
+    /// Advances the commit mark. It never moves backwards.
     pub(crate) fn commit(&mut self, id: LogId) {
         if self.committed.is_none_or(|committed| committed.index < id.index) {
             self.committed = Some(id);
         }
     }
 
-    /// Takes a frame that was read from the disk.
+    /// Replays a frame that was read from disk.
     pub(crate) fn replay(&mut self, frame: Frame) -> Result<(), Contradiction> {
         match frame {
             Frame::Entry(entry) => {
@@ -261,7 +262,7 @@ impl Log {
         Ok(())
     }
 
-    /// The head of a segment must repeat what the segments before it said.
+    /// Checks that a segment head agrees with the state replayed from earlier segments.
     fn replay_head(&mut self, head: &SegmentHead) -> Result<(), Contradiction> {
         if (head.vote, head.committed, head.purged) != (self.vote, self.committed, self.purged) {
             return Err(Contradiction);
@@ -270,12 +271,12 @@ impl Log {
         Ok(())
     }
 
-    /// Where terms begin, from that of the first entry on, rising in index.
+    /// Returns the first entry of each term that is still in the log, in ascending order.
     pub(crate) fn terms(&self) -> impl Iterator<Item = LogId> + '_ {
         self.terms.iter().copied()
     }
 
-    /// The last entry of each term in `range`, rising.
+    /// Returns the last entry of each term in `range`, in ascending order.
     pub(crate) fn last_of_terms(&self, range: RangeInclusive<u64>) -> Vec<LogId> {
         let (first, last) = range.into_inner();
         let ends = self.terms.iter().skip(1).map(|next| next.index - 1).chain([last]);
@@ -284,7 +285,7 @@ impl Log {
         lasts.map(|(run, index)| LogId { term: run.term, index }).collect()
     }
 
-    /// Says that a flushed block at the head of a segment has entries from `index` on.
+    /// Indexes the flushed first block of a segment.
     pub(crate) fn sample_head(&mut self, sample: Sample) {
         self.sample(sample);
         if self.samples.back().is_none_or(|last| last.lsn < sample.lsn) {
@@ -292,7 +293,7 @@ impl Log {
         }
     }
 
-    /// Says that a flushed block has entries from `index` on.
+    /// Indexes a flushed block if a sample is due.
     pub(crate) fn sample(&mut self, sample: Sample) {
         let mut replaces = false;
         while self.samples.back().is_some_and(|last| last.index >= sample.index) {
@@ -305,19 +306,19 @@ impl Log {
         }
     }
 
-    /// Where what is not purged begins, or a little before. Unit: bytes of log.
+    /// Returns an LSN at or slightly before the first unpurged entry.
     pub(crate) fn needed_from(&self) -> u64 {
         let first = self.samples.front().filter(|_| self.purged.is_some());
         first.map_or(0, |sample| sample.lsn)
     }
 
-    /// Where a walk to the entry at `index` starts.
+    /// Returns the sample from which to scan for the entry at `index`.
     pub(crate) fn sample_before(&self, index: u64) -> Option<Sample> {
         let after = self.samples.partition_point(|sample| sample.index <= index);
         self.samples.get(after.checked_sub(1)?).copied()
     }
 
-    /// The entry at `index`, if it is in memory.
+    /// Returns the entry at `index` if it is cached.
     pub(crate) fn cached(&self, index: u64) -> Option<&LogEntry> {
         let first = self.cache.front()?.entry.id.index;
         let at = usize::try_from(index.checked_sub(first)?).ok()?;
@@ -339,8 +340,8 @@ mod tests {
         LogEntry { id: LogId { term, index }, payload: Bytes::from_static(b"0123456789") }
     }
 
-    /// Entries from `first` to `last` of term 1, of requests with the numbers of
-    /// their places; at most 50 bytes of what is flushed stay in memory.
+    /// Returns a log with the entries `first..=last` in term 1 and a 50-byte cache. Each entry's
+    /// request sequence equals its index.
     fn log_with(first: u64, last: u64) -> Log {
         let mut log = Log::new(50);
         for index in first..=last {
@@ -424,7 +425,7 @@ mod tests {
         assert_eq!(log.indexes(), 1..10, "it can still be read");
     }
 
-    /// The flush of an entry that was cut says nothing about the one in its place.
+    /// The flush of a truncated entry must not evict the entry that replaced it.
     #[test]
     fn an_entry_that_was_written_again_stays_in_the_cache() {
         let mut log = log_with(1, 9);
@@ -448,7 +449,7 @@ mod tests {
             [0, 1, 64, 65, 99].map(|index| at(&log, index)),
             [None, Some(1), Some(1), Some(65), Some(65)]
         );
-        // Entries from 60 on are written again, while a block with old ones is in flight.
+        // Rewrite the entries from 60 on while a block with the old ones is in flight.
         log.truncate_after(Some(id(1, 59)));
         assert_eq!([59, 90].map(|index| at(&log, index)), [Some(1), Some(60)]);
         log.sample(Sample { index: 91, lsn: 1 << 20 });

@@ -1,4 +1,4 @@
-//! Reads: from the live cache, else from the segments.
+//! Reads entries from the cache, or from the segments if they were evicted.
 
 use std::io;
 use std::ops::Range;
@@ -12,32 +12,28 @@ use crate::log::wal::frame::{self, Frame};
 use crate::log::wal::log::Log;
 use crate::log::wal::{LogEntry, LogId, segment};
 
-/// A read with a limit takes at most so many entries from segments.
+/// The maximum number of entries that a size-limited read takes from segments.
 const LIMITED_ENTRIES_MAX: usize = 4096;
 
-/// Why an entry cannot be read.
+/// The reason why an entry cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// It was cut or purged while it was being read. Ask again.
+    /// The entry was truncated or purged during the read. The caller may retry.
     #[error("entry {index} is not in the log any more")]
     Moved {
-        /// Its place.
         index: u64,
     },
 
-    /// The block with it is damaged. The replica must be replaced.
+    /// The block that contains the entry is damaged. The replica must be replaced.
     #[error("the block at byte {lsn} of the log is damaged")]
     Damaged {
-        /// Where the block lies.
         lsn: u64,
     },
 
-    /// The disk refused.
+    /// A disk read failed.
     #[error("read {path}")]
     Io {
-        /// The segment.
         path: String,
-        /// What the operating system said.
         source: io::Error,
     },
 }
@@ -53,21 +49,21 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// Where a read ended, so that the next one continues there.
+/// The position at which the last read ended, so that a sequential read can continue there.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor {
-    /// The entry that comes next.
+    /// The index of the next entry.
     index: u64,
-    /// It lies in this block or after it, and so do all later entries.
+    /// The LSN of a block at or before that entry and all later ones.
     lsn: u64,
 }
 
-/// What a read needs of the log, taken under its lock.
+/// The information that a read collects while it holds the log's lock.
 struct Plan {
-    /// Entries to be read from segments, and where to start.
+    /// The entries to read from segments, starting at `start_lsn`.
     stored: Vec<LogId>,
     start_lsn: u64,
-    /// Entries from memory, which follow those.
+    /// The cached entries that follow them.
     cached: Vec<LogEntry>,
 }
 
@@ -83,7 +79,7 @@ pub(crate) fn entries(
     let mut walk = Walk { shared, lsn: plan.start_lsn, max_bytes, read_bytes: 0 };
     let mut entries = walk.entries(&plan.stored)?;
     if entries.len() < plan.stored.len() {
-        // A prefix, because of the limit.
+        // The size limit was reached.
         keep(cursor, &entries, walk.lsn);
         return Ok(entries);
     }
@@ -132,17 +128,17 @@ fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<
     plan
 }
 
-/// Goes from block to block.
+/// Scans the segments block by block.
 struct Walk<'a> {
     shared: &'a Shared,
-    /// The block that was read last.
+    /// The LSN of the last block read.
     lsn: u64,
     max_bytes: u64,
     read_bytes: u64,
 }
 
 impl Walk<'_> {
-    /// Reads these entries, or the first of them up to the limit.
+    /// Reads the wanted entries, or a prefix of them that fits the size limit.
     fn entries(&mut self, wanted: &[LogId]) -> Result<Vec<LogEntry>, ReadError> {
         let mut found = Vec::with_capacity(wanted.len());
         let mut at = self.lsn;
@@ -180,20 +176,21 @@ impl Walk<'_> {
         Ok(found)
     }
 
-    /// Whether the block at `at` starts with this entry or an earlier one. Then no block before it is needed.
+    /// Returns whether the block at `at` starts at or before `index`, so that earlier blocks can be
+    /// skipped.
     fn starts_by(&self, at: u64, index: u64) -> Result<bool, ReadError> {
         let first_index = self.header_at(at)?.and_then(|checked| checked.header.first_index);
         Ok(first_index.is_some_and(|first_index| first_index <= index))
     }
 
-    /// Where the segment behind the one of `at` begins, if there is one.
+    /// Returns the start of the segment after the one that contains `at`, if it exists.
     fn next_segment(&self, at: u64) -> Option<u64> {
         let next = self.segment_start(at) + self.shared.config.segment_bytes;
-        // At the start of a segment a block is missing, not a gap.
+        // A missing block at the start of a segment is not a legitimate gap.
         (at != self.segment_start(at) && self.shared.file(next).is_some()).then_some(next)
     }
 
-    /// Whether the segment was purged: its file may be used again for what is written now.
+    /// Returns whether the segment was purged, in which case its file may have been recycled.
     fn is_gone(&self, lsn: u64) -> bool {
         self.shared.file(self.segment_start(lsn)).is_none()
     }
@@ -219,7 +216,7 @@ impl Walk<'_> {
         })
     }
 
-    /// Reads `len` bytes, or up to the end of the file.
+    /// Reads `len` bytes, or fewer at the end of the file.
     fn read(&self, at: u64, len: usize) -> Result<Bytes, ReadError> {
         let start = self.segment_start(at);
         let Some(file) = self.shared.file(start) else {

@@ -1,26 +1,25 @@
-//! The scan at the start, and its verdict.
+//! Scans, validates and repairs the log at startup.
 //!
-//! The log is read block by block, from where [`begin`] says. At the first
-//! position X without a good block there are these cases:
+//! The log is read block by block, starting at the position chosen by [`Scan::find_start`]. Let X
+//! be the first position without a valid block:
 //!
-//! | behind X | verdict |
+//! | found after X | verdict |
 //! |---|---|
-//! | the head of the next segment has a valid header that chains to the last good block | a legitimate gap: go on there |
-//! | a block with a valid header at its right place that says it was written after X was flushed | acknowledged data is damaged: [`OpenError::Quarantined`], nothing is written |
-//! | a checkpoint says that the log was flushed beyond X | the same |
-//! | nothing but zeros; in a file that was used before, no header at its right place | clean |
-//! | anything else | a torn tail: what was never acknowledged is cut |
+//! | the next segment starts with a header that chains to the last valid block | a legitimate gap; continue there |
+//! | a valid header, at its own LSN, that was written after X was flushed | acknowledged data is damaged: [`OpenError::Quarantined`], and nothing is written |
+//! | a checkpoint records that the log was flushed beyond X | the same |
+//! | only zeros, or in a recycled file no header at its own LSN | a clean end |
+//! | anything else | a torn tail, which was never acknowledged and is truncated |
 //!
-//! A segment always has its full length, so a short one was damaged. A log
-//! without its first block was damaged too, unless all before its oldest
-//! segment was purged: it was durable before the identity.
+//! Segments are preallocated, so a short segment is damaged. A log without its first block is
+//! damaged too, because that block was durable before the identity, unless everything before the
+//! oldest segment was purged.
 //!
-//! After a good verdict, before Raft hears of anything: segments behind X are
-//! removed, what is cut is zeroed, and the last good block is written
-//! again and synced, for after a kill it may be in memory only, and after a
-//! failed sync the kernel may call it clean. All of this may be cut off at any
-//! point and done again. It needs no free space, except on a file system that
-//! never writes in place; there spares make room.
+//! A usable log is repaired before Raft starts. Segments after X are removed, the torn tail is
+//! zeroed, and the last valid block is rewritten and synced. The rewrite is needed because the
+//! block may be only in the page cache after a kill, and the kernel may consider it clean after a
+//! failed sync. The repair can be interrupted and repeated at any point. It needs free space only
+//! on copy-on-write file systems, where spares are removed to provide it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,102 +37,95 @@ use crate::log::wal::log::{Before, Log, Sample};
 use crate::log::wal::segment::{self, Name};
 use crate::log::wal::{Base, Config, Identity};
 
-/// How much is read at once where only headers are looked for. Unit: bytes.
+/// The size of one read during the scan.
 const LOOK_BYTES: u64 = 1 << 20;
 
-/// Why a log cannot be opened. Nothing was written.
+/// The reason why a log cannot be opened. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused. Mend the volume and start again.
+    /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
     Io {
-        /// What was tried, as a verb.
         action: &'static str,
-        /// The file or directory.
         path: String,
-        /// What the operating system said.
         source: io::Error,
     },
 
-    /// What was acknowledged is damaged. The replica must not take part in
-    /// anything; its files are left as they are.
+    /// Acknowledged data is damaged. The replica must not join its cluster, and its files are left
+    /// untouched.
     #[error(
         "acknowledged data is damaged at byte {at_lsn} of the log: {what}; the files were left as \
          they are; replace this replica, or restore the volume if it is the only one"
     )]
     Quarantined {
-        /// Where the first damage is.
+        /// The position of the first damage.
         at_lsn: u64,
-        /// What is wrong there.
+        /// A description of the damage.
         what: String,
     },
 
-    /// The log was made with another size of its files. Set that again.
+    /// The log was created with a different segment size.
     #[error(
         "each file of the log has {found} bytes, but the settings say {asked}; set --segment-bytes \
          back to {found}"
     )]
     SegmentBytes {
-        /// What all files have.
         found: u64,
-        /// What the settings say.
         asked: u64,
     },
 
-    /// The log belongs to another replica. Mount the right volume.
+    /// The log belongs to another replica, so the wrong volume is mounted.
     #[error("{path} belongs to another replica; mount the volume that belongs to this one")]
     Foreign {
-        /// The segment.
         path: String,
     },
 
-    /// A newer program wrote the log. Start that one.
+    /// The log was written by a newer version.
     #[error("byte {at_lsn} of the log was written by a newer version; start that version again")]
     Unsupported {
-        /// Where the block lies.
         at_lsn: u64,
     },
 }
 
-/// What a scan found.
+/// Statistics of a recovery scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Segments that hold the log.
+    /// The number of segments in the log.
     pub segments: u64,
-    /// Good blocks.
+    /// The number of valid blocks that were scanned.
     pub blocks: u64,
-    /// Entries in them, also those that were cut or purged later.
+    /// The number of entries in those blocks, including truncated and purged ones.
     pub entries: u64,
-    /// What was cut off; `None` after a clean end.
+    /// The torn tail, or `None` if the log ended cleanly.
     pub torn: Option<Torn>,
 }
 
-/// A tail that was cut.
+/// A torn tail that was truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Torn {
-    /// Where the log goes on. Unit: bytes from its start.
+    /// The LSN at which the log continues.
     pub at_lsn: u64,
-    /// From there to the last byte that was not zero.
+    /// The distance from `at_lsn` to the last non-zero byte.
     pub cut_bytes: u64,
 }
 
-/// A log that can go on.
+/// A recovered log that is ready for writing.
 #[derive(Debug)]
 pub(crate) struct Recovered {
     pub(crate) log: Log,
     pub(crate) files: BTreeMap<u64, Arc<dyn File>>,
-    /// The same files, oldest first.
+    /// The segments in `files`, oldest first.
     pub(crate) segments: Vec<Segment>,
     pub(crate) spares: Vec<u64>,
-    /// Where the next block goes.
+    /// The LSN of the next block.
     pub(crate) position: u64,
     pub(crate) last_block: Checked,
-    /// That of this open.
+    /// The number of times that the log has been opened, including this time.
     pub(crate) open_count: u32,
     pub(crate) report: Report,
 }
 
-/// Scans the log and makes it ready to go on.
+/// Scans the log and prepares it for writing.
 pub(crate) fn recover(
     disk: &dyn Disk,
     config: &Config,
@@ -174,11 +166,11 @@ pub(crate) fn recover(
     })
 }
 
-/// A good block.
+/// A valid block.
 #[derive(Debug)]
 struct Block {
     checked: Checked,
-    /// As it lies on the disk, without the zeros at its end.
+    /// The raw bytes of the block, without padding.
     bytes: Bytes,
 }
 
@@ -188,12 +180,11 @@ struct Scan<'a> {
     identity: &'a Identity,
     seed: u32,
     files: BTreeMap<u64, Arc<dyn File>>,
-    /// The first headers of the segments, where they are valid.
+    /// The first header of each segment, if it is valid.
     heads: BTreeMap<u64, Option<Header>>,
-    /// What lies before the segment that the scan begins with.
     before: Before,
     spares: Vec<u64>,
-    /// Segments behind X that hold a header at its right place.
+    /// The segments that contain a valid header, at its own LSN, after X.
     written_behind: BTreeSet<u64>,
     unfinished: Vec<String>,
     log: Log,
@@ -239,7 +230,7 @@ impl<'a> Scan<'a> {
                 }
                 Some(Name::Spare(number)) => scan.spares.push(number),
                 Some(Name::Unfinished) => scan.unfinished.push(format!("{}/{name}", segment::DIR)),
-                // Not ours, such as `lost+found`.
+                // Ignore unrelated files such as `lost+found`.
                 None => {}
             }
         }
@@ -247,7 +238,7 @@ impl<'a> Scan<'a> {
         Ok(scan)
     }
 
-    /// Whose files are these, and are they whole?
+    /// Checks that all segments belong to this replica and have their full length.
     fn check_files(&mut self) -> Result<(), OpenError> {
         self.check_size()?;
         let starts: Vec<u64> = self.files.keys().copied().collect();
@@ -261,7 +252,7 @@ impl<'a> Scan<'a> {
             if len != self.config.segment_bytes || start % self.config.segment_bytes != 0 {
                 return Err(quarantined(
                     start,
-                    // A single file that was cut looks like one of another size.
+                    // A single truncated segment cannot be distinguished from a changed setting.
                     format!(
                         "{path} has {len} bytes, not {}; if --segment-bytes was changed, set it back",
                         self.config.segment_bytes
@@ -272,7 +263,8 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// That all files have one size, and not that of the settings, is no damage.
+    /// Detects a changed segment size. If all files have the same unexpected size, the setting is
+    /// wrong and the log is not damaged.
     fn check_size(&self) -> Result<(), OpenError> {
         let segments = self.files.iter().map(|(start, file)| {
             let path = segment::segment_path(*start);
@@ -294,8 +286,7 @@ impl<'a> Scan<'a> {
         Err(OpenError::SegmentBytes { found, asked })
     }
 
-    /// Whether a segment begins with a good block of another log, or of ours
-    /// under another name.
+    /// Returns whether a segment starts with a valid block that carries a different identity.
     fn is_foreign(&self, start: u64) -> Result<bool, OpenError> {
         let head_len = block::HEADER_LEN + frame::HEADER_LEN + SegmentHead::LEN;
         let bytes = self.read(start, u64::try_from(head_len).unwrap_or(u64::MAX))?;
@@ -310,7 +301,7 @@ impl<'a> Scan<'a> {
         Ok(is_whole && head.identity != *self.identity)
     }
 
-    /// Takes all good blocks; answers with the first position without one.
+    /// Replays all valid blocks, and returns the first position without one.
     fn walk(&mut self, from: u64) -> Result<u64, OpenError> {
         let mut at = from;
         loop {
@@ -327,7 +318,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Whether a segment begins with a valid header that continues the chain.
+    /// Returns whether a segment starts with a valid header that continues the chain.
     fn chains(&self, start: u64) -> Result<bool, OpenError> {
         if !self.files.contains_key(&start) {
             return Ok(false);
@@ -342,7 +333,7 @@ impl<'a> Scan<'a> {
                 header.prev_header_crc == last.header_crc
                     && header.open_count >= last.header.open_count
             }
-            // Only the log's own first block is known to have none before it.
+            // Only the very first block of a log is known to have no predecessor.
             None => header.lsn != 0 || header.prev_header_crc == 0,
         };
         let start = self.segment_start(header.lsn);
@@ -357,7 +348,7 @@ impl<'a> Scan<'a> {
         Ok(Header::decode(&bytes, self.seed, at))
     }
 
-    /// The good block at a position, if there is one.
+    /// Returns the valid block at a position, if there is one.
     fn block_at(&self, at: u64) -> Result<Option<(Block, Vec<Frame>)>, OpenError> {
         if !self.files.contains_key(&self.segment_start(at)) {
             return Ok(None);
@@ -392,7 +383,7 @@ impl<'a> Scan<'a> {
                 let path = segment::segment_path(self.segment_start(header.lsn));
                 return Err(OpenError::Foreign { path });
             }
-            // A comparison with the bucket puts a second one into some block.
+            // Only a leading head counts, because `mark_verified` can add another to any block.
             if let Frame::SegmentHead(head) = &frame
                 && place == 0
                 && self.last.is_none()
@@ -426,7 +417,7 @@ impl<'a> Scan<'a> {
         self.files.get(&start).ok_or_else(|| quarantined(start, "a segment is missing"))
     }
 
-    /// Reads `len` bytes, or up to the end of the file.
+    /// Reads `len` bytes, or fewer at the end of the file.
     fn read(&self, at: u64, len: u64) -> Result<Bytes, OpenError> {
         let mut window = self.window.borrow_mut();
         if let Some(bytes) = window.slice(at, len) {
@@ -445,7 +436,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// What was read last. Blocks may be small, and there are many.
+/// A read-ahead buffer, which avoids one system call for each of many small blocks.
 #[derive(Debug, Default)]
 struct Window {
     at: u64,
@@ -469,16 +460,16 @@ fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenErr
     move |source| OpenError::Io { action, path, source }
 }
 
-// Where the scan begins.
-//
-// Without a checkpoint at the oldest segment that is there. With one, at the last segment whose first
-// entry is not behind the first one that the checkpoint lacks: its head repeats what was said before,
-// and the segments before it are only looked at by their first headers. An entry is never written
-// before a segment that began with it or with an earlier one, so none is missed. A segment whose first
-// block is not whole may be where the log was torn; the scan comes to it from the one before.
 
 impl Scan<'_> {
-    /// Where the scan begins. Unit: bytes of log.
+    /// Returns the LSN at which the scan starts.
+    ///
+    /// Without a checkpoint, this is the oldest segment. With one, it is the last segment that
+    /// starts at or before the first entry that the checkpoint lacks. Its head repeats the earlier
+    /// state, so only the first header of each earlier segment is read. No entry is missed, because
+    /// an entry is never written before a segment that starts with the same or an earlier index. A
+    /// segment with an incomplete first block may be the torn tail, so the scan starts one segment
+    /// earlier.
     fn begin(&mut self, base: Option<&Base>) -> Result<u64, OpenError> {
         self.heads = self.first_headers()?;
         let Some((&oldest, _)) = self.heads.first_key_value() else {
@@ -499,7 +490,7 @@ impl Scan<'_> {
         Ok(from)
     }
 
-    /// What can be read of the segments that are not scanned.
+    /// Summarizes the segments that the scan skips.
     fn look_before(
         &self,
         oldest: u64,
@@ -515,7 +506,7 @@ impl Scan<'_> {
             start += self.config.segment_bytes;
         }
         before.terms = base.map(|base| base.terms.clone()).unwrap_or_default();
-        // The very first block of a log has no entry.
+        // The very first block of a log contains no entry.
         let first = if oldest == 0 {
             before.terms.first().map(|run| run.index)
         } else {
@@ -537,7 +528,7 @@ impl Scan<'_> {
         heads.collect()
     }
 
-    /// The oldest segment may be missing only when all before the next one was purged.
+    /// Checks that leading segments are missing only if all of their entries were purged.
     fn check_oldest(&self) -> Result<(), OpenError> {
         let oldest = self.heads.keys().next().copied().unwrap_or(0);
         let first = self.heads.values().flatten().find_map(|head| head.first_index);
@@ -548,7 +539,7 @@ impl Scan<'_> {
         Err(quarantined(0, "the first segment is missing"))
     }
 
-    /// The segments in use, oldest first. `position` is where the log ends.
+    /// Returns the active segments, oldest first, for a log that ends at `position`.
     fn segments(&self, position: u64) -> Vec<Segment> {
         let files = self.files.keys();
         files
@@ -561,12 +552,10 @@ impl Scan<'_> {
     }
 }
 
-// What lies behind the last good block: nothing, a torn tail, or a sign that acknowledged data is
-// damaged.
 
 impl Scan<'_> {
-    /// Looks at everything behind X. The answer is the end of what a write that
-    /// was never acknowledged left there.
+    /// Inspects everything after X. Returns the end of a torn tail if there is one, and fails if
+    /// acknowledged data is damaged.
     fn look_behind(&mut self, x: u64) -> Result<Option<u64>, OpenError> {
         let mut end = None;
         let starts: Vec<u64> = self.files.keys().copied().collect();
@@ -580,7 +569,7 @@ impl Scan<'_> {
                 if headers_end.is_some() {
                     self.written_behind.insert(start);
                 }
-                // In a file that was used before, old blocks are no sign of anything.
+                // A recycled file contains stale data, so only valid headers are evidence.
                 let written_end = if was_used {
                     headers_end
                 } else {
@@ -593,8 +582,8 @@ impl Scan<'_> {
         Ok(end)
     }
 
-    /// Whether the file held an older segment. Its own head says so. If the crash came before its first
-    /// block, it still begins with that of the older one.
+    /// Returns whether the file was recycled. Its first header records this. If the crash preceded
+    /// the first block, the file still starts with a header of the old segment.
     fn was_used(&self, start: u64) -> Result<bool, OpenError> {
         if let Some(head) = self.heads.get(&start).copied().flatten() {
             return Ok(head.is_used());
@@ -603,7 +592,7 @@ impl Scan<'_> {
         Ok(Header::decode_anywhere(&bytes, self.seed).is_some())
     }
 
-    /// The end of the last page that begins with a header at its right place.
+    /// Returns the end of the last page in `bytes` that starts with a header for its own LSN.
     fn look_for_later_blocks(
         &self,
         bytes: &Bytes,
@@ -630,10 +619,10 @@ impl Scan<'_> {
     }
 }
 
-/// The length up to the last byte that is not zero; `None` if all are.
+/// Returns the length up to the last non-zero byte, or `None` if all bytes are zero.
 fn len_without_zeros(bytes: &[u8]) -> Option<u64> {
-    // Whole pieces first: nearly all of a segment is zeros. In words, because a comparison of slices
-    // goes byte by byte where the C library is musl.
+    // Check whole pages first, because most of a segment is zeros. Compare 16 bytes at a time,
+    // because musl's `memcmp` works byte by byte.
     let is_zero = |piece: &[u8]| {
         let (words, end) = piece.as_chunks::<16>();
         words.iter().all(|word| *word == [0; 16]) && end.iter().all(|byte| *byte == 0)
@@ -643,21 +632,20 @@ fn len_without_zeros(bytes: &[u8]) -> Option<u64> {
     u64::try_from(last + within + 1).ok()
 }
 
-// What a start writes after a good verdict.
 
-/// Makes the log ready to go on at `position`; durable when it returns.
+/// Prepares the log for writing at `position`. The changes are durable on return.
 fn mend(
     scan: &mut Scan<'_>,
     position: u64,
     last: &Block,
     torn: Option<Torn>,
 ) -> Result<(), OpenError> {
-    // First: the spares that it finds may have to make room for the writes.
+    // This comes first because it can yield spares, which the loop may need to remove for space.
     remove_the_rest(scan, position)?;
     loop {
         let torn_end = torn.map_or(position, |torn| position + torn.cut_bytes);
         let written = zero(scan, position, torn_end).and_then(|()| write_again(scan, last));
-        // A file system that never writes in place needs room for that.
+        // Overwrites need free space on copy-on-write file systems.
         let is_full =
             matches!(&written, Err(OpenError::Io { source, .. }) if disk::is_full(source));
         let Some(number) = scan.spares.pop_if(|_| is_full) else { return written };
@@ -666,7 +654,7 @@ fn mend(
     }
 }
 
-/// Makes the last good block durable.
+/// Makes the last valid block durable.
 fn write_again(scan: &Scan<'_>, last: &Block) -> Result<(), OpenError> {
     let start = scan.segment_start(last.checked.header.lsn);
     let path = segment::segment_path(start);
@@ -675,14 +663,14 @@ fn write_again(scan: &Scan<'_>, last: &Block) -> Result<(), OpenError> {
     file.sync().map_err(failed("sync", &path))
 }
 
-/// Zeroes the tail that was cut, in its segment: no header in it can count any
-/// more, and the next start finds a clean end.
+/// Zeroes the torn tail within its segment, so that its headers become invalid and the next startup
+/// finds a clean end.
 fn zero(scan: &Scan<'_>, from: u64, to: u64) -> Result<(), OpenError> {
     if from == to {
         return Ok(());
     }
     let start = scan.segment_start(from);
-    // A position at the end of the last segment has no file yet.
+    // A position at the very end of the last segment has no file yet.
     let Some(file) = scan.files.get(&start) else {
         return Ok(());
     };
@@ -697,10 +685,10 @@ fn zero(scan: &Scan<'_>, from: u64, to: u64) -> Result<(), OpenError> {
     file.sync().map_err(failed("sync", &path))
 }
 
-/// Removes segments that begin behind `position` and in which a block was
-/// begun, and files that were never finished. A segment that only has its name
-/// yet is a spare again: on a full disk there might be no room for another one.
-/// For the same reason one that begins at `position` stays if it has a block.
+/// Removes unfinished files, and segments after `position` that contain part of a block.
+///
+/// An empty segment becomes a spare again, because a full disk might have no space for a new one.
+/// For the same reason, a segment that starts exactly at `position` is kept if it contains a block.
 fn remove_the_rest(scan: &mut Scan<'_>, position: u64) -> Result<(), OpenError> {
     let is_begun = scan.written_behind.contains(&position);
     let behind = scan.files.split_off(&(position + u64::from(is_begun)));
@@ -718,6 +706,6 @@ fn remove_the_rest(scan: &mut Scan<'_>, position: u64) -> Result<(), OpenError> 
     for path in std::mem::take(&mut scan.unfinished) {
         scan.disk.remove(&path).map_err(failed("remove", &path))?;
     }
-    // Also makes names durable that an earlier process could not.
+    // This also syncs directory changes that the previous process left pending.
     scan.disk.sync_dir(segment::DIR).map_err(failed("sync", segment::DIR))
 }

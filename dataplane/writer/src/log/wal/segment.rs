@@ -1,4 +1,4 @@
-//! Segments and spares as files.
+//! File operations on segments and spares.
 
 use std::io;
 use std::sync::Arc;
@@ -8,31 +8,30 @@ use crate::log::wal::block::{self, Place};
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Vote};
 
-/// The directory of the log, below the root of the disk.
+/// The directory of the log, relative to the root of the disk.
 pub const DIR: &str = "wal";
 
-/// A new file is filled and synced piece by piece, so that it never competes
-/// with the log for more than one of them. Each is so short that a flush which
-/// meets it takes twice as long; eight times as much made it ten times, and
-/// filled a file only half as fast again. Unit: bytes.
+/// A new file is filled and synced in pieces of this size, so that a log flush waits for at most
+/// one piece. In measurements, this size doubled the latency of such a flush. Pieces eight times as
+/// large increased it tenfold, and filled the file only 50% faster.
 const FILL_BYTES: u64 = 128 << 10;
 
-/// The same while somebody waits for the file: each sync may take long. Unit: bytes.
+/// The piece size while the file is urgently needed, which reduces the number of slow syncs.
 const HASTY_FILL_BYTES: u64 = 1 << 20;
 
-/// What a name in the directory stands for.
+/// The kind of a file in the log directory, as parsed from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
-    /// A segment, by its first LSN.
+    /// A segment with this start LSN.
     Segment(u64),
-    /// A spare, by its number.
+    /// A spare with this number.
     Spare(u64),
-    /// A file that was not finished.
+    /// A temporary file that was never completed.
     Unfinished,
 }
 
 impl Name {
-    /// `None`: not one of ours.
+    /// Parses a file name. Returns `None` for files that do not belong to the log.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         if name.ends_with(".tmp") {
             return Some(Self::Unfinished);
@@ -54,38 +53,37 @@ pub(crate) fn spare_path(number: u64) -> String {
     format!("{DIR}/spare-{number}.wal")
 }
 
-/// Creates the log of a new replica: one segment with its head, durable.
-///
-/// A log that an earlier, interrupted call left is replaced.
+/// Durably creates the log of a new replica, with one segment that contains only its head. Any log
+/// left by an interrupted call is replaced.
 ///
 /// # Errors
 ///
-/// What the file system said; to be called again.
+/// Returns the file system's error. The call may be retried.
 ///
 /// # Panics
 ///
-/// If the largest block does not fit in a segment.
+/// Panics if the largest block does not fit in a segment.
 pub fn create(disk: &dyn Disk, config: &Config, identity: &Identity) -> io::Result<()> {
     create_with(disk, config, identity, 0, &[])
 }
 
-/// The same for a replica that begins with a checkpoint: the log continues behind `after`, as if all up to
-/// there had been purged.
+/// Creates the log of a replica that starts from a checkpoint. The log continues after `after`, as
+/// if all earlier entries had been purged.
 ///
 /// # Errors
 ///
-/// As [`create`].
+/// Fails like [`create`].
 ///
 /// # Panics
 ///
-/// As [`create`].
+/// Panics like [`create`].
 pub fn create_after(
     disk: &dyn Disk,
     config: &Config,
     identity: &Identity,
     after: LogId,
 ) -> io::Result<()> {
-    // The first election is in a later term, and so are the entries that follow.
+    // The vote forces the first election, and thus all new entries, into a later term.
     let vote = Vote { term: after.term, node_id: identity.node_id, committed: false };
     let purged = Purged { upto: after, complete_at: after.index };
     let frames = [Frame::Vote(vote), Frame::Committed(after), Frame::Purged(purged)];
@@ -128,7 +126,7 @@ fn create_with(
         file.sync()
     });
     if written.is_err() {
-        // A volume without room for it gets back what it took.
+        // Free the space of the partial file, because the volume may be full.
         disk.remove(&unfinished).ok();
     }
     written?;
@@ -136,10 +134,10 @@ fn create_with(
     disk.sync_dir(DIR)
 }
 
-/// Makes a spare: zero-filled and synced under another name, then renamed.
+/// Creates a spare by zero-filling and syncing a temporary file, and then renaming it.
 ///
-/// A spare that could not be finished leaves no file, if the disk allows. `rest` is called before each
-/// piece, and says whether somebody waits for the file.
+/// If the disk is full, the partial file is removed where possible. `pause` is called before each
+/// piece, and returns whether the file is urgently needed.
 pub(crate) fn make_spare(
     disk: &dyn Disk,
     number: u64,
@@ -150,8 +148,8 @@ pub(crate) fn make_spare(
     let path = spare_path(number);
     let failed = |action, path: &str, source: io::Error| {
         if disk::is_full(&source) {
-            // The room is needed. Nothing else counts a file that stays under either name, and the
-            // next attempt has another number.
+            // Remove the file under both names. The retry uses a new number, so a leftover would be
+            // untracked and waste space.
             disk.remove(&unfinished).ok();
             disk.remove(&spare_path(number)).ok();
         }
@@ -162,35 +160,35 @@ pub(crate) fn make_spare(
     disk.sync_dir(DIR).map_err(|error| failed("sync", DIR, error))
 }
 
-/// Makes a segment of a spare.
+/// Turns a spare into a segment.
 pub(crate) fn begin(disk: &dyn Disk, number: u64, start_lsn: u64) -> Result<(), Fatal> {
     rename(disk, &spare_path(number), &segment_path(start_lsn))
 }
 
-/// Makes a spare of a segment that is not needed any more. What it holds stays until it is written
-/// over.
+/// Turns a purged segment into a spare. The stale contents remain until they are overwritten.
 pub(crate) fn recycle(disk: &dyn Disk, start_lsn: u64, number: u64) -> Result<(), Fatal> {
-    // Durable before the next one goes: what is left behind never has a hole.
+    // The rename is durable before the next one starts, so the remaining segments never have a gap.
     rename(disk, &segment_path(start_lsn), &spare_path(number))
 }
 
-/// Gives a file another name, durably. It can be repeated if there was no room to sync the directory.
+/// Renames a file durably. The call may be retried if the directory sync found the disk full.
 fn rename(disk: &dyn Disk, from: &str, to: &str) -> Result<(), Fatal> {
     match disk.rename(from, to) {
-        // The call before has renamed it.
+        // A previous attempt has already renamed the file.
         Err(error) if error.kind() == io::ErrorKind::NotFound && disk.open(to).is_ok() => {}
         renamed => renamed.map_err(failed("rename", from))?,
     }
     disk.sync_dir(DIR).map_err(failed("sync", DIR))
 }
 
-/// Gives back the room of a spare. A start that finds it again after a power cut may use it.
+/// Removes a spare. This is not synced, because a spare that reappears after a power cut is still
+/// usable.
 pub(crate) fn discard(disk: &dyn Disk, number: u64) -> Result<(), Fatal> {
     let path = spare_path(number);
     disk.remove(&path).map_err(failed("remove", &path))
 }
 
-/// Gives back the room of a segment that is not needed any more. It can be repeated like a renaming.
+/// Removes a purged segment durably. The call may be retried.
 pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), Fatal> {
     let path = segment_path(start_lsn);
     match disk.remove(&path) {
@@ -224,7 +222,7 @@ fn fill(
     Ok(file)
 }
 
-/// Whether a log holds more than its first block.
+/// Returns whether the log contains more than its first block.
 pub(crate) fn is_used(disk: &dyn Disk, names: &[String]) -> io::Result<bool> {
     for name in names {
         match Name::parse(name) {
