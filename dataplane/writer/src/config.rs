@@ -9,6 +9,7 @@ use pyramid_storage::object_store::{S3Options, SettingsError, StoreSettings};
 use pyramid_storage::{ClusterId, ObjectNames};
 use pyramid_telemetry::logs;
 
+use crate::log::admission;
 use crate::log::raft::Timing;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::checkpoint::keeper::CHECKPOINT_BYTES;
@@ -250,7 +251,7 @@ pub struct Config {
     /// The size of the entry cache that serves readers.
     pub cache_bytes_max: u64,
     /// The limits on bytes in flight, per process and per stream.
-    pub admission: crate::log::admission::Limits,
+    pub admission: admission::Limits,
     /// The division of the memory limit.
     pub memory: MemoryShares,
     /// The Raft heartbeat interval and election timeouts.
@@ -268,30 +269,19 @@ pub enum Error {
         "--delete-wait-seconds {wait_seconds}: give at least twice --url-life-seconds, which is \
          {url_life_seconds}"
     )]
-    DeleteWait {
-        wait_seconds: u64,
-        url_life_seconds: u64,
-    },
+    DeleteWait { wait_seconds: u64, url_life_seconds: u64 },
     /// The memory limit given by the flag is too small.
     #[error("--memory-bytes-max {bytes}: give at least {bytes_min}")]
-    MemoryFlag {
-        bytes: u64,
-        bytes_min: u64,
-    },
+    MemoryFlag { bytes: u64, bytes_min: u64 },
     /// The memory limit of the cgroup, or the machine's memory, is too small.
     #[error(
         "this process may take {bytes} bytes of memory and needs at least {bytes_min}: raise the memory \
          limit of its container or cgroup, or use a larger machine"
     )]
-    MemoryLimit {
-        bytes: u64,
-        bytes_min: u64,
-    },
+    MemoryLimit { bytes: u64, bytes_min: u64 },
     /// The segment size is not a multiple of the block alignment.
     #[error("--segment-bytes {bytes}: give a multiple of 4096")]
-    SegmentBytes {
-        bytes: u64,
-    },
+    SegmentBytes { bytes: u64 },
 }
 
 impl ReplicaArgs {
@@ -314,7 +304,7 @@ impl ReplicaArgs {
         if segment_bytes % 4096 != 0 {
             return Err(Error::SegmentBytes { bytes: segment_bytes });
         }
-        let process_bytes_max = to_usize(memory.in_flight);
+        let process_bytes_max = usize::try_from(memory.in_flight).unwrap_or(usize::MAX);
         Ok(Config {
             data_dir,
             object_store,
@@ -336,7 +326,7 @@ impl ReplicaArgs {
             segment_bytes,
             checkpoint_bytes: CHECKPOINT_BYTES,
             cache_bytes_max: memory.cache,
-            admission: crate::log::admission::Limits {
+            admission: admission::Limits {
                 process_bytes_max,
                 stream_bytes_max: process_bytes_max.min(STREAM_IN_FLIGHT_BYTES_MAX),
             },
@@ -373,23 +363,24 @@ fn chunk_bytes_max(memory_bytes: u64, chunk_bytes: u64) -> u64 {
     (fits_alone / 2).max(fits_alone.min(chunk_bytes)).min(CHUNK_BYTES_MAX)
 }
 
-fn to_usize(bytes: u64) -> usize {
-    usize::try_from(bytes).unwrap_or(usize::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn config(flags: &[&str]) -> Result<Config, Error> {
+    fn parse(flags: &[&str]) -> Result<ReplicaArgs, String> {
         let line = ["pyramid-writer", "--data-dir=d", "--object-store=file:o", "--kek-file=k"];
-        Args::parse_from(line.iter().chain(flags)).replica.into_config()
+        let args = Args::try_parse_from(line.iter().chain(flags));
+        args.map(|args| args.replica).map_err(|error| error.to_string())
+    }
+
+    fn config(flags: &[&str]) -> Result<Config, String> {
+        parse(flags)?.into_config().map_err(|error| error.to_string())
     }
 
     #[test]
-    fn objects_stay_for_at_least_two_lives_of_a_url() {
+    fn delete_wait_is_at_least_twice_the_url_lifetime() {
         let waits = |flags: &[&str]| {
-            let config = config(flags).map_err(|error| error.to_string())?;
+            let config = config(flags)?;
             Ok((config.url_life.as_secs(), config.chunks.delete_wait.as_secs()))
         };
         assert_eq!(waits(&[]), Ok((300, 600)));
@@ -401,12 +392,9 @@ mod tests {
     }
 
     #[test]
-    fn an_object_prefix_may_end_with_its_slash() {
+    fn object_prefix_is_validated_and_may_end_with_a_slash() {
         let prefix = |given: &str| {
-            let flag = format!("--object-prefix={given}");
-            let line = ["w", "--data-dir=d", "--object-store=file:o", "--kek-file=k", &flag];
-            let args = Args::try_parse_from(line).map_err(|error| error.to_string())?;
-            Ok::<_, String>(args.replica.into_config().unwrap().object_prefix)
+            config(&[&format!("--object-prefix={given}")]).map(|config| config.object_prefix)
         };
         for (given, expected) in [("", ""), ("pre", "pre"), ("pre/", "pre"), ("a/b/", "a/b")] {
             assert_eq!(prefix(given), Ok(expected.to_owned()), "{given}");
@@ -420,16 +408,13 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_in_which_no_stream_has_room_is_refused() {
-        let is_taken = |flag: &str| {
-            let line = ["w", "--data-dir=d", "--object-store=file:o", "--kek-file=k", flag];
-            Args::try_parse_from(line).is_ok()
-        };
-        assert!(is_taken("--wal-bytes-max=1048576") && !is_taken("--wal-bytes-max=1048575"));
+    fn wal_budget_below_the_minimum_is_refused() {
+        assert!(parse(&["--wal-bytes-max=1048576"]).is_ok());
+        assert!(parse(&["--wal-bytes-max=1048575"]).is_err());
     }
 
     #[test]
-    fn the_largest_chunk_fits_in_the_memory_for_chunks() {
+    fn largest_chunk_fits_in_the_upload_memory() {
         let largest_mib = |memory_mib: u64, chunk_mib: u64| {
             chunk_bytes_max(memory_mib << 20, chunk_mib << 20) >> 20
         };
@@ -440,12 +425,8 @@ mod tests {
     }
 
     #[test]
-    fn a_memory_limit_that_is_too_small_is_refused_with_the_smallest_that_works() {
-        let limits = |bytes: u64| {
-            let flag = format!("--memory-bytes-max={bytes}");
-            let line = ["w", "--data-dir=d", "--object-store=file:o", "--kek-file=k", &flag];
-            Args::parse_from(line).replica.limits
-        };
+    fn too_small_memory_limit_reports_the_minimum() {
+        let limits = |bytes: u64| parse(&[&format!("--memory-bytes-max={bytes}")]).unwrap().limits;
         let error = limits(128 << 20).memory().unwrap_err();
         assert_eq!(error.to_string(), "--memory-bytes-max 134217728: give at least 201326592");
         assert!(limits(MEMORY_BYTES_MIN).memory().is_ok());

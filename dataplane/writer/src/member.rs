@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::v1::Refusal;
+use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Entropy, Threads};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use self::attachments::Attachments;
 use self::refusals::{control_refusal, failure, wal_full};
 use crate::log::admission::Admission;
-use crate::log::appender::{AppenderHandle, Use};
+use crate::log::appender::{AppenderHandle, EntryClass};
 use crate::log::data_dir::Identity;
 use crate::log::disk::Disk;
 use crate::log::raft::Consensus;
@@ -43,6 +43,18 @@ pub enum Phase {
     Starting(Identity),
     /// The replica is serving requests.
     Serving(Arc<Member>),
+}
+
+impl Phase {
+    /// Returns the member, or a retryable refusal if the replica is not serving yet.
+    pub(crate) fn member(&self) -> Result<Arc<Member>, Refusal> {
+        let message = match self {
+            Self::Serving(member) => return Ok(Arc::clone(member)),
+            Self::Starting(_) => "this replica is starting; retry",
+            Self::Empty => "this replica has no data and is waiting for Admin.Bootstrap",
+        };
+        Err(Refusal::new(Reason::Unavailable, message))
+    }
 }
 
 /// The components of a running replica that request handlers use.
@@ -104,16 +116,16 @@ impl Member {
 
     /// Samples the free space until shutdown. An unresponsive volume only blocks the sampling
     /// thread.
-    pub(crate) async fn follow_free_disk(self: Arc<Self>, threads: Threads) {
+    pub(crate) async fn sample_free_disk(self: Arc<Self>, threads: Threads) {
         while timeout(FREE_DISK_EVERY, self.shutdown.cancelled()).await.is_err() {
             let disk = Arc::clone(&self.disk);
-            let asking = threads.spawn_blocking(move || free_bytes(&*disk));
+            let sampling = threads.spawn_blocking(move || free_bytes(&*disk));
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return,
-                asked = asking => {
+                sample = sampling => {
                     // The task fails only by panicking, which terminates the process.
-                    self.free_disk.store(asked.unwrap_or_default(), Ordering::Relaxed);
+                    self.free_disk.store(sample.unwrap_or_default(), Ordering::Relaxed);
                 }
             }
         }
@@ -137,7 +149,7 @@ impl Member {
     /// Panics if the state machine returns no outcome for the command.
     pub async fn outcome(&self, command: Command) -> Result<ControlOutcome, Refusal> {
         let usage = self.usage();
-        if usage.refuses_appends() && Use::of(&command) == Use::Growing {
+        if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::Growing {
             return Err(wal_full(usage));
         }
         let (_, applied) = self.appender.command(command).await.map_err(failure)?;

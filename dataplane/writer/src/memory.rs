@@ -19,9 +19,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pyramid_protocol::net::{Accepted, Peer};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use tokio::time::Instant;
@@ -48,7 +49,7 @@ pub struct MemoryShares {
     /// The share for open `Read` and `Watch` calls, and the chunks that are read for them.
     pub reads: u64,
     /// The share for responses that clients have not consumed.
-    pub answers: u64,
+    pub responses: u64,
     /// The share for unacknowledged appends.
     pub in_flight: u64,
     /// The share for log entries that are cached for readers.
@@ -73,7 +74,7 @@ impl MemoryShares {
             // Reads get an eighth, plus whatever the two caps leave unused. Large Writers usually
             // serve many pushers.
             reads: shared / 16 * 5 - in_flight - cache,
-            answers: shared / 16,
+            responses: shared / 16,
             in_flight,
             cache,
             live_index: shared / 32,
@@ -100,9 +101,8 @@ impl Memory {
     }
 }
 
-
 /// The conservative limit that is assumed if the machine's memory is unknown.
-const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
+const FALLBACK_LIMIT_BYTES: u64 = 1 << 30;
 
 /// Returns the default memory limit in bytes: the smallest limit of the process's cgroup and its
 /// ancestors, or else the machine's memory.
@@ -110,7 +110,7 @@ pub(crate) fn memory_limit() -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_else(|| "0::/".to_owned());
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| total_memory(&text));
-    let machine = machine.unwrap_or(UNKNOWN_MACHINE_BYTES);
+    let machine = machine.unwrap_or(FALLBACK_LIMIT_BYTES);
     cgroup_limit(&groups, read).map_or(machine, |limit| limit.min(machine))
 }
 
@@ -143,7 +143,6 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
     limits.min()
 }
 
-
 /// The memory of an idle connection, mostly TLS and HTTP/2 buffers.
 const CONNECTION_BYTES: usize = 64 << 10;
 
@@ -161,15 +160,15 @@ pub enum Share {
     /// Covers open `Read` and `Watch` calls, and the chunks that are read for them.
     Reads,
     /// Covers responses that clients have not consumed.
-    Answers,
+    Responses,
 }
 
 /// A byte count for each [`Share`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Bytes {
+struct ShareBytes {
     calls: usize,
     reads: usize,
-    answers: usize,
+    responses: usize,
 }
 
 /// Accounts for the memory that clients make the Writer hold, before admission takes over.
@@ -181,31 +180,31 @@ struct Bytes {
 /// do not evict each other.
 #[derive(Debug)]
 pub struct ClientMemory {
-    bytes_max: Bytes,
-    state: Mutex<State>,
+    bytes_max: ShareBytes,
+    state: Mutex<Ledger>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    used: Bytes,
+struct Ledger {
+    used: ShareBytes,
     clients: HashMap<IpAddr, Client>,
     /// When an eviction was last logged.
-    logged: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 /// The connections of one IP address.
 #[derive(Debug, Default)]
 struct Client {
     /// The total of the connections that have no authorized call.
-    without_rights: Bytes,
+    unauthorized: ShareBytes,
     /// The connections, keyed by address and port.
     connections: HashMap<Arc<str>, Connection>,
 }
 
 #[derive(Debug)]
 struct Connection {
-    used: Bytes,
-    has_rights: bool,
+    used: ShareBytes,
+    is_authorized: bool,
     closed: CancellationToken,
 }
 
@@ -221,7 +220,7 @@ pub struct Account {
 
 /// A reservation of client memory, which is released on drop.
 #[derive(Debug)]
-pub struct HeldMemory {
+pub struct Reservation {
     account: Account,
     share: Share,
     bytes: usize,
@@ -252,12 +251,12 @@ impl fmt::Display for Share {
         f.write_str(match self {
             Self::Calls => "calls",
             Self::Reads => "reads",
-            Self::Answers => "answers",
+            Self::Responses => "answers",
         })
     }
 }
 
-impl Bytes {
+impl ShareBytes {
     fn of(mut self, share: Share) -> usize {
         *self.of_mut(share)
     }
@@ -266,15 +265,15 @@ impl Bytes {
         match share {
             Share::Calls => &mut self.calls,
             Share::Reads => &mut self.reads,
-            Share::Answers => &mut self.answers,
+            Share::Responses => &mut self.responses,
         }
     }
 
-    fn without(self, other: Self) -> Self {
+    fn minus(self, other: Self) -> Self {
         Self {
             calls: self.calls - other.calls,
             reads: self.reads - other.reads,
-            answers: self.answers - other.answers,
+            responses: self.responses - other.responses,
         }
     }
 }
@@ -284,15 +283,15 @@ impl ClientMemory {
     #[must_use]
     pub fn new(shares: &MemoryShares) -> Arc<Self> {
         let of = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let MemoryShares { calls, reads, answers, .. } = *shares;
-        let bytes_max = Bytes { calls: of(calls), reads: of(reads), answers: of(answers) };
+        let MemoryShares { calls, reads, responses, .. } = *shares;
+        let bytes_max = ShareBytes { calls: of(calls), reads: of(reads), responses: of(responses) };
         Arc::new(Self { bytes_max, state: Mutex::default() })
     }
 
     /// Returns the used bytes and the limit of a share.
     #[must_use]
     pub fn used_bytes(&self, share: Share) -> (usize, usize) {
-        (self.state().used.of(share), self.bytes_max.of(share))
+        (self.state.lock().used.of(share), self.bytes_max.of(share))
     }
 
     /// Charges a connection for as long as it is open, and closes it if it is evicted.
@@ -301,11 +300,11 @@ impl ClientMemory {
     ///
     /// Fails if there is not enough memory for the connection.
     pub fn accept(self: &Arc<Self>, accepted: Accepted) -> Result<Accepted, MemoryExhausted> {
-        let held = self.account(accepted.peer()).hold(Share::Calls, CONNECTION_BYTES)?;
-        let closed = held.account.closed.clone();
+        let reservation = self.account(accepted.peer()).reserve(Share::Calls, CONNECTION_BYTES)?;
+        let closed = reservation.account.closed.clone();
         Ok(accepted.close_when(async move {
             closed.cancelled().await;
-            drop(held);
+            drop(reservation);
         }))
     }
 
@@ -313,7 +312,7 @@ impl ClientMemory {
     #[must_use]
     pub fn account(self: &Arc<Self>, peer: &Peer) -> Account {
         let ip = peer.source();
-        let state = self.state();
+        let state = self.state.lock();
         let connections = state.clients.get(&ip).map(|client| &client.connections);
         let known = connections.and_then(|all| all.get_key_value(peer.address.as_str()));
         let (address, closed) = match known {
@@ -321,10 +320,6 @@ impl ClientMemory {
             None => (peer.address.as_str().into(), CancellationToken::new()),
         };
         Account { memory: Arc::clone(self), ip, address, closed }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -345,84 +340,84 @@ impl Account {
     /// # Errors
     ///
     /// Fails without reserving anything if the share is exhausted.
-    pub fn hold(&self, share: Share, bytes: usize) -> Result<HeldMemory, MemoryExhausted> {
-        let mut held = HeldMemory { account: self.clone(), share, bytes: 0 };
-        held.grow(bytes)?;
-        Ok(held)
+    pub fn reserve(&self, share: Share, bytes: usize) -> Result<Reservation, MemoryExhausted> {
+        let mut reservation = Reservation { account: self.clone(), share, bytes: 0 };
+        reservation.grow(bytes)?;
+        Ok(reservation)
     }
 
     /// Charges memory that is already allocated. This never fails, but may cause later reservations
     /// to be refused.
     #[must_use]
-    pub fn keep(&self, share: Share, bytes: usize) -> HeldMemory {
-        let mut state = self.memory.state();
+    pub fn track(&self, share: Share, bytes: usize) -> Reservation {
+        let mut state = self.memory.state.lock();
         // The memory of an evicted connection is about to be freed and is no longer counted.
         let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
         state.add(self, share, bytes);
-        HeldMemory { account: self.clone(), share, bytes }
+        Reservation { account: self.clone(), share, bytes }
     }
 
     /// Charges a response until the client has consumed it. If the share overflows, the connection
     /// with the most unsent bytes is evicted.
     #[must_use]
-    pub fn answer(&self, bytes: usize) -> HeldMemory {
-        let held = self.keep(Share::Answers, bytes);
-        let mut state = self.memory.state();
-        while state.used.answers > self.memory.bytes_max.answers
+    pub fn track_response(&self, bytes: usize) -> Reservation {
+        let reservation = self.track(Share::Responses, bytes);
+        let mut state = self.memory.state.lock();
+        while state.used.responses > self.memory.bytes_max.responses
             && let Some((ip, address)) = state.slowest()
         {
-            state.close(ip, &address, Share::Answers);
+            state.evict(ip, &address, Share::Responses);
         }
-        held
+        reservation
     }
 
     /// Returns the bytes of responses that the client has not consumed.
     #[must_use]
-    pub(crate) fn untaken_bytes(&self) -> usize {
-        let state = self.memory.state();
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        let state = self.memory.state.lock();
         let client = state.clients.get(&self.ip);
         let connection = client.and_then(|client| client.connections.get(&self.address));
-        connection.map_or(0, |connection| connection.used.answers)
+        connection.map_or(0, |connection| connection.used.responses)
     }
 
     /// Records that a call on this connection was authorized, which protects the connection from
     /// being evicted in favor of others.
-    pub(crate) fn confirm_rights(&self) {
-        let mut state = self.memory.state();
+    pub(crate) fn mark_authorized(&self) {
+        let mut state = self.memory.state.lock();
         if let Some(client) = state.clients.get_mut(&self.ip)
             && let Some(connection) = client.connections.get_mut(&self.address)
-            && !connection.has_rights
+            && !connection.is_authorized
         {
-            connection.has_rights = true;
-            client.without_rights = client.without_rights.without(connection.used);
+            connection.is_authorized = true;
+            client.unauthorized = client.unauthorized.minus(connection.used);
         }
     }
 }
 
-impl HeldMemory {
+impl Reservation {
     /// Grows the reservation to at least `bytes`.
     ///
     /// # Errors
     ///
     /// Fails if the share is exhausted, and leaves the reservation unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
-        let Self { account, share, bytes: held } = self;
-        let more = bytes.saturating_sub(*held);
+        let Self { account, share, bytes: reservation } = self;
+        let more = bytes.saturating_sub(*reservation);
         if more == 0 {
             return Ok(());
         }
-        let mut state = account.memory.state();
-        state.make_room(account, *share, more)?;
+        let mut state = account.memory.state.lock();
+        state.make_space(account, *share, more)?;
         state.add(account, *share, more);
-        *held += more;
+        *reservation += more;
         Ok(())
     }
 }
 
-impl Drop for HeldMemory {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let Self { account, share, bytes } = self;
-        let mut state = account.memory.state();
+        let mut state = account.memory.state.lock();
         // An evicted connection has already released its memory.
         if *bytes > 0 && !account.closed.is_cancelled() {
             state.remove(account, *share, *bytes);
@@ -430,7 +425,7 @@ impl Drop for HeldMemory {
     }
 }
 
-impl State {
+impl Ledger {
     fn add(&mut self, account: &Account, share: Share, bytes: usize) {
         if bytes == 0 {
             return;
@@ -438,13 +433,13 @@ impl State {
         let client = self.clients.entry(account.ip).or_default();
         let connection = client.connections.entry(Arc::clone(&account.address));
         let connection = connection.or_insert_with(|| Connection {
-            used: Bytes::default(),
-            has_rights: false,
+            used: ShareBytes::default(),
+            is_authorized: false,
             closed: account.closed.clone(),
         });
         *connection.used.of_mut(share) += bytes;
-        if !connection.has_rights {
-            *client.without_rights.of_mut(share) += bytes;
+        if !connection.is_authorized {
+            *client.unauthorized.of_mut(share) += bytes;
         }
         *self.used.of_mut(share) += bytes;
     }
@@ -453,11 +448,11 @@ impl State {
         let Some(client) = self.clients.get_mut(&account.ip) else { return };
         let Some(connection) = client.connections.get_mut(&account.address) else { return };
         *connection.used.of_mut(share) -= bytes;
-        if !connection.has_rights {
-            *client.without_rights.of_mut(share) -= bytes;
+        if !connection.is_authorized {
+            *client.unauthorized.of_mut(share) -= bytes;
         }
         *self.used.of_mut(share) -= bytes;
-        if connection.used == Bytes::default() {
+        if connection.used == ShareBytes::default() {
             client.connections.remove(&account.address);
         }
         if client.connections.is_empty() {
@@ -466,7 +461,7 @@ impl State {
     }
 
     /// Evicts unauthorized connections until `bytes` more fit in the share.
-    fn make_room(
+    fn make_space(
         &mut self,
         account: &Account,
         share: Share,
@@ -475,11 +470,11 @@ impl State {
         let bytes_max = account.memory.bytes_max.of(share);
         let is_open = !account.closed.is_cancelled();
         while !is_open || self.used.of(share) + bytes > bytes_max {
-            let unfair = self.unfair(account, share, bytes).filter(|_| is_open);
-            let Some((ip, address)) = unfair else {
+            let victim = self.victim(account, share, bytes).filter(|_| is_open);
+            let Some((ip, address)) = victim else {
                 return Err(MemoryExhausted { share, used_bytes: self.used.of(share) });
             };
-            self.close(ip, &address, share);
+            self.evict(ip, &address, share);
         }
         Ok(())
     }
@@ -489,25 +484,25 @@ impl State {
     ///
     /// An unauthorized account may only evict a victim that uses more than twice as much.
     /// Otherwise, clients with equal needs would evict each other repeatedly.
-    fn unfair(&self, account: &Account, share: Share, bytes: usize) -> Option<(IpAddr, Arc<str>)> {
+    fn victim(&self, account: &Account, share: Share, bytes: usize) -> Option<(IpAddr, Arc<str>)> {
         let (ip, largest) =
-            self.clients.iter().max_by_key(|(_, client)| client.without_rights.of(share))?;
-        let others = largest.connections.iter().filter(|(_, connection)| !connection.has_rights);
+            self.clients.iter().max_by_key(|(_, client)| client.unauthorized.of(share))?;
+        let others = largest.connections.iter().filter(|(_, connection)| !connection.is_authorized);
         let (address, connection) = others.max_by_key(|(_, other)| other.used.of(share))?;
         let own = self.clients.get(&account.ip);
         let own_connection = own.and_then(|own| own.connections.get(&account.address));
         let (theirs, own_bytes) = if *ip == account.ip {
             (connection.used.of(share), own_connection.map_or(0, |own| own.used.of(share)))
         } else {
-            let own_bytes = own.map_or(0, |own| own.without_rights.of(share));
-            (largest.without_rights.of(share), own_bytes)
+            let own_bytes = own.map_or(0, |own| own.unauthorized.of(share));
+            (largest.unauthorized.of(share), own_bytes)
         };
-        let is_unfair = if own_connection.is_some_and(|own| own.has_rights) {
+        let may_evict = if own_connection.is_some_and(|own| own.is_authorized) {
             connection.used.of(share) > 0
         } else {
             theirs > 2 * (own_bytes + bytes)
         };
-        is_unfair.then(|| (*ip, Arc::clone(address)))
+        may_evict.then(|| (*ip, Arc::clone(address)))
     }
 
     /// Returns the connection with the most unsent response bytes.
@@ -515,24 +510,24 @@ impl State {
         let all = self.clients.iter().flat_map(|(ip, client)| {
             client.connections.iter().map(move |(address, connection)| (ip, address, connection))
         });
-        let (ip, address, _) = all.max_by_key(|(_, _, connection)| connection.used.answers)?;
+        let (ip, address, _) = all.max_by_key(|(_, _, connection)| connection.used.responses)?;
         Some((*ip, Arc::clone(address)))
     }
 
-    fn close(&mut self, ip: IpAddr, address: &str, share: Share) {
+    fn evict(&mut self, ip: IpAddr, address: &str, share: Share) {
         let Some(client) = self.clients.get_mut(&ip) else { return };
         let Some(connection) = client.connections.remove(address) else { return };
-        self.used = self.used.without(connection.used);
-        if !connection.has_rights {
-            client.without_rights = client.without_rights.without(connection.used);
+        self.used = self.used.minus(connection.used);
+        if !connection.is_authorized {
+            client.unauthorized = client.unauthorized.minus(connection.used);
         }
         if client.connections.is_empty() {
             self.clients.remove(&ip);
         }
         connection.closed.cancel();
         let now = Instant::now();
-        if self.logged.is_none_or(|at| now.saturating_duration_since(at) >= LOG_EVERY) {
-            self.logged = Some(now);
+        if self.logged_at.is_none_or(|at| now.saturating_duration_since(at) >= LOG_EVERY) {
+            self.logged_at = Some(now);
             tracing::warn!(
                 client = address,
                 bytes = connection.used.of(share),
@@ -548,12 +543,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_and_the_program_fit_in_the_limit() {
+    fn shares_and_base_memory_fit_in_the_limit() {
         for memory_bytes in [MEMORY_BYTES_MIN, 1 << 30, 1 << 40] {
             let shares = MemoryShares::of(memory_bytes);
-            let MemoryShares { calls, reads, answers, in_flight, cache, .. } = shares;
+            let MemoryShares { calls, reads, responses, in_flight, cache, .. } = shares;
             let MemoryShares { live_index, uploads, state, .. } = shares;
-            let of_clients = calls + reads + answers + in_flight;
+            let of_clients = calls + reads + responses + in_flight;
             let all = BASE_BYTES + of_clients + cache + live_index + uploads + state;
             assert!(all < memory_bytes, "{all} of {memory_bytes}");
         }
@@ -567,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_limit_of_a_cgroup_and_its_parents_counts() {
+    fn smallest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let own = "/sys/fs/cgroup/user.slice/run.scope/memory.max";
         let parent = "/sys/fs/cgroup/user.slice/memory.max";
         let group = "0::/user.slice/run.scope\n";
@@ -577,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_finds_its_limit_at_the_root() {
+    fn container_limit_is_found_at_the_root() {
         let root = [("/sys/fs/cgroup/memory.max", "100")];
         for group in ["0::/", "0::/../../kubepods/pod1", "0::/docker/0123"] {
             assert_eq!(limit(group, &root), Some(100), "{group}");
@@ -585,23 +580,23 @@ mod tests {
     }
 
     #[test]
-    fn cgroups_of_version_1_have_a_tree_for_memory() {
+    fn cgroup_v1_limit_is_read_from_the_memory_controller() {
         let groups = "5:cpu,cpuacct:/a\n4:memory:/a\n0::/b\n";
         let files = [("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "100")];
         assert_eq!(limit(groups, &files), Some(100));
     }
 
     #[test]
-    fn the_total_memory_of_a_machine_is_read() {
+    fn total_memory_is_parsed_from_meminfo() {
         assert_eq!(total_memory("MemTotal:        2 kB\nMemFree: 1 kB\n"), Some(2048));
         assert_eq!(total_memory("MemFree: 1 kB\n"), None);
     }
 
-    const SHARES: [Share; 3] = [Share::Calls, Share::Reads, Share::Answers];
+    const SHARES: [Share; 3] = [Share::Calls, Share::Reads, Share::Responses];
 
     /// Returns a client memory with 100 bytes per share.
     fn memory() -> Arc<ClientMemory> {
-        let shares = MemoryShares { calls: 100, reads: 100, answers: 100, ..MemoryShares::of(0) };
+        let shares = MemoryShares { calls: 100, reads: 100, responses: 100, ..MemoryShares::of(0) };
         ClientMemory::new(&shares)
     }
 
@@ -615,79 +610,79 @@ mod tests {
     }
 
     #[test]
-    fn clients_without_rights_make_room_for_others() {
+    fn unauthorized_connections_are_evicted() {
         let memory = memory();
         let flood = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"];
         let flood = flood.map(|address| connection(&memory, address));
-        let held: Vec<_> = flood
+        let reservation: Vec<_> = flood
             .iter()
             .zip([30, 40, 30])
-            .map(|(one, bytes)| one.hold(Share::Calls, bytes).unwrap())
+            .map(|(one, bytes)| one.reserve(Share::Calls, bytes).unwrap())
             .collect();
         let other = connection(&memory, "10.0.0.3:1");
         // The client at 10.0.0.1 uses the most, and its second connection is the larger one.
-        let _first = other.hold(Share::Calls, 30).unwrap();
+        let _first = other.reserve(Share::Calls, 30).unwrap();
         assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [false, true, false]);
         // All clients now use the same amount.
-        let refused = other.hold(Share::Calls, 11).unwrap_err();
+        let refused = other.reserve(Share::Calls, 11).unwrap_err();
         assert_eq!(refused, MemoryExhausted { share: Share::Calls, used_bytes: 90 });
-        other.confirm_rights();
-        let _second = other.hold(Share::Calls, 70).unwrap();
+        other.mark_authorized();
+        let _second = other.reserve(Share::Calls, 70).unwrap();
         assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [true; 3]);
-        assert!(flood[0].hold(Share::Reads, 1).is_err(), "its connection is closed");
-        drop(held);
+        assert!(flood[0].reserve(Share::Reads, 1).is_err(), "its connection is closed");
+        drop(reservation);
         assert_eq!(used(&memory), [100, 0, 0], "it was given back before");
     }
 
     #[test]
-    fn clients_with_rights_keep_their_connections() {
+    fn authorized_connections_are_not_evicted() {
         let memory = memory();
         let [first, second] =
             ["10.0.0.1:1", "10.0.0.2:1"].map(|address| connection(&memory, address));
-        let _held = first.hold(Share::Reads, 100).unwrap();
-        first.confirm_rights();
-        assert!(second.hold(Share::Reads, 1).is_err());
-        let _another = second.hold(Share::Calls, 1).unwrap();
-        second.confirm_rights();
-        assert!(second.hold(Share::Reads, 1).is_err());
+        let _held = first.reserve(Share::Reads, 100).unwrap();
+        first.mark_authorized();
+        assert!(second.reserve(Share::Reads, 1).is_err());
+        let _another = second.reserve(Share::Calls, 1).unwrap();
+        second.mark_authorized();
+        assert!(second.reserve(Share::Reads, 1).is_err());
         assert!(!first.closed.is_cancelled());
     }
 
     #[test]
-    fn the_connection_with_most_untaken_answers_is_closed() {
+    fn connection_with_most_unsent_bytes_is_evicted() {
         let memory = memory();
         let [slow, active] =
             ["10.0.0.1:1", "10.0.0.2:1"].map(|address| connection(&memory, address));
-        let _reads = active.hold(Share::Reads, 90).unwrap();
-        let _slow = [slow.answer(40), slow.answer(20)];
-        active.confirm_rights();
-        slow.confirm_rights();
-        let answer = active.answer(40);
-        assert_eq!((slow.untaken_bytes(), active.untaken_bytes()), (60, 40));
-        drop(answer);
-        let _answer = active.answer(41);
+        let _reads = active.reserve(Share::Reads, 90).unwrap();
+        let _slow = [slow.track_response(40), slow.track_response(20)];
+        active.mark_authorized();
+        slow.mark_authorized();
+        let response = active.track_response(40);
+        assert_eq!((slow.unsent_bytes(), active.unsent_bytes()), (60, 40));
+        drop(response);
+        let _response = active.track_response(41);
         assert!(slow.closed.is_cancelled() && !active.closed.is_cancelled());
         assert_eq!(used(&memory), [0, 90, 41]);
     }
 
     #[test]
-    fn memory_is_free_again_once_it_is_dropped() {
+    fn reservation_is_released_on_drop() {
         let memory = memory();
         let account = connection(&memory, "10.0.0.1:1");
-        let mut held = account.hold(Share::Calls, 10).unwrap();
-        held.grow(100).unwrap();
-        assert!(held.grow(101).is_err());
-        let kept = account.keep(Share::Calls, 1);
+        let mut reservation = account.reserve(Share::Calls, 10).unwrap();
+        reservation.grow(100).unwrap();
+        assert!(reservation.grow(101).is_err());
+        let kept = account.track(Share::Calls, 1);
         assert_eq!(used(&memory), [101, 0, 0]);
-        drop(held);
-        assert!(account.hold(Share::Calls, 100).is_err(), "what is kept counts");
+        drop(reservation);
+        assert!(account.reserve(Share::Calls, 100).is_err(), "what is kept counts");
         drop(kept);
         assert_eq!(used(&memory), [0; 3]);
-        assert!(memory.state().clients.is_empty());
+        assert!(memory.state.lock().clients.is_empty());
     }
 
     #[tokio::test]
-    async fn a_connection_is_counted_while_it_is_open() {
+    async fn connection_is_charged_while_it_is_open() {
         let shares = MemoryShares { calls: 100 << 10, ..MemoryShares::of(0) };
         let memory = ClientMemory::new(&shares);
         let accepted = |address: &str| {

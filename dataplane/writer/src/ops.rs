@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-use self::collector::Collected;
+use self::collector::ReplicaCollector;
 use self::health::Vitals;
 use self::observed::{ObservedDisk, ObservedStore};
 use crate::log::disk::Disk;
@@ -49,14 +49,14 @@ impl Ops {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         if let Some(accept) = accept {
-            let collected = Collected { phase, vitals: Arc::clone(&vitals) };
+            let collected = ReplicaCollector { phase, vitals: Arc::clone(&vitals) };
             let mut registry = Registry::with_prefix(metrics::PREFIX);
             metrics.register(&mut registry);
             register(&mut registry, collected);
             register(&mut registry, Handshakes(tls.clone()));
             register_certificate(&mut registry, Arc::new(move || tls.as_ref().map(certificate)));
             let health = Arc::clone(&vitals);
-            tasks.spawn(Arc::clone(&vitals).keep_looking());
+            tasks.spawn(Arc::clone(&vitals).sample_forever());
             let stop = stop.clone();
             tasks.spawn(ops::serve(accept, health, registry, stop));
         }

@@ -33,7 +33,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::running::{Running, failed};
-use crate::api::admin::{Found, Founding};
+use crate::api::admin::{BootstrapCall, Bootstrapper};
 use crate::api::ports;
 use crate::config::Config;
 use crate::log::data_dir::{self, Contents, DataDir, Identity};
@@ -50,7 +50,7 @@ use crate::ops::Ops;
 use crate::ops::health::Vitals;
 
 /// The id of the node that bootstraps a cluster. Later nodes get their ids from the log.
-const FOUNDER: u64 = 1;
+const FIRST_NODE_ID: u64 = 1;
 
 /// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -147,18 +147,18 @@ where
 pub async fn run(
     config: Config,
     environment: Environment,
-    serving: impl FnOnce() + Send,
+    on_ready: impl FnOnce() + Send,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let Environment { disk, store, keks, clock, entropy, threads, writer, admin, ops, tls } =
         environment;
     let mut directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
-    let (phase, phases) = watch::channel(first_phase(directory.contents()));
+    let (phase, phases) = watch::channel(initial_phase(directory.contents()));
     let ops = Ops::start(phases.clone(), ops, tls.clone(), &shutdown);
     let parts = Parts {
         memory: Memory::new(config.memory),
         wal: wal_config(&config, &*disk),
-        place: place(&directory, &*entropy),
+        lock_location: lock_location(&directory, &*entropy),
         config,
         disk: ops.observed_disk(disk),
         store: ops.observed_store(store),
@@ -170,58 +170,65 @@ pub async fn run(
         vitals: Arc::clone(&ops.vitals),
     };
 
-    let (found, mut to_found) = mpsc::channel(1);
+    let (requests, mut bootstrap_calls) = mpsc::channel(1);
     let (recovery, recoveries) = watch::channel(pb::Recovery::default());
-    let found = Founding { found, recovery: recoveries };
-    let mut servers =
-        ports::serve(phases, found, &ops, [writer, admin], tls.clone(), &parts.memory, &shutdown);
-    let mut watches = keep_up_to_date(tls, &shutdown);
+    let bootstrapper = Bootstrapper { requests, recovery: recoveries };
+    let mut servers = ports::serve(
+        phases,
+        bootstrapper,
+        &ops,
+        [writer, admin],
+        tls.clone(),
+        &parts.memory,
+        &shutdown,
+    );
+    let mut watches = watch_certificate(tls, &shutdown);
 
     let mut running = start(directory.contents(), &parts, &phase, &shutdown).await?;
-    serving();
-    let mut to_recover = None;
-    let ended = loop {
+    on_ready();
+    let mut pending_recovery = None;
+    let outcome = loop {
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break Ok(()),
             error = failed(running.as_mut()) => break Err(error),
-            Some(served) = servers.join_next() => break port_lost(served),
-            Some(Found { cluster_id, recovery, founded }) = to_found.recv() => {
+            Some(served) = servers.join_next() => break server_exited(served),
+            Some(BootstrapCall { cluster_id, recovery, reply }) = bootstrap_calls.recv() => {
                 if running.is_none() {
-                    to_recover = to_recover.or(recovery.map(|options| (cluster_id, options)));
+                    pending_recovery = pending_recovery.or(recovery.map(|options| (cluster_id, options)));
                 }
-                let answer = match found_here(&mut directory, to_recover, cluster_id, &parts) {
-                    Ok(answer) => answer,
+                let result = match bootstrap(&mut directory, pending_recovery, cluster_id, &parts) {
+                    Ok(result) => result,
                     Err(error) => break Err(error),
                 };
                 if running.is_none() {
                     running = start(directory.contents(), &parts, &phase, &shutdown).await?;
                 }
                 // If the caller has disconnected, it retries.
-                drop(founded.send(answer));
+                drop(reply.send(result));
             }
-            ended = recover(to_recover, &mut directory, &parts, &recovery) => {
-                to_recover = None;
-                phase.send_replace(first_phase(directory.contents()));
+            outcome = recover(pending_recovery, &mut directory, &parts, &recovery) => {
+                pending_recovery = None;
+                phase.send_replace(initial_phase(directory.contents()));
                 // Publish the report first, so that it is visible as soon as the replica serves.
-                recovery.send_replace(ended);
+                recovery.send_replace(outcome);
                 running = start(directory.contents(), &parts, &phase, &shutdown).await?;
             }
         }
     };
     shutdown.cancel();
-    end_connections(&mut servers).await;
+    drain_connections(&mut servers).await;
     while watches.join_next().await.is_some() {}
     drop(phase);
-    let ended = match running {
-        Some(running) => ended.and(running.stop().await),
-        None => ended,
+    let outcome = match running {
+        Some(running) => outcome.and(running.stop().await),
+        None => outcome,
     };
     ops.stop().await;
-    ended
+    outcome
 }
 
-fn first_phase(contents: Contents) -> Phase {
+fn initial_phase(contents: Contents) -> Phase {
     match contents {
         Contents::Member(identity) => Phase::Starting(identity),
         Contents::Empty => Phase::Empty,
@@ -244,7 +251,7 @@ async fn start(
 
 /// Returns an id for this process's directory lock. If it is unavailable, a random id is used, and
 /// the next startup has to wait for a response from this process.
-fn place(directory: &DataDir, entropy: &dyn Entropy) -> String {
+fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
     directory.place().unwrap_or_else(|error| {
         tracing::warn!(%error, "this machine cannot be identified; a start after a crash takes longer");
         entropy.u64().to_string()
@@ -252,12 +259,12 @@ fn place(directory: &DataDir, entropy: &dyn Entropy) -> String {
 }
 
 /// Converts the exit of a server, which happens before shutdown only if its port has failed.
-fn port_lost(served: Result<Result<(), ports::Error>, JoinError>) -> Result<(), Error> {
+fn server_exited(served: Result<Result<(), ports::Error>, JoinError>) -> Result<(), Error> {
     served.map_err(|error| Error::Raft(error.to_string()))?.map_err(Error::Serve)
 }
 
 /// Reloads the certificate on changes until `shutdown`.
-fn keep_up_to_date(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()> {
+fn watch_certificate(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()> {
     let (mut watches, shutdown) = (JoinSet::new(), shutdown.clone());
     if let Some(tls) = tls {
         watches.spawn(async move { tls.watch(pyramid_tls::WATCH_EVERY, shutdown).await });
@@ -266,7 +273,7 @@ fn keep_up_to_date(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()
 }
 
 /// Waits up to [`STOP_TIMEOUT`] for open calls to finish.
-async fn end_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
+async fn drain_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
     let drained = async { while servers.join_next().await.is_some() {} };
     if timeout(STOP_TIMEOUT, drained).await.is_err() {
         tracing::info!("some connections did not end in time");
@@ -279,7 +286,7 @@ struct Parts {
     config: Config,
     wal: wal::Config,
     /// See [`crate::log::disk::Lock::location`].
-    place: String,
+    lock_location: String,
     disk: Arc<dyn Disk>,
     store: Arc<dyn ObjectStore>,
     keks: HeldKeks,
@@ -290,7 +297,6 @@ struct Parts {
     vitals: Arc<Vitals>,
     memory: Memory,
 }
-
 
 /// The dependencies that differ between production and simulation.
 pub struct Environment {
@@ -408,34 +414,33 @@ async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpAccept, SocketAdd
     Ok((accept, address))
 }
 
-
 /// The simulated duration of a flush on a paused clock.
-const FLUSH_TAKES: Duration = Duration::from_millis(1);
+const SIMULATED_FLUSH_TIME: Duration = Duration::from_millis(1);
 
 /// Derives the WAL configuration from the settings and the size of the volume.
 pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
     let by_volume = || wal::default_bytes_max(disk.volume().ok());
     let bytes_max = config.wal_bytes_max.unwrap_or_else(by_volume);
-    let usual = wal::Config::new(bytes_max, config.cache_bytes_max);
+    let defaults = wal::Config::new(bytes_max, config.cache_bytes_max);
     let segment_bytes = config.segment_bytes;
     // These limits only affect tests. The smallest segment that the flag accepts fits the defaults.
     wal::Config {
         segment_bytes,
-        entry_bytes_max: usual.entry_bytes_max.min(segment_bytes / 2),
-        block_bytes_max: usual.block_bytes_max.min(segment_bytes / 2),
-        ..usual
+        entry_bytes_max: defaults.entry_bytes_max.min(segment_bytes / 2),
+        block_bytes_max: defaults.block_bytes_max.min(segment_bytes / 2),
+        ..defaults
     }
 }
 
 /// Bootstraps an empty directory at the operator's request. Returns the node id, or 0 while a
 /// recovery is in progress.
-fn found_here(
+fn bootstrap(
     directory: &mut DataDir,
-    to_recover: Option<ToRecover>,
+    pending_recovery: Option<RecoveryRequest>,
     cluster_id: [u8; 16],
     parts: &Parts,
 ) -> Result<Result<u64, Refusal>, Error> {
-    if to_recover.is_some() {
+    if pending_recovery.is_some() {
         return Ok(Ok(0));
     }
     // A recovered member has a different node id than the first node.
@@ -444,7 +449,7 @@ fn found_here(
     {
         return Ok(Ok(identity.node_id));
     }
-    match directory.found(cluster_id, FOUNDER, &*parts.entropy, &parts.wal) {
+    match directory.found(cluster_id, FIRST_NODE_ID, &*parts.entropy, &parts.wal) {
         Ok(identity) => Ok(Ok(identity.node_id)),
         Err(data_dir::Error::Foreign { .. }) => Ok(Err(Refusal::new(
             Reason::Foreign,
@@ -456,22 +461,22 @@ fn found_here(
 }
 
 /// The data that is loaded from a directory at startup.
-struct Held {
+struct LoadedData {
     /// The checkpoints on disk. The state starts from the newest one.
     checkpoints: checkpoint::Found,
     wal: Wal,
     opened: wal::Opened,
     /// The task that runs the WAL driver, if it has no thread.
-    writing: JoinSet<()>,
+    wal_task: JoinSet<()>,
 }
 
 /// Loads the checkpoint and opens the log on a blocking thread, so that probes are still served.
-async fn read_back(
+async fn load(
     disk: Arc<dyn Disk>,
     config: wal::Config,
     identity: Identity,
     threads: Threads,
-) -> Result<Held, Error> {
+) -> Result<LoadedData, Error> {
     let reading = threads.spawn_blocking(move || {
         let checkpoints =
             checkpoint::find(&*disk, &identity.cluster_id).map_err(Error::OpenCheckpoint)?;
@@ -501,26 +506,25 @@ async fn read_back(
         report = ?opened.report,
         "opened the write-ahead log"
     );
-    let mut writing = JoinSet::new();
+    let mut wal_task = JoinSet::new();
     if let Some(driver) = driver {
-        writing.spawn(driver.run(FLUSH_TAKES));
+        wal_task.spawn(driver.run(SIMULATED_FLUSH_TIME));
     }
-    Ok(Held { checkpoints, wal, opened, writing })
+    Ok(LoadedData { checkpoints, wal, opened, wal_task })
 }
-
 
 /// The delay between recovery attempts while the object store is failing. Each attempt has already
 /// retried its calls for a minute.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The maximum number of streams that the recovery summary lists by name.
-const STREAMS_MAX: usize = 100;
+const SUMMARY_STREAMS_MAX: usize = 100;
 
 /// The maximum length of a stream's loss description. The operator rejects responses above 64 KiB.
 const LOSS_BYTES_MAX: usize = 256;
 
 /// The cluster id and options of a requested recovery.
-type ToRecover = ([u8; 16], Options);
+type RecoveryRequest = ([u8; 16], Options);
 
 /// Recovers an empty directory from the object store for `Admin.Recover`, and returns the summary.
 /// If the summary contains an error, the directory is still empty. Never completes if no recovery
@@ -530,14 +534,14 @@ type ToRecover = ([u8; 16], Options);
 /// manual intervention, because another Writer may be using the objects by now and must not lose
 /// them to a forgotten replica.
 async fn recover(
-    to_recover: Option<ToRecover>,
+    pending_recovery: Option<RecoveryRequest>,
     directory: &mut DataDir,
     parts: &Parts,
-    shown: &watch::Sender<pb::Recovery>,
+    status: &watch::Sender<pb::Recovery>,
 ) -> pb::Recovery {
-    let Some((cluster_id, options)) = to_recover else { return pending().await };
+    let Some((cluster_id, options)) = pending_recovery else { return pending().await };
     loop {
-        let attempt = attempt(cluster_id, options, directory, parts, shown);
+        let attempt = try_recover(cluster_id, options, directory, parts, status);
         let error = match Box::pin(attempt).await {
             Ok(report) => return summary(&report),
             Err(error) => error,
@@ -548,17 +552,17 @@ async fn recover(
             return pb::Recovery { error: causes, ..pb::Recovery::default() };
         }
         tracing::warn!(error = causes, "the recovery failed, retrying");
-        shown.send_modify(|recovery| recovery.error = causes);
-        sleep(RETRY_AFTER).await;
+        status.send_modify(|recovery| recovery.error = causes);
+        sleep(RECOVERY_RETRY_DELAY).await;
     }
 }
 
-async fn attempt(
+async fn try_recover(
     cluster_id: [u8; 16],
     options: Options,
     directory: &mut DataDir,
     parts: &Parts,
-    shown: &watch::Sender<pb::Recovery>,
+    status: &watch::Sender<pb::Recovery>,
 ) -> Result<Report, recover::Error> {
     let Parts { config, store, keks, entropy, threads, wal, .. } = parts;
     let names = ObjectNames::new(&config.object_prefix, ClusterId::new(cluster_id));
@@ -571,13 +575,13 @@ async fn attempt(
     };
     let options = Options { take_over: config.take_over, ..options };
     let (progress, mut changes) = watch::channel(Progress::default());
-    let show = |progress: Progress| {
-        shown.send_modify(|recovery| recovery.step = progress.to_string());
+    let publish = |progress: Progress| {
+        status.send_modify(|recovery| recovery.step = progress.to_string());
     };
-    show(Progress::default());
+    publish(Progress::default());
     let follow = async {
         while changes.changed().await.is_ok() {
-            show(*changes.borrow_and_update());
+            publish(*changes.borrow_and_update());
         }
     };
     let recover =
@@ -605,7 +609,7 @@ fn summary(report: &Report) -> pb::Recovery {
         tracing::info!(stream = name, first_offset, next_offset, loss, "recovered a stream");
     }
     streams.sort_by_key(|stream| stream.loss.is_empty());
-    streams.truncate(STREAMS_MAX);
+    streams.truncate(SUMMARY_STREAMS_MAX);
     for pb::RecoveredStream { loss, .. } in &mut streams {
         loss.truncate(loss.floor_char_boundary(LOSS_BYTES_MAX));
     }
@@ -622,7 +626,7 @@ mod tests {
     use crate::objects::recover::RecoveredStream;
 
     #[test]
-    fn the_operator_can_read_what_many_streams_have_lost() {
+    fn recovery_summary_fits_the_operators_message_limit() {
         let missing = (0..100).map(|at| Offset::new(2 * at)..Offset::new(2 * at + 1));
         let missing: Vec<_> = missing.collect();
         let stream = |number| RecoveredStream {
@@ -642,7 +646,7 @@ mod tests {
             lost_streams: Vec::new(),
         };
         let summary = summary(&report);
-        assert_eq!((summary.stream_count, summary.streams.len()), (200, STREAMS_MAX));
+        assert_eq!((summary.stream_count, summary.streams.len()), (200, SUMMARY_STREAMS_MAX));
         assert!(summary.streams[0].loss.starts_with("offsets 0 to below 1 are missing"));
         let len = summary.encoded_len();
         assert!(len < 60 << 10, "{len}");

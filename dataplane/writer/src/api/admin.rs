@@ -11,16 +11,16 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::admin_server::Admin;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason, Refusal};
+use pyramid_protocol::text::truncate;
 use pyramid_protocol::{Grantee, StreamId, StreamName};
 use pyramid_tls::Tls;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status};
 
-use crate::api::service::starting;
-use crate::api::streams::{leaders_word, stream_info, unexpected};
+use crate::api::streams::{ID_ATTEMPTS_MAX, ensure_leader, page_len, stream_info, unexpected};
 use crate::log::data_dir::Identity;
-use crate::member::refusals::{control_refusal, recreated};
+use crate::member::refusals::{control_refusal, invalid, recreated};
 use crate::member::{Member, Phase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
@@ -28,38 +28,32 @@ use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, ControlRefused, State, Stream};
 
 /// A request to make this replica the first member of a cluster.
-pub struct Found {
+pub struct BootstrapCall {
     pub cluster_id: [u8; 16],
     /// If set, the cluster already exists and the replica recovers its data from the object store.
     pub recovery: Option<recover::Options>,
     /// Receives the node id once the cluster is bootstrapped or its recovery has started.
-    pub founded: oneshot::Sender<Result<u64, Refusal>>,
+    pub reply: oneshot::Sender<Result<u64, Refusal>>,
 }
 
 /// The channels through which the `Admin` service bootstraps an empty replica.
-pub struct Founding {
+pub struct Bootstrapper {
     /// Carries the operator's requests to the replica's main loop.
-    pub found: mpsc::Sender<Found>,
+    pub requests: mpsc::Sender<BootstrapCall>,
     /// The progress of the recovery that this process runs, if any.
     pub recovery: watch::Receiver<pb::Recovery>,
 }
 
-/// The maximum number of objects in one `ListConfig` page.
-const LIST_LEN_MAX: usize = 1_000;
-
 /// The number of streams of one `PutStreams` call that are proposed concurrently.
-const PUTS_AT_ONCE: usize = 128;
+const CONCURRENT_PUTS: usize = 128;
 
 /// The maximum length of an invalid identity that is quoted in an error message.
-const SHOWN_BYTES_MAX: usize = 128;
-
-/// The number of random stream ids to try before giving up on the generator.
-const DRAWS_MAX: usize = 8;
+const QUOTED_BYTES_MAX: usize = 128;
 
 /// The implementation of the `Admin` service.
 pub struct AdminService {
     phase: watch::Receiver<Phase>,
-    founding: Founding,
+    bootstrapper: Bootstrapper,
     tls: Option<Tls>,
 }
 
@@ -67,38 +61,30 @@ impl AdminService {
     /// Creates the service. Until the replica is a cluster member, only `GetInfo`, `Bootstrap` and
     /// `Recover` succeed.
     #[must_use]
-    pub fn new(phase: watch::Receiver<Phase>, founding: Founding, tls: Option<Tls>) -> Self {
-        Self { phase, founding, tls }
+    pub fn new(
+        phase: watch::Receiver<Phase>,
+        bootstrapper: Bootstrapper,
+        tls: Option<Tls>,
+    ) -> Self {
+        Self { phase, bootstrapper, tls }
     }
 
-    async fn found(
+    async fn request_bootstrap(
         &self,
         cluster_id: &[u8],
         recovery: Option<recover::Options>,
     ) -> Result<u64, Refusal> {
-        let cluster_id: [u8; 16] = cluster_id
-            .try_into()
-            .map_err(|_| Refusal::new(Reason::Invalid, "a cluster id has 16 bytes"))?;
-        let (founded, answer) = oneshot::channel();
+        let cluster_id: [u8; 16] =
+            cluster_id.try_into().map_err(|_| invalid("the cluster id must be 16 bytes long"))?;
+        let (reply, result) = oneshot::channel();
         let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer stops");
-        let found = Found { cluster_id, recovery, founded };
-        self.founding.found.send(found).await.map_err(|_| stopped())?;
-        answer.await.map_err(|_| stopped())?
-    }
-
-    fn serving(&self) -> Result<Arc<Member>, Refusal> {
-        match &*self.phase.borrow() {
-            Phase::Serving(member) => Ok(Arc::clone(member)),
-            Phase::Starting(_) => Err(starting()),
-            Phase::Empty => Err(Refusal::new(
-                Reason::Unavailable,
-                "this replica is not founded yet; call Bootstrap",
-            )),
-        }
+        let call = BootstrapCall { cluster_id, recovery, reply };
+        self.bootstrapper.requests.send(call).await.map_err(|_| stopped())?;
+        result.await.map_err(|_| stopped())?
     }
 
     fn member(&self, cluster_id: &[u8]) -> Result<Arc<Member>, Refusal> {
-        let member = self.serving()?;
+        let member = self.phase.borrow().member()?;
         if member.cluster_id == *cluster_id {
             Ok(member)
         } else {
@@ -114,7 +100,7 @@ impl Admin for AdminService {
         _request: Request<pb::GetInfoRequest>,
     ) -> Result<Response<pb::GetInfoResponse>, Status> {
         let info = replica_info(&self.phase.borrow().clone(), self.tls.as_ref());
-        let recovery = Some(self.founding.recovery.borrow().clone());
+        let recovery = Some(self.bootstrapper.recovery.borrow().clone());
         let recovery = recovery.filter(|recovery| *recovery != pb::Recovery::default());
         Ok(Response::new(pb::GetInfoResponse { recovery, ..info }))
     }
@@ -123,7 +109,7 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
-        let node_id = self.found(&request.into_inner().cluster_id, None).await?;
+        let node_id = self.request_bootstrap(&request.into_inner().cluster_id, None).await?;
         Ok(Response::new(pb::BootstrapResponse { node_id }))
     }
 
@@ -133,7 +119,7 @@ impl Admin for AdminService {
     ) -> Result<Response<pb::RecoverResponse>, Status> {
         let pb::RecoverRequest { cluster_id, release_streams } = request.into_inner();
         let options = recover::Options { release_streams, ..recover::Options::default() };
-        self.found(&cluster_id, Some(options)).await?;
+        self.request_bootstrap(&cluster_id, Some(options)).await?;
         Ok(Response::new(pb::RecoverResponse {}))
     }
 
@@ -151,7 +137,7 @@ impl Admin for AdminService {
             pb::PutStreamResult { result: Some(result), created }
         });
         // Proposing several streams concurrently keeps the log busy.
-        let results = results.buffered(PUTS_AT_ONCE).collect().await;
+        let results = results.buffered(CONCURRENT_PUTS).collect().await;
         Ok(Response::new(pb::PutStreamsResponse { results }))
     }
 
@@ -160,11 +146,15 @@ impl Admin for AdminService {
         request: Request<pb::GetStreamConfigRequest>,
     ) -> Result<Response<pb::GetStreamConfigResponse>, Status> {
         let pb::GetStreamConfigRequest { name } = request.into_inner();
-        let member = self.serving()?;
-        let name: StreamName = name.parse().map_err(|error| invalid(format!("name: {error}")))?;
+        let member = self.phase.borrow().member()?;
+        let name = parse_name(&name)?;
         let found = member.view.read(|state, live| {
             let stream = state.stream_by_name(&name)?;
-            Some(stream_config(stream, stream_info(state, live, stream)))
+            Some(pb::GetStreamConfigResponse {
+                stream: Some(stream_info(state, live, stream)),
+                object: Some(wire_object(&stream.object)),
+                rights: Some((*stream.rights).clone()),
+            })
         });
         let found = found.ok_or_else(|| no_stream(&name))?;
         Ok(Response::new(found))
@@ -209,13 +199,14 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::DeleteSubscriptionRequest>,
     ) -> Result<Response<pb::DeleteSubscriptionResponse>, Status> {
-        let pb::DeleteSubscriptionRequest { cluster_id, name, object: gone } = request.into_inner();
+        let pb::DeleteSubscriptionRequest { cluster_id, name, object: deleted } =
+            request.into_inner();
         let member = self.member(&cluster_id)?;
-        let gone = object(gone)?;
+        let deleted = parse_object(deleted)?;
         let declared = member.view.read(|state, _| {
             state.subscription(&name).and_then(|subscription| subscription.object.clone())
         });
-        if declared.is_some_and(|declared| declared.uid != gone.uid) {
+        if declared.is_some_and(|declared| declared.uid != deleted.uid) {
             return Err(invalid("another object has declared this subscription since").into());
         }
         let command = Command::DeleteSubscription(stored::DeleteSubscription { name });
@@ -228,11 +219,8 @@ impl Admin for AdminService {
         request: Request<pb::ListConfigRequest>,
     ) -> Result<Response<pb::ListConfigResponse>, Status> {
         let pb::ListConfigRequest { after, limit } = request.into_inner();
-        let member = self.serving()?;
-        let limit = match usize::try_from(limit) {
-            Ok(0) | Err(_) => LIST_LEN_MAX,
-            Ok(limit) => limit.min(LIST_LEN_MAX),
-        };
+        let member = self.phase.borrow().member()?;
+        let limit = page_len(limit);
         let list = member.view.read(|state, live| list_page(state, live, &after, limit))?;
         Ok(Response::new(list))
     }
@@ -243,7 +231,7 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::WatchStatsRequest>,
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
-        let member = self.serving()?;
+        let member = self.phase.borrow().member()?;
         let stats = stats::watch(Arc::clone(&member), request.into_inner());
         let stop = member.shutdown.clone().cancelled_owned();
         Ok(Response::new(Box::pin(stats.take_until(stop))))
@@ -253,43 +241,39 @@ impl Admin for AdminService {
         &self,
         _request: Request<pb::AdoptRequest>,
     ) -> Result<Response<pb::AdoptResponse>, Status> {
-        Err(one_replica().into())
+        Err(single_replica_only().into())
     }
 
     async fn add_learner(
         &self,
         _request: Request<pb::AddLearnerRequest>,
     ) -> Result<Response<pb::AddLearnerResponse>, Status> {
-        Err(one_replica().into())
+        Err(single_replica_only().into())
     }
 
     async fn change_membership(
         &self,
         _request: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        Err(one_replica().into())
+        Err(single_replica_only().into())
     }
 
     async fn transfer_leadership(
         &self,
         _request: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
-        Err(one_replica().into())
+        Err(single_replica_only().into())
     }
 }
 
-fn one_replica() -> Refusal {
+fn single_replica_only() -> Refusal {
     Refusal::new(Reason::Unimplemented, "this version of the Writer has one replica")
-}
-
-fn invalid(message: impl Into<String>) -> Refusal {
-    Refusal::new(Reason::Invalid, message)
 }
 
 /// Checks that `name` still refers to `stream_id`. Streams are deleted and closed by name and id,
 /// so that a request never affects a recreated stream.
 fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), Refusal> {
-    let name: StreamName = name.parse().map_err(|error| invalid(format!("name: {error}")))?;
+    let name = parse_name(name)?;
     let found = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id.get()));
     match found {
         Some(id) if id == stream_id => Ok(()),
@@ -304,17 +288,17 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
     let id = StreamId::new(stream_id)
         .ok_or_else(|| invalid("stream_id: give the id of the stream that is to be deleted"))?;
     // The read must be linearizable: a stale replica could report that no objects remain.
-    leaders_word(member).await?;
+    ensure_leader(member).await?;
     if member.view.read(|state, _| state.stream(id).is_some()) {
         check_name_and_id(member, name, stream_id)?;
         let command = Command::DeleteStream(stored::DeleteStream { stream_id });
         let outcome = member.outcome(command).await?;
         // A concurrent request may have deleted the stream first.
-        let is_gone = matches!(
+        let is_deleted = matches!(
             outcome,
             ControlOutcome::Deleted | ControlOutcome::Refused(ControlRefused::NotFound)
         );
-        if !is_gone {
+        if !is_deleted {
             let ControlOutcome::Refused(refused) = &outcome else {
                 return Err(unexpected(&outcome));
             };
@@ -324,26 +308,30 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
     Ok(member.shipper.objects_left(id))
 }
 
+fn parse_name(name: &str) -> Result<StreamName, Refusal> {
+    name.parse().map_err(|error| invalid(format!("name: {error}")))
+}
+
 fn no_stream(name: &StreamName) -> Refusal {
     Refusal::new(Reason::NotFound, format!("there is no stream {name}"))
 }
 
-fn check_identities(what: &str, identities: &[String]) -> Result<(), Refusal> {
+fn check_identities(field: &str, identities: &[String]) -> Result<(), Refusal> {
     if identities.len() > IDENTITIES_MAX {
-        return Err(invalid(format!("{what}: a list has at most {IDENTITIES_MAX} identities")));
+        return Err(invalid(format!("{field}: a list has at most {IDENTITIES_MAX} identities")));
     }
     for identity in identities {
         let parsed: Result<Grantee, _> = identity.parse();
         parsed.map_err(|error| {
-            let shown = identity.get(..identity.floor_char_boundary(SHOWN_BYTES_MAX));
-            invalid(format!("{what}: {:?} is none: {error}", shown.unwrap_or_default()))
+            let quoted = truncate(identity, QUOTED_BYTES_MAX);
+            invalid(format!("{field}: invalid identity {quoted:?}: {error}"))
         })?;
     }
     Ok(())
 }
 
 /// Rejects leading and trailing whitespace, which is invisible in a listing.
-fn check_ends(name: &str) -> Result<(), Refusal> {
+fn check_whitespace(name: &str) -> Result<(), Refusal> {
     if name.trim() == name {
         return Ok(());
     }
@@ -355,8 +343,8 @@ async fn put_stream(
     put: pb::PutStream,
 ) -> Result<(pb::StreamInfo, bool), Refusal> {
     let pb::PutStream { object: declared, name, settings, rights, expected } = put;
-    let name: StreamName = name.parse().map_err(|error| invalid(format!("name: {error}")))?;
-    check_ends(name.as_str())?;
+    let name = parse_name(&name)?;
+    check_whitespace(name.as_str())?;
     let (settings, rights) = (settings.unwrap_or_default(), rights.unwrap_or_default());
     if settings.chunk_bytes > CHUNK_BYTES_MAX {
         return Err(invalid(format!("settings: chunk_bytes is at most {CHUNK_BYTES_MAX}")));
@@ -364,10 +352,10 @@ async fn put_stream(
     check_identities("appenders", &rights.appenders)?;
     check_identities("readers", &rights.readers)?;
     check_identities("managers", &rights.managers)?;
-    let declared = object(declared)?;
+    let declared = parse_object(declared)?;
     let mut created = false;
-    let mut draws = 0;
-    while draws < DRAWS_MAX {
+    let mut attempts = 0;
+    while attempts < ID_ATTEMPTS_MAX {
         let existing = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id));
         let outcome = match existing {
             Some(_) if expected.as_ref().is_some_and(|expected| expected.uid.is_empty()) => {
@@ -389,7 +377,7 @@ async fn put_stream(
                 return Err(no_stream(&name));
             }
             None => {
-                draws += 1;
+                attempts += 1;
                 let put = create(member, &declared, &name, settings, &rights).await;
                 created = matches!(put, Ok(ControlOutcome::Created));
                 put
@@ -463,7 +451,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     if put.name.is_empty() || put.name.len() > NAME_BYTES_MAX {
         return Err(invalid(format!("a subscription's name has 1 to {NAME_BYTES_MAX} bytes")));
     }
-    check_ends(&put.name)?;
+    check_whitespace(&put.name)?;
     let mut streams = put.streams;
     streams.sort_unstable();
     streams.dedup();
@@ -482,7 +470,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     service_accounts.dedup();
     let command = Command::PutSubscription(stored::PutSubscription {
         subscription: Some(stored::Subscription {
-            object: Some(object(put.object)?),
+            object: Some(parse_object(put.object)?),
             name: put.name,
             streams,
             start_from: start_from.into(),
@@ -495,11 +483,10 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     member.command(command).await.map(|_| ())
 }
 
-
 /// Builds the `GetInfo` response, which is available in every phase.
 fn replica_info(phase: &Phase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {
-        Phase::Serving(member) => of_member(member),
+        Phase::Serving(member) => member_info(member),
         Phase::Starting(Identity { cluster_id, node_id, .. }) => pb::GetInfoResponse {
             cluster_id: cluster_id.to_vec().into(),
             node_id: *node_id,
@@ -522,7 +509,7 @@ fn replica_info(phase: &Phase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     }
 }
 
-fn of_member(member: &Member) -> pb::GetInfoResponse {
+fn member_info(member: &Member) -> pb::GetInfoResponse {
     let usage = member.usage();
     let log = member.wal.log_state();
     let leads = member.consensus.leads().is_some();
@@ -566,17 +553,14 @@ fn keks(member: &Member) -> Vec<pb::KekInfo> {
     keks.collect()
 }
 
-
 const STREAM: &str = "stream";
 const SUBSCRIPTION: &str = "subscription";
 
 /// Validates the reference to the Kubernetes object that declares a stream or subscription.
-fn object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
+fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
         Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
-        Some(_) | None => {
-            Err(Refusal::new(Reason::Invalid, "object: the uid of what is declared is missing"))
-        }
+        Some(_) | None => Err(invalid("object: the uid is required")),
     }
 }
 
@@ -592,15 +576,17 @@ fn list_page(
     after: &str,
     limit: usize,
 ) -> Result<pb::ListConfigResponse, Refusal> {
-    let begin = match after.split_once('/') {
-        None if after.is_empty() => Begin::Streams(None),
-        Some((STREAM, name)) => Begin::Streams(Some(name.parse().map_err(|_| odd(after))?)),
-        Some((SUBSCRIPTION, name)) => Begin::Subscriptions(name),
-        Some(_) | None => return Err(odd(after)),
+    let start = match after.split_once('/') {
+        None if after.is_empty() => PageStart::Streams(None),
+        Some((STREAM, name)) => {
+            PageStart::Streams(Some(name.parse().map_err(|_| invalid_page_token(after))?))
+        }
+        Some((SUBSCRIPTION, name)) => PageStart::Subscriptions(name),
+        Some(_) | None => return Err(invalid_page_token(after)),
     };
-    let (after_stream, after_subscription) = match &begin {
-        Begin::Streams(after) => (Some(after.as_ref()), ""),
-        Begin::Subscriptions(after) => (None, *after),
+    let (after_stream, after_subscription) = match &start {
+        PageStart::Streams(after) => (Some(after.as_ref()), ""),
+        PageStart::Subscriptions(after) => (None, *after),
     };
     let streams = after_stream.into_iter().flat_map(|after| state.streams_by_name("", after));
     let subscriptions = state.subscriptions(after_subscription);
@@ -619,18 +605,15 @@ fn list_page(
 }
 
 /// The position at which a page starts.
-enum Begin<'a> {
+enum PageStart<'a> {
     /// The page starts after this stream, or with the first stream.
     Streams(Option<StreamName>),
     /// The page starts after this subscription.
     Subscriptions(&'a str),
 }
 
-fn odd(after: &str) -> Refusal {
-    Refusal::new(
-        Reason::Invalid,
-        format!("after {after:?}: give `next` of the page before, or nothing for the first page"),
-    )
+fn invalid_page_token(after: &str) -> Refusal {
+    invalid(format!("invalid page token {after:?}; pass `next` of the previous page, or nothing"))
 }
 
 fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::ConfiguredObject {
@@ -663,14 +646,6 @@ fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject
     }
 }
 
-fn stream_config(stream: &Stream, info: pb::StreamInfo) -> pb::GetStreamConfigResponse {
-    pb::GetStreamConfigResponse {
-        stream: Some(info),
-        object: Some(wire_object(&stream.object)),
-        rights: Some((*stream.rights).clone()),
-    }
-}
-
 /// Converts an object reference to the form that is stored in the log.
 fn stored_object(object: pb::ObjectRef) -> stored::ObjectRef {
     let pb::ObjectRef { uid, generation, namespace_uid } = object;
@@ -693,7 +668,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_identities_end_at_1024_of_2048_bytes() {
+    fn identity_lists_are_limited_in_count_and_length() {
         let path = "x".repeat(IDENTITY_BYTES_MAX - "spiffe://td/".len());
         let longest = format!("spiffe://td/{path}");
         assert_eq!(check_identities("rights", &vec![longest.clone(); IDENTITIES_MAX]), Ok(()));
@@ -707,8 +682,8 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_be_given_a_right_is_refused_with_its_text() {
-        for odd in [
+    fn invalid_identity_is_quoted_in_the_refusal() {
+        for text in [
             "",
             "*",
             "spiffe://*/ns/a/sa/b",
@@ -718,12 +693,12 @@ mod tests {
             "local",
             "td/ns/a/sa/b",
         ] {
-            let list = ["spiffe://td/ns/a/sa/*".to_owned(), odd.to_owned()];
+            let list = ["spiffe://td/ns/a/sa/*".to_owned(), text.to_owned()];
             let refusal = check_identities("readers", &list).unwrap_err();
             assert_eq!(refusal.reason(), Reason::Invalid);
-            let begin =
-                format!("readers: {odd:?} is none: an identity must have the form spiffe://");
-            assert!(refusal.message.starts_with(&begin), "{}", refusal.message);
+            let start =
+                format!("readers: {text:?} is none: an identity must have the form spiffe://");
+            assert!(refusal.message.starts_with(&start), "{}", refusal.message);
             assert_eq!(check_identities("readers", &list[..1]), Ok(()));
         }
         let long = check_identities("readers", &["\u{e4}".repeat(10_000)]).unwrap_err();

@@ -16,120 +16,125 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use crate::api::limits::{Messages, Received};
-use crate::member::attachments::{Attached, Look};
-use crate::member::rights::{Access, Caller, Right};
+use crate::api::limits::{Messages, RawRequest};
+use crate::member::attachments::{Attached, LeaseStatus};
+use crate::member::rights::{Access, Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{Account, HeldMemory, Share};
+use crate::memory::{Account, Reservation, Share};
 use crate::metrics::Call;
 use crate::state::State;
 
 /// The call is closed if the pusher sends nothing for this long. A pusher reports every 10 s.
-const SILENCE_MAX: Duration = Duration::from_secs(40);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How often an unchanged assignment of an Exclusive subscription is resent. This is a third of the
 /// lease duration, so one message may be late.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a pusher should wait before it retries an unknown subscription.
 const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 
-struct Attachment {
+struct AttachCall {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
     /// Accounts for the last assignment and for the pusher's reports.
-    memory: Option<HeldMemory>,
-    requests: Messages<Received>,
+    memory: Option<Reservation>,
+    requests: Messages<RawRequest>,
     configuration: watch::Receiver<u64>,
     /// The value of `configuration` for which the last assignment was computed.
-    configured: u64,
-    attached: Option<Joined>,
-    told: Option<pb::Assignment>,
-    heard: Instant,
+    config_version: u64,
+    attached: Option<Registration>,
+    last_sent: Option<pb::Assignment>,
+    last_heard: Instant,
     /// When the assignment is resent even if it has not changed.
-    tell_at: Option<Instant>,
-    ended: bool,
+    resend_at: Option<Instant>,
+    is_closed: bool,
 }
 
 /// A pusher whose hello message was accepted.
-struct Joined {
+struct Registration {
     subscription: String,
     attached: Attached,
-    leases: watch::Receiver<u64>,
+    leases: watch::Receiver<()>,
 }
 
-pub(super) fn answers(
+pub(super) fn responses(
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    requests: Messages<Received>,
+    requests: Messages<RawRequest>,
 ) -> impl Stream<Item = Result<pb::AttachResponse, Status>> {
     let configuration = member.view.configuration();
-    let attachment = Attachment {
+    let call = AttachCall {
         member,
         caller,
         account,
         memory: None,
         requests,
         configuration,
-        configured: 0,
+        config_version: 0,
         attached: None,
-        told: None,
-        heard: Instant::now(),
-        tell_at: None,
-        ended: false,
+        last_sent: None,
+        last_heard: Instant::now(),
+        resend_at: None,
+        is_closed: false,
     };
-    stream::unfold(attachment, |mut attachment| async move {
-        if attachment.ended {
+    stream::unfold(call, |mut call| async move {
+        if call.is_closed {
             return None;
         }
-        let shutdown = attachment.member.shutdown.clone();
+        let shutdown = call.member.shutdown.clone();
         let next = tokio::select! {
             biased;
-            next = attachment.next() => next,
-            () = shutdown.cancelled() => Err(refusals::stops()),
+            next = call.next() => next,
+            () = shutdown.cancelled() => Err(refusals::shutting_down()),
         };
         let message = match next {
             Ok(Some(assignment)) => attach_response::Message::Assignment(assignment),
             Ok(None) => return None,
             Err(refusal) => {
-                attachment.ended = true;
-                attachment.member.metrics.refused(Call::Attach, &refusal);
+                call.is_closed = true;
+                call.member.metrics.refused(Call::Attach, &refusal);
                 attach_response::Message::Refused(refusal)
             }
         };
-        Some((Ok(pb::AttachResponse { message: Some(message) }), attachment))
+        Some((Ok(pb::AttachResponse { message: Some(message) }), call))
     })
 }
 
-impl Attachment {
+impl AttachCall {
     /// Returns the next assignment that differs from the last one or is due to be resent. Returns
     /// `None` once the pusher has disconnected.
     async fn next(&mut self) -> Result<Option<pb::Assignment>, Refusal> {
         loop {
-            let mut look_again = None;
-            if let Some(joined) = &mut self.attached {
-                self.configured = *self.configuration.borrow_and_update();
-                joined.leases.mark_unchanged();
-                let (assignment, again) = assignment(&self.member, &self.caller, joined)?;
+            let mut wake_at = None;
+            if let Some(registration) = &mut self.attached {
+                self.config_version = *self.configuration.borrow_and_update();
+                registration.leases.mark_unchanged();
+                let (assignment, recheck_at) =
+                    assignment(&self.member, &self.caller, registration)?;
                 let is_exclusive = assignment.mode() == pb::DeliveryMode::Exclusive;
-                let is_due = is_exclusive && self.tell_at.is_some_and(|at| at <= Instant::now());
-                let is_news = self.told.as_ref().is_none_or(|told| !is_same(told, &assignment));
-                if is_due || is_news {
-                    joined.attached.retain_reports(|stream| has_stream(&assignment, stream));
-                    self.tell_at = is_exclusive.then(|| Instant::now() + TELL_EVERY);
-                    self.told = Some(assignment.clone());
-                    self.count_memory();
+                let is_due = is_exclusive && self.resend_at.is_some_and(|at| at <= Instant::now());
+                let has_changed = self
+                    .last_sent
+                    .as_ref()
+                    .is_none_or(|last_sent| !is_same(last_sent, &assignment));
+                if is_due || has_changed {
+                    registration.attached.retain_reports(|stream| has_stream(&assignment, stream));
+                    self.resend_at = is_exclusive.then(|| Instant::now() + RESEND_INTERVAL);
+                    self.last_sent = Some(assignment.clone());
+                    self.update_memory();
                     return Ok(Some(assignment));
                 }
-                look_again = [again, self.tell_at].into_iter().flatten().min();
+                wake_at = [recheck_at, self.resend_at].into_iter().flatten().min();
             }
             let is_attached = self.attached.is_some();
-            let leases = self.attached.as_mut().map(|joined| &mut joined.leases);
-            let told = self.told.as_ref();
-            let (configuration, configured) = (&mut self.configuration, &mut self.configured);
-            let reconfigured = reconfigured(&self.member, configuration, configured, told);
+            let leases = self.attached.as_mut().map(|registration| &mut registration.leases);
+            let last_sent = self.last_sent.as_ref();
+            let (configuration, config_version) =
+                (&mut self.configuration, &mut self.config_version);
+            let reconfigured = reconfigured(&self.member, configuration, config_version, last_sent);
             tokio::select! {
                 may_differ = reconfigured, if is_attached => {
                     if !may_differ {
@@ -137,17 +142,17 @@ impl Attachment {
                     }
                 }
                 () = lease_changed(leases) => {}
-                () = until(look_again) => {}
-                request = timeout_at(self.heard + SILENCE_MAX, self.requests.message()) => {
+                () = until(wake_at) => {}
+                request = timeout_at(self.last_heard + IDLE_TIMEOUT, self.requests.message()) => {
                     match request {
                         Ok(Ok(Some((request, _memory)))) => {
-                            self.heard = Instant::now();
-                            self.take(request)?;
+                            self.last_heard = Instant::now();
+                            self.handle(request)?;
                         }
                         // The pusher closed the call, so its leases can be released.
                         Ok(Ok(None)) => {
-                            if let Some(joined) = self.attached.take() {
-                                joined.attached.leave();
+                            if let Some(registration) = self.attached.take() {
+                                registration.attached.leave();
                             }
                             return Ok(None);
                         }
@@ -160,13 +165,14 @@ impl Attachment {
     }
 
     /// Updates the memory that is charged for this pusher.
-    fn count_memory(&mut self) {
-        let assignment = self.told.as_ref().map_or(0, pb::Assignment::encoded_len);
-        let reports = self.attached.as_ref().map_or(0, |joined| joined.attached.reports_bytes());
-        self.memory = Some(self.account.keep(Share::Calls, assignment + reports));
+    fn update_memory(&mut self) {
+        let assignment = self.last_sent.as_ref().map_or(0, pb::Assignment::encoded_len);
+        let reports =
+            self.attached.as_ref().map_or(0, |registration| registration.attached.reports_bytes());
+        self.memory = Some(self.account.track(Share::Calls, assignment + reports));
     }
 
-    fn take(&mut self, request: pb::AttachRequest) -> Result<(), Refusal> {
+    fn handle(&mut self, request: pb::AttachRequest) -> Result<(), Refusal> {
         match (request.message, &self.attached) {
             (Some(attach_request::Message::Hello(hello)), None) => {
                 if hello.subscription.is_empty() || hello.subscription.len() > NAME_BYTES_MAX {
@@ -187,17 +193,19 @@ impl Attachment {
                 let subscription = hello.subscription.clone();
                 let attached = self.member.attachments.attach(hello, self.caller.clone());
                 let attached = attached.map_err(refusals::attachments_full)?;
-                self.account.confirm_rights();
+                self.account.mark_authorized();
                 let leases = attached.changes();
-                self.attached = Some(Joined { subscription, attached, leases });
+                self.attached = Some(Registration { subscription, attached, leases });
                 Ok(())
             }
-            (Some(attach_request::Message::Report(mut report)), Some(joined)) => {
+            (Some(attach_request::Message::Report(mut report)), Some(registration)) => {
                 // The report may predate the newest assignment.
-                let told = self.told.as_ref();
-                report.streams.retain(|one| told.is_some_and(|told| has_stream(told, &one.stream)));
-                joined.attached.report(report);
-                self.count_memory();
+                let last_sent = self.last_sent.as_ref();
+                report.streams.retain(|one| {
+                    last_sent.is_some_and(|last_sent| has_stream(last_sent, &one.stream))
+                });
+                registration.attached.report(report);
+                self.update_memory();
                 Ok(())
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
@@ -219,13 +227,13 @@ impl Attachment {
 async fn reconfigured(
     member: &Member,
     configuration: &mut watch::Receiver<u64>,
-    configured: &mut u64,
+    config_version: &mut u64,
     assignment: Option<&pb::Assignment>,
 ) -> bool {
     while configuration.changed().await.is_ok() {
-        let before = std::mem::replace(configured, *configuration.borrow_and_update());
+        let before = std::mem::replace(config_version, *configuration.borrow_and_update());
         let changed = member.view.configured_since(before);
-        if changed.is_none_or(|changed| names_any(&changed, assignment)) {
+        if changed.is_none_or(|changed| affects(&changed, assignment)) {
             return true;
         }
     }
@@ -233,7 +241,7 @@ async fn reconfigured(
 }
 
 /// Returns whether the assignment contains any of the changed streams.
-fn names_any(changed: &[(StreamId, StreamName)], assignment: Option<&pb::Assignment>) -> bool {
+fn affects(changed: &[(StreamId, StreamName)], assignment: Option<&pb::Assignment>) -> bool {
     let is_assigned = |name: &StreamName| {
         assignment.is_none_or(|assignment| has_stream(assignment, name.as_str()))
     };
@@ -246,7 +254,7 @@ fn find<'a>(
     caller: &Caller,
     subscription: &str,
 ) -> Result<&'a Arc<stored::Subscription>, Refusal> {
-    let found = state.subscription(subscription).filter(|one| caller.may_attach(one));
+    let found = state.subscription(subscription).filter(|one| caller.can_attach(one));
     found.ok_or_else(|| {
         let refusal = caller.no_subscription(subscription);
         refusal.with_retry_after_ms(UNKNOWN_RETRY_AFTER_MS)
@@ -257,24 +265,24 @@ fn find<'a>(
 fn assignment(
     member: &Member,
     caller: &Caller,
-    joined: &Joined,
+    registration: &Registration,
 ) -> Result<(pb::Assignment, Option<Instant>), Refusal> {
     let (found, ids) = member.view.read(|state, _| {
-        let found = find(state, caller, &joined.subscription)?;
+        let found = find(state, caller, &registration.subscription)?;
         // A stream that the caller may not read is reported as nonexistent.
         let id = |name: &String| {
             let stream = state.stream_by_name(&name.parse().ok()?)?;
-            let access = caller.may(Right::Read, stream, state);
+            let access = caller.access(Permission::Read, stream, state);
             (access == Access::Allowed).then(|| stream.id.get())
         };
         let ids: Vec<_> = found.streams.iter().map(id).collect();
         Ok::<_, Refusal>((Arc::clone(found), ids))
     })?;
-    let Look { leased, again } = match found.mode() {
-        StoredDeliveryMode::Exclusive => joined.attached.leases(&found.streams),
+    let LeaseStatus { leased, recheck_at } = match found.mode() {
+        StoredDeliveryMode::Exclusive => registration.attached.leases(&found.streams),
         StoredDeliveryMode::Unspecified | StoredDeliveryMode::Broadcast => {
-            joined.attached.no_leases();
-            Look { leased: vec![None; ids.len()], again: None }
+            registration.attached.clear_leases();
+            LeaseStatus { leased: vec![None; ids.len()], recheck_at: None }
         }
     };
     let now = Instant::now();
@@ -295,7 +303,7 @@ fn assignment(
         mode: mode(found.mode()).into(),
         ack_timeout_ms: found.ack_timeout_ms,
     };
-    Ok((assignment, again))
+    Ok((assignment, recheck_at))
 }
 
 /// Returns whether the stream is assigned. Assignments are sorted by stream name.
@@ -305,17 +313,17 @@ fn has_stream(assignment: &pb::Assignment, stream: &str) -> bool {
 
 /// Compares two assignments, ignoring the remaining lease times.
 fn is_same(one: &pb::Assignment, other: &pb::Assignment) -> bool {
-    let without_lives = |assignment: &pb::Assignment| {
+    let without_lease_times = |assignment: &pb::Assignment| {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
             stream.lease_ms = 0;
         }
         assignment
     };
-    without_lives(one) == without_lives(other)
+    without_lease_times(one) == without_lease_times(other)
 }
 
-async fn lease_changed(leases: Option<&mut watch::Receiver<u64>>) {
+async fn lease_changed(leases: Option<&mut watch::Receiver<()>>) {
     // The sender exists as long as the pusher is attached.
     if let Some(leases) = leases
         && leases.changed().await.is_ok()
@@ -358,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_stream_concerns_only_pushers_that_have_it() {
+    fn stream_change_affects_only_assigned_pushers() {
         let stream =
             |name: &str| pb::AssignedStream { stream: name.to_owned(), ..Default::default() };
         let streams = vec![stream("a"), stream("c")];
@@ -367,7 +375,7 @@ mod tests {
             let id = StreamId::new(1).unwrap();
             let changed = names.iter().map(|name| (id, name.parse::<StreamName>().unwrap()));
             let changed: Vec<_> = changed.collect();
-            names_any(&changed, Some(&assignment))
+            affects(&changed, Some(&assignment))
         };
         assert!(!concerns(&[]) && !concerns(&["b"]) && !concerns(&["b", "d"]));
         assert!(concerns(&["c"]) && concerns(&["b", "a"]));

@@ -12,7 +12,7 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::mem::take;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use futures::stream::{self, BoxStream, Empty};
 use futures::{Stream, StreamExt};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
+use parking_lot::Mutex;
 use prost::Message;
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use pyramid_protocol::net::{Peer, SERVER_STREAM_WINDOW_BYTES};
@@ -32,18 +33,18 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::memory::{Account, ClientMemory, HeldMemory, MemoryExhausted, Share};
+use crate::memory::{Account, ClientMemory, MemoryExhausted, Reservation, Share};
 
 /// The memory of an open call: its HTTP/2 state, its service state and its tasks.
 const CALL_BYTES: usize = 8 << 10;
 
 /// Requests up to this size are covered by the reservation of their call.
-const SHORT_BYTES: usize = 16 << 10;
+const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
 /// The amount of data that HTTP/2 buffers for a session while the service is not reading. It is
 /// reserved from the first request on, because a client that does not consume its responses stops
 /// the service from reading.
-const UNREAD_BYTES: usize = SERVER_STREAM_WINDOW_BYTES as usize;
+const RECEIVE_WINDOW_BYTES: usize = SERVER_STREAM_WINDOW_BYTES as usize;
 
 /// The size of the parts in which responses are sent, equal to the default HTTP/2 frame size.
 /// HTTP/2 buffers a whole part as soon as the client's window allows one byte of it.
@@ -89,14 +90,14 @@ where
         // The service refuses calls without a peer.
         let peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
         let account = self.memory.account(&peer);
-        let open = match account.hold(share, CALL_BYTES) {
-            Ok(held) => held,
+        let open = match account.reserve(share, CALL_BYTES) {
+            Ok(reservation) => reservation,
             Err(exhausted) => {
                 let status = Refusal::from(exhausted).into_status();
                 return Box::pin(ready(Ok(status.into_http())));
             }
         };
-        let requests = Requests::new(body, is_session, account.clone()).into_stream();
+        let requests = RequestReader::new(body, is_session, account.clone()).into_stream();
         let body = if is_session {
             parts.extensions.insert(Messages::new(requests));
             Body::empty()
@@ -108,16 +109,16 @@ where
         let response = self.service.call(Request::from_parts(parts, body));
         Box::pin(async move {
             let (mut parts, body) = response.await?.into_parts();
-            let body = match parts.extensions.remove::<Answers>() {
-                Some(answers) => {
+            let body = match parts.extensions.remove::<Responses>() {
+                Some(responses) => {
                     // Read responses are large, so each is produced only on demand.
-                    let shared_bytes = if is_session { PART_BYTES } else { 1 };
-                    Body::new(StreamBody::new(frames(answers, shared_bytes)))
+                    let coalesce_bytes = if is_session { PART_BYTES } else { 1 };
+                    Body::new(StreamBody::new(frames(responses, coalesce_bytes)))
                 }
                 None => body,
             };
-            let answers = AnswerBody { body, rest: Bytes::new(), account, _open: open };
-            Ok(Response::from_parts(parts, Body::new(answers)))
+            let responses = ResponseBody { body, rest: Bytes::new(), account, _open: open };
+            Ok(Response::from_parts(parts, Body::new(responses)))
         })
     }
 }
@@ -125,16 +126,16 @@ where
 /// Turns responses into body frames, followed by the status trailers. Responses that are ready at
 /// the same time are coalesced into frames of up to about `coalesce_bytes`.
 fn frames(
-    mut answers: Answers,
-    shared_bytes: usize,
+    mut responses: Responses,
+    coalesce_bytes: usize,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send {
     let (mut status, mut has_ended) = (None, false);
     stream::poll_fn(move |cx| {
         let mut data = Vec::new();
-        while status.is_none() && data.len() < shared_bytes {
-            match answers.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(answer))) if data.is_empty() => data = answer,
-                Poll::Ready(Some(Ok(answer))) => data.extend_from_slice(&answer),
+        while status.is_none() && data.len() < coalesce_bytes {
+            match responses.poll_next_unpin(cx) {
+                Poll::Ready(Some(Ok(message))) if data.is_empty() => data = message,
+                Poll::Ready(Some(Ok(message))) => data.extend_from_slice(&message),
                 Poll::Ready(Some(Err(failed))) => status = Some(failed),
                 Poll::Ready(None) => status = Some(Status::ok("")),
                 Poll::Pending if data.is_empty() => return Poll::Pending,
@@ -161,27 +162,27 @@ fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
 ///
 /// The service is polled for the next response only after the client has consumed the last part of
 /// the previous one.
-struct AnswerBody {
+struct ResponseBody {
     body: Body,
     /// The unsent remainder of the current frame.
     rest: Bytes,
     account: Account,
-    _open: HeldMemory,
+    _open: Reservation,
 }
 
 /// Response data that stays accounted for until its last part is sent.
-struct Untaken {
+struct UnsentBytes {
     data: Bytes,
-    _held: HeldMemory,
+    _reservation: Reservation,
 }
 
-impl AsRef<[u8]> for Untaken {
+impl AsRef<[u8]> for UnsentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl http_body::Body for AnswerBody {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -196,8 +197,8 @@ impl http_body::Body for AnswerBody {
             };
             match frame.into_data() {
                 Ok(data) => {
-                    let held = self.account.answer(data.len());
-                    self.rest = Bytes::from_owner(Untaken { data, _held: held });
+                    let reservation = self.account.track_response(data.len());
+                    self.rest = Bytes::from_owner(UnsentBytes { data, _reservation: reservation });
                 }
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
@@ -212,13 +213,13 @@ impl http_body::Body for AnswerBody {
 }
 
 /// Reassembles the requests of one call from body frames.
-struct Requests {
+struct RequestReader {
     frames: BodyStream<Body>,
     is_session: bool,
-    began: Instant,
+    started: Instant,
     account: Account,
     /// The reservation for receiving requests, or `None` until the first byte arrives.
-    memory: Option<HeldMemory>,
+    memory: Option<Reservation>,
     /// Received bytes that have not been copied into a message yet.
     data: Bytes,
     /// The partial next message, including its prefix.
@@ -226,15 +227,15 @@ struct Requests {
     /// The full length of `message`, or the prefix length until the prefix is complete.
     message_len: usize,
     /// The reservation for the part of `message` that exceeds [`SMALL_REQUEST_BYTES`].
-    message_memory: Option<HeldMemory>,
+    message_memory: Option<Reservation>,
 }
 
-impl Requests {
+impl RequestReader {
     fn new(body: Body, is_session: bool, account: Account) -> Self {
         Self {
             frames: BodyStream::new(body),
             is_session,
-            began: Instant::now(),
+            started: Instant::now(),
             account,
             memory: None,
             data: Bytes::new(),
@@ -246,7 +247,7 @@ impl Requests {
 
     /// Returns a stream of complete requests. The stream finishes after the first error, which
     /// means that a limit was exceeded or the connection was lost.
-    fn into_stream(self) -> impl Stream<Item = Result<Received, Status>> + Send {
+    fn into_stream(self) -> impl Stream<Item = Result<RawRequest, Status>> + Send {
         let requests = stream::unfold(self, |mut requests| async move {
             let request = requests.next().await?;
             Some((request, requests))
@@ -254,17 +255,17 @@ impl Requests {
         requests.fuse()
     }
 
-    async fn next(&mut self) -> Option<Result<Received, Status>> {
+    async fn next(&mut self) -> Option<Result<RawRequest, Status>> {
         loop {
-            match self.take() {
+            match self.assemble() {
                 Ok(None) => {}
                 Ok(Some(request)) => return Some(Ok(request)),
-                Err(refusal) => return Some(Err(self.end(refusal.into()))),
+                Err(refusal) => return Some(Err(self.abort(refusal.into()))),
             }
-            let frame = match self.due() {
-                Some(due) => match timeout_at(due, self.frames.next()).await {
+            let frame = match self.deadline() {
+                Some(deadline) => match timeout_at(deadline, self.frames.next()).await {
                     Ok(frame) => frame,
-                    Err(_elapsed) => return Some(Err(self.end(late().into()))),
+                    Err(_elapsed) => return Some(Err(self.abort(timed_out().into()))),
                 },
                 None => self.frames.next().await,
             };
@@ -273,18 +274,18 @@ impl Requests {
                 Some(Ok(frame)) => self.data = frame.into_data().unwrap_or_default(),
                 // The client cancelled the call.
                 Some(Err(status)) if status.code() == Code::Cancelled => return None,
-                Some(Err(status)) => return Some(Err(self.end(status))),
+                Some(Err(status)) => return Some(Err(self.abort(status))),
                 None if self.message.is_empty() => return None,
                 None => {
                     let refusal = Refusal::new(Reason::Invalid, "the last request is incomplete");
-                    return Some(Err(self.end(refusal.into())));
+                    return Some(Err(self.abort(refusal.into())));
                 }
             }
         }
     }
 
     /// Stops reading and frees all buffers. HTTP/2 discards any data that arrives later.
-    fn end(&mut self, status: Status) -> Status {
+    fn abort(&mut self, status: Status) -> Status {
         self.frames = BodyStream::new(Body::empty());
         (self.data, self.message) = (Bytes::new(), Vec::new());
         (self.memory, self.message_memory) = (None, None);
@@ -292,9 +293,9 @@ impl Requests {
     }
 
     /// Returns the deadline for the next bytes. A session may be idle between two requests.
-    fn due(&self) -> Option<Instant> {
+    fn deadline(&self) -> Option<Instant> {
         if !self.is_session {
-            Some(self.began + REQUEST_TIMEOUT)
+            Some(self.started + REQUEST_TIMEOUT)
         } else if !self.message.is_empty() {
             Some(Instant::now() + REQUEST_TIMEOUT)
         } else {
@@ -303,15 +304,15 @@ impl Requests {
     }
 
     /// Copies received bytes into the message, and returns the message once it is complete.
-    fn take(&mut self) -> Result<Option<Received>, Refusal> {
+    fn assemble(&mut self) -> Result<Option<RawRequest>, Refusal> {
         if self.memory.is_none() && !self.data.is_empty() {
-            let unread = if self.is_session { UNREAD_BYTES } else { 0 };
-            self.memory = Some(self.account.hold(Share::Calls, SHORT_BYTES + unread)?);
+            let unread = if self.is_session { RECEIVE_WINDOW_BYTES } else { 0 };
+            self.memory = Some(self.account.reserve(Share::Calls, SMALL_REQUEST_BYTES + unread)?);
         }
         while !self.data.is_empty() {
             let missing = self.message_len - self.message.len();
             let part = self.data.split_to(missing.min(self.data.len()));
-            self.reserve(part.len(), missing)?;
+            self.grow_buffer(part.len(), missing)?;
             self.message.extend_from_slice(&part);
             if part.len() < missing {
                 break;
@@ -326,7 +327,7 @@ impl Requests {
             }
             self.message_len = PREFIX_LEN;
             let bytes = take(&mut self.message).into();
-            return Ok(Some(Received { bytes, memory: self.message_memory.take() }));
+            return Ok(Some(RawRequest { bytes, memory: self.message_memory.take() }));
         }
         Ok(None)
     }
@@ -346,17 +347,17 @@ impl Requests {
 
     /// Grows the message buffer by doubling, so that a partial request uses at most twice the
     /// memory of the bytes received.
-    fn reserve(&mut self, part_len: usize, missing: usize) -> Result<(), MemoryExhausted> {
+    fn grow_buffer(&mut self, part_len: usize, missing: usize) -> Result<(), MemoryExhausted> {
         let len = self.message.len();
         if len + part_len <= self.message.capacity() {
             return Ok(());
         }
         let more = missing.min(part_len.max(len));
-        let counted = (len + more).saturating_sub(SHORT_BYTES);
+        let counted = (len + more).saturating_sub(SMALL_REQUEST_BYTES);
         if let Some(memory) = &mut self.message_memory {
             memory.grow(counted)?;
         } else if counted > 0 {
-            self.message_memory = Some(self.account.hold(Share::Calls, counted)?);
+            self.message_memory = Some(self.account.reserve(Share::Calls, counted)?);
         }
         self.message.reserve_exact(more);
         Ok(())
@@ -364,13 +365,12 @@ impl Requests {
 }
 
 /// Returns the refusal for a timed-out request. It is retryable because the request had no effect.
-fn late() -> Refusal {
+fn timed_out() -> Refusal {
     Refusal::new(
         Reason::ResourceExhausted,
         format!("the request did not arrive completely within {REQUEST_TIMEOUT:?}; send it again"),
     )
 }
-
 
 /// The length of the gRPC message prefix: a compression flag and a four-byte length.
 pub(crate) const PREFIX_LEN: usize = 5;
@@ -379,14 +379,14 @@ pub(crate) const PREFIX_LEN: usize = 5;
 pub(crate) struct Messages<T>(Arc<Mutex<BoxStream<'static, Result<T, Status>>>>);
 
 /// The encoded responses of a call, including their prefixes.
-pub(crate) type Answers = Messages<Vec<u8>>;
+pub(crate) type Responses = Messages<Vec<u8>>;
 
 /// A complete request that has not been decoded yet.
-pub(crate) struct Received {
+pub(crate) struct RawRequest {
     /// The message, including its prefix.
     pub(crate) bytes: Bytes,
     /// The reservation for the message, or `None` if the call's own reservation covers it.
-    pub(crate) memory: Option<HeldMemory>,
+    pub(crate) memory: Option<Reservation>,
 }
 
 impl<T> Messages<T> {
@@ -405,11 +405,11 @@ impl<T> Stream for Messages<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).poll_next_unpin(cx)
+        self.0.lock().poll_next_unpin(cx)
     }
 }
 
-impl Messages<Received> {
+impl Messages<RawRequest> {
     /// Takes the request stream out of the extensions of a call.
     ///
     /// # Errors
@@ -432,9 +432,9 @@ impl Messages<Received> {
     /// No request is lost if the future is dropped.
     pub(crate) async fn message<T: Message + Default>(
         &mut self,
-    ) -> Result<Option<(T, Option<HeldMemory>)>, Status> {
+    ) -> Result<Option<(T, Option<Reservation>)>, Status> {
         let Some(received) = self.next().await else { return Ok(None) };
-        let Received { mut bytes, memory } = received?;
+        let RawRequest { mut bytes, memory } = received?;
         bytes.advance(PREFIX_LEN);
         let message = T::decode(bytes).map_err(|error| {
             Refusal::new(Reason::Invalid, format!("the request cannot be decoded: {error}"))
@@ -445,15 +445,15 @@ impl Messages<Received> {
 
 /// Builds the response of a streaming call. The guard `open` is dropped with the response stream.
 pub(crate) fn respond<T: Message + 'static>(
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     open: impl Send + 'static,
 ) -> tonic::Response<Empty<Result<T, Status>>> {
-    let answers = answers.map(move |answer| {
+    let responses = responses.map(move |message| {
         let _still_open = &open;
-        answer.map(|answer| with_prefix(&answer))
+        message.map(|message| with_prefix(&message))
     });
     let mut response = tonic::Response::new(stream::empty());
-    response.extensions_mut().insert(Answers::new(answers));
+    response.extensions_mut().insert(Responses::new(responses));
     response
 }
 
@@ -481,22 +481,27 @@ mod tests {
 
     /// Returns a client memory with 1 MiB each for calls and responses.
     fn memory() -> Arc<ClientMemory> {
-        let shares = MemoryShares { calls: 1 << 20, answers: 1 << 20, ..MemoryShares::of(0) };
+        let shares = MemoryShares { calls: 1 << 20, responses: 1 << 20, ..MemoryShares::of(0) };
         ClientMemory::new(&shares)
     }
 
     fn used_bytes(memory: &ClientMemory) -> [usize; 2] {
-        [Share::Calls, Share::Answers].map(|share| memory.used_bytes(share).0)
+        [Share::Calls, Share::Responses].map(|share| memory.used_bytes(share).0)
     }
 
     /// Returns a reader that receives `bytes` in frames of at most `len` bytes and then stalls.
-    fn sent(memory: &Arc<ClientMemory>, is_session: bool, bytes: &[u8], len: usize) -> Requests {
+    fn sent(
+        memory: &Arc<ClientMemory>,
+        is_session: bool,
+        bytes: &[u8],
+        len: usize,
+    ) -> RequestReader {
         let frames: Vec<_> = bytes
             .chunks(len)
             .map(|part| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(part))))
             .collect();
         let body = Body::new(StreamBody::new(stream::iter(frames).chain(stream::pending())));
-        Requests::new(body, is_session, memory.account(&Peer::default()))
+        RequestReader::new(body, is_session, memory.account(&Peer::default()))
     }
 
     async fn refusal(memory: &Arc<ClientMemory>, is_session: bool, bytes: &[u8]) -> Refusal {
@@ -505,7 +510,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_are_complete_however_their_bytes_arrive() {
+    async fn requests_are_reassembled_from_any_fragmentation() {
         let all = [framed(0), framed(300), framed(2)];
         let bytes = all.concat();
         let memory = memory();
@@ -520,32 +525,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_counts_until_it_is_processed() {
+    async fn request_is_charged_until_it_is_processed() {
         let memory = memory();
         let mut requests = sent(&memory, true, &framed(500_000), 16_000);
         let request = requests.next().await.unwrap().ok().unwrap();
-        let session = SHORT_BYTES + UNREAD_BYTES;
-        assert_eq!(used_bytes(&memory), [session + PREFIX_LEN + 500_000 - SHORT_BYTES, 0]);
+        let session = SMALL_REQUEST_BYTES + RECEIVE_WINDOW_BYTES;
+        assert_eq!(used_bytes(&memory), [session + PREFIX_LEN + 500_000 - SMALL_REQUEST_BYTES, 0]);
         drop(request);
         assert_eq!(used_bytes(&memory), [session, 0], "nothing of the request stays");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn half_a_request_is_refused_after_ten_seconds() {
+    async fn partial_request_times_out_after_ten_seconds() {
         let memory = memory();
         for is_session in [false, true] {
-            let began = Instant::now();
+            let started = Instant::now();
             let refusal = refusal(&memory, is_session, &framed(300)[..100]).await;
             assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
-            assert_eq!(began.elapsed().as_secs(), REQUEST_TIMEOUT.as_secs());
+            assert_eq!(started.elapsed().as_secs(), REQUEST_TIMEOUT.as_secs());
             assert_eq!(used_bytes(&memory), [0, 0], "it is free again");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_have_a_size_limit_and_share_the_memory() {
+    async fn oversized_and_compressed_requests_are_refused() {
         let memory = memory();
-        let began = Instant::now();
+        let started = Instant::now();
         let long = framed(REQUEST_BYTES_MAX + 1);
         assert_eq!(refusal(&memory, false, &long[..100]).await.reason(), Reason::Invalid);
         let mut compressed = framed(1);
@@ -555,18 +560,18 @@ mod tests {
         let large = framed(MESSAGE_BYTES_MAX);
         let refused = refusal(&memory, true, &large[..1 << 20]).await;
         assert_eq!(refused.reason(), Reason::ResourceExhausted);
-        assert_eq!(began.elapsed(), Duration::ZERO, "all are refused at once");
+        assert_eq!(started.elapsed(), Duration::ZERO, "all are refused at once");
     }
 
     #[tokio::test]
-    async fn answers_count_until_they_are_sent() {
+    async fn responses_are_charged_until_they_are_sent() {
         let memory = memory();
         let account = memory.account(&Peer::default());
-        let answers = stream::iter([vec![7; 10], vec![7; 99_990], vec![7; 5]].map(Ok));
-        let body = Body::new(StreamBody::new(frames(Answers::new(answers), PART_BYTES)));
-        let open = account.hold(Share::Calls, CALL_BYTES).unwrap();
-        let answers = AnswerBody { body, rest: Bytes::new(), account, _open: open };
-        let mut parts = BodyStream::new(answers);
+        let responses = stream::iter([vec![7; 10], vec![7; 99_990], vec![7; 5]].map(Ok));
+        let body = Body::new(StreamBody::new(frames(Responses::new(responses), PART_BYTES)));
+        let open = account.reserve(Share::Calls, CALL_BYTES).unwrap();
+        let responses = ResponseBody { body, rest: Bytes::new(), account, _open: open };
+        let mut parts = BodyStream::new(responses);
         let mut sent = Vec::new();
         while let Ok(part) = parts.next().await.unwrap().unwrap().into_data() {
             sent.push(part);

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
-use crate::api::admin::{AdminService, Founding};
+use crate::api::admin::{AdminService, Bootstrapper};
 use crate::api::limits::Limited;
 use crate::api::service::WriterService;
 use crate::member::{Phase, rights};
@@ -45,7 +45,7 @@ pub struct Error {
 /// Serves both ports in every phase. After `shutdown`, the servers drain their open calls.
 pub(crate) fn serve(
     phase: watch::Receiver<Phase>,
-    founding: Founding,
+    bootstrapper: Bootstrapper,
     ops: &Ops,
     [writer, admin]: [Box<dyn Accept>; 2],
     tls: Option<Tls>,
@@ -61,20 +61,20 @@ pub(crate) fn serve(
     let clients = &memory.clients;
     let writer_service = Limited { service: writer_service, memory: Arc::clone(clients) };
     let health_service = Limited { service: health_service, memory: Arc::clone(clients) };
-    let reporting = report(phase.clone(), health, shutdown.clone());
-    let admin_service = AdminServer::new(AdminService::new(phase, founding, tls))
+    let reporting = report_health(phase.clone(), health, shutdown.clone());
+    let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let fence = rights::Fence::default();
-    let of_leader = move |request: tonic::Request<()>| {
+    let authorize = move |request: tonic::Request<()>| {
         let request = rights::operator_only(request)?;
         fence.check(request.metadata())?;
         Ok(request)
     };
-    let admin_service = InterceptedService::new(admin_service, of_leader);
+    let admin_service = InterceptedService::new(admin_service, authorize);
     let metrics = Arc::clone(&ops.metrics);
     let (writer, admin) = (ops.counted(Port::Writer, writer), ops.counted(Port::Admin, admin));
-    let writer_service = Counted { service: writer_service, metrics: Arc::clone(&metrics) };
-    let admin_service = Counted { service: admin_service, metrics };
+    let writer_service = CountRefusals { service: writer_service, metrics: Arc::clone(&metrics) };
+    let admin_service = CountRefusals { service: admin_service, metrics };
     let incoming = |accept: Box<dyn Accept>| {
         let clients = Arc::clone(clients);
         net::incoming(accept).map(move |accepted| {
@@ -102,18 +102,19 @@ pub(crate) fn serve(
     servers
 }
 
-
+/// A layer that counts the calls that are refused with a status. Refusals within a streaming call
+/// are messages, and are counted where they are created.
 #[derive(Clone)]
-struct Counted<S> {
+struct CountRefusals<S> {
     service: S,
     metrics: Arc<Metrics>,
 }
 
-impl<S: NamedService> NamedService for Counted<S> {
+impl<S: NamedService> NamedService for CountRefusals<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, B, R> Service<Request<B>> for Counted<S>
+impl<S, B, R> Service<Request<B>> for CountRefusals<S>
 where
     S: Service<Request<B>, Response = Response<R>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -128,23 +129,22 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let metrics = Arc::clone(&self.metrics);
-        let answer = self.service.call(request);
+        let response = self.service.call(request);
         Box::pin(async move {
-            let answer = answer.await?;
+            let response = response.await?;
             // A call that is refused before it starts carries its status in the headers.
-            let status = Status::from_header_map(answer.headers());
+            let status = Status::from_header_map(response.headers());
             if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
                 metrics.refused(Call::Other, &Refusal::from_status(&status));
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 }
 
-
 /// Reports the status for `grpc.health.v1.Health` until `shutdown`: `SERVING` while the Writer
 /// accepts requests, and `NOT_SERVING` before that.
-async fn report(
+async fn report_health(
     mut phase: watch::Receiver<Phase>,
     mut health: HealthReporter,
     shutdown: CancellationToken,

@@ -20,11 +20,11 @@ use pyramid_storage::object_store;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::api::streams::{leaders_word, parse_name, present, resolve, wait_for};
+use crate::api::streams::{ensure_leader, existing_stream, parse_name, resolve, wait_for};
 use crate::log::live;
-use crate::member::rights::{Caller, Right};
+use crate::member::rights::{Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{Account, HeldMemory, Share};
+use crate::memory::{Account, Reservation, Share};
 use crate::metrics::{Call, SentFrom};
 use crate::state::view::Subscription;
 use crate::state::{State, Stream as StreamState};
@@ -40,7 +40,7 @@ const FIRST_ITEM_BYTES_MAX: usize = 16 << 10;
 
 /// While a connection has more unsent responses than this, its items are limited to
 /// [`FIRST_ITEM_BYTES_MAX`].
-const UNTAKEN_BYTES_MAX: usize = 4 << 20;
+const UNSENT_BYTES_MAX: usize = 4 << 20;
 
 /// The memory needed to read a chunk for a caller: a few frames of read-ahead, both encrypted and
 /// decrypted.
@@ -54,43 +54,45 @@ pub(super) fn items(
     request: pb::ReadRequest,
 ) -> impl Stream<Item = Result<pb::ReadResponse, Status>> {
     let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
-    let walk = Walk::Begins(member, caller, account, request);
-    stream::unfold((walk, shutdown, metrics), |(walk, shutdown, metrics)| async move {
+    let state = ReadState::Starting(member, caller, account, request);
+    stream::unfold((state, shutdown, metrics), |(state, shutdown, metrics)| async move {
         // Shutdown is reported explicitly, so that it is not mistaken for the end of the stream.
-        let (item, walk) = tokio::select! {
+        let (item, state) = tokio::select! {
             biased;
-            next = walk.next() => next?,
-            () = shutdown.cancelled() => (Item::Refused(refusals::stops()), Walk::Ended),
+            next = state.next() => next?,
+            () = shutdown.cancelled() => (Item::Refused(refusals::shutting_down()), ReadState::Finished),
         };
         if let Item::Refused(refusal) = &item {
             metrics.refused(Call::Read, refusal);
         }
-        Some((Ok(pb::ReadResponse { item: Some(item) }), (walk, shutdown, metrics)))
+        Some((Ok(pb::ReadResponse { item: Some(item) }), (state, shutdown, metrics)))
     })
 }
 
-enum Walk {
-    Begins(Arc<Member>, Caller, Account, pb::ReadRequest),
-    Goes(Box<Reader>),
-    Ended,
+enum ReadState {
+    Starting(Arc<Member>, Caller, Account, pb::ReadRequest),
+    Reading(Box<Reader>),
+    Finished,
 }
 
-impl Walk {
+impl ReadState {
     async fn next(self) -> Option<(Item, Self)> {
         match self {
-            Self::Begins(member, caller, account, request) => {
-                match begin(member, caller, account, request).await {
-                    Ok((start, reader)) => Some((Item::Start(start), Self::Goes(Box::new(reader)))),
-                    Err(refusal) => Some((Item::Refused(refusal), Self::Ended)),
+            Self::Starting(member, caller, account, request) => {
+                match start_read(member, caller, account, request).await {
+                    Ok((start, reader)) => {
+                        Some((Item::Start(start), Self::Reading(Box::new(reader))))
+                    }
+                    Err(refusal) => Some((Item::Refused(refusal), Self::Finished)),
                 }
             }
-            Self::Goes(mut reader) => match reader.next().await {
-                Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Ended)),
-                Ok(Some(item)) => Some((item, Self::Goes(reader))),
+            Self::Reading(mut reader) => match reader.next().await {
+                Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Finished)),
+                Ok(Some(item)) => Some((item, Self::Reading(reader))),
                 Ok(None) => None,
-                Err(refusal) => Some((Item::Refused(refusal), Self::Ended)),
+                Err(refusal) => Some((Item::Refused(refusal), Self::Finished)),
             },
-            Self::Ended => None,
+            Self::Finished => None,
         }
     }
 }
@@ -109,7 +111,7 @@ struct Reader {
     position: Offset,
     follow: bool,
     want_locations: bool,
-    left: Left,
+    limit: ReadLimit,
     sent_bytes: u64,
     locations_sent: usize,
     caught_up: bool,
@@ -122,53 +124,53 @@ struct Reader {
 /// A chunk that the Writer reads on behalf of the caller.
 struct OpenChunk {
     reader: ChunkReader,
-    _held: HeldMemory,
+    _reservation: Reservation,
 }
 
 /// The remaining record and byte limits of a read. The first batch is sent regardless.
-struct Left {
+struct ReadLimit {
     records: Option<u64>,
     bytes: Option<u64>,
-    untouched: bool,
+    is_first: bool,
 }
 
 /// The source of the next item.
-enum Step {
+enum NextSource {
     Chunk(Arc<StreamState>, ChunkRef),
     Live { end: Offset },
     CaughtUp { next: Offset },
 }
 
-async fn begin(
+async fn start_read(
     member: Arc<Member>,
     caller: Caller,
     account: Account,
     request: pb::ReadRequest,
 ) -> Result<(pb::ReadStart, Reader), Refusal> {
     let name = parse_name(&request.stream)?;
-    leaders_word(&member).await?;
+    ensure_leader(&member).await?;
     let configuration = member.view.configuration();
     let subscriptions = member.view.subscriptions();
-    let stream = resolve(&member, &caller, Right::Read, &name, request.stream_id)?;
-    account.confirm_rights();
+    let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
+    account.mark_authorized();
     wait_for(&member, stream.id, request.min_next_offset).await?;
     let subscription = member.view.subscribe([stream.id].into());
     let (stream, epoch) = member.view.read(|state, _| {
-        let stream = present(state, &caller, name.as_str(), stream.id)?;
-        caller.check(Right::Read, stream, state)?;
+        let stream = existing_stream(state, &caller, name.as_str(), stream.id)?;
+        caller.check(Permission::Read, stream, state)?;
         Ok::<_, Refusal>((Arc::clone(stream), state.epoch()))
     })?;
-    let position = find(&member, &caller, &account, &stream, epoch, &request).await?;
+    let position = start_offset(&member, &caller, &account, &stream, epoch, &request).await?;
     let start = pb::ReadStart {
         position: Some(Position { stream_id: stream.id, epoch, offset: position }.into()),
         first_offset: stream.first.get(),
         next_offset: stream.next.get(),
     };
     let limit = |limit: u64| (limit > 0).then_some(limit);
-    let left = Left {
+    let read_limit = ReadLimit {
         records: limit(request.max_records),
         bytes: limit(request.max_bytes),
-        untouched: true,
+        is_first: true,
     };
     let reader = Reader {
         stream_id: stream.id,
@@ -176,7 +178,7 @@ async fn begin(
         position,
         follow: request.follow,
         want_locations: request.want_locations,
-        left,
+        limit: read_limit,
         sent_bytes: 0,
         locations_sent: 0,
         caught_up: false,
@@ -207,7 +209,7 @@ fn open(
     chunk: ChunkRef,
     start: ChunkStart,
 ) -> Result<OpenChunk, Refusal> {
-    let held = account.hold(Share::Reads, OPEN_CHUNK_BYTES)?;
+    let reservation = account.reserve(Share::Reads, OPEN_CHUNK_BYTES)?;
     let reader = member.chunks.read(stream, chunk, start).map_err(|error| {
         tracing::error!(
             stream = %stream.id,
@@ -216,7 +218,7 @@ fn open(
         );
         Refusal::new(Reason::Unavailable, "the stream's key cannot be opened; see the Writer's log")
     })?;
-    Ok(OpenChunk { reader, _held: held })
+    Ok(OpenChunk { reader, _reservation: reservation })
 }
 
 fn chunk_refusal(error: &ReadError) -> Refusal {
@@ -246,39 +248,39 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
 impl Reader {
     async fn next(&mut self) -> Result<Option<Item>, Refusal> {
         loop {
-            self.check_right()?;
-            if self.left.is_used_up() || (self.caught_up && !self.follow) {
+            self.check_permission()?;
+            if self.limit.is_exhausted() || (self.caught_up && !self.follow) {
                 return Ok(None);
             }
-            if let Some(batches) = self.read_chunk_on().await? {
+            if let Some(batches) = self.read_chunk().await? {
                 if let Some(item) = self.send(SentFrom::Chunk, batches)? {
                     return Ok(Some(item));
                 }
                 continue;
             }
             match self.member.view.read(|state, _| self.step(state))? {
-                Step::Chunk(stream, chunk) if self.want_locations => {
+                NextSource::Chunk(stream, chunk) if self.want_locations => {
                     let located = self.locate(&stream, &chunk).await?;
                     // The permission may have been revoked during the object store call, and the
                     // location contains keys.
-                    self.check_right()?;
+                    self.check_permission()?;
                     return Ok(Some(located));
                 }
-                Step::Chunk(stream, chunk) => {
+                NextSource::Chunk(stream, chunk) => {
                     let start = ChunkStart::Offset(self.position);
                     self.chunk = Some(open(&self.member, &self.account, &stream, chunk, start)?);
                 }
-                Step::Live { end } => {
+                NextSource::Live { end } => {
                     let batches = self.read_live(end).await?;
                     if let Some(item) = self.send(SentFrom::Live, batches)? {
                         return Ok(Some(item));
                     }
                 }
-                Step::CaughtUp { next } if !self.caught_up => {
+                NextSource::CaughtUp { next } if !self.caught_up => {
                     self.caught_up = true;
                     return Ok(Some(Item::CaughtUp(pb::CaughtUp { next_offset: next.get() })));
                 }
-                Step::CaughtUp { .. } => {
+                NextSource::CaughtUp { .. } => {
                     tokio::select! {
                         _ = self.subscription.changed() => {}
                         // The view outlives the reader, so this cannot fail.
@@ -290,19 +292,19 @@ impl Reader {
     }
 
     /// Rechecks the read permission if the configuration has changed since the last check.
-    fn check_right(&mut self) -> Result<(), Refusal> {
+    fn check_permission(&mut self) -> Result<(), Refusal> {
         if !self.configuration.has_changed().unwrap_or(false) {
             return Ok(());
         }
         self.configuration.mark_unchanged();
         self.member.view.read(|state, _| {
-            let stream = present(state, &self.caller, self.name.as_str(), self.stream_id)?;
-            self.caller.check(Right::Read, stream, state)
+            let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
+            self.caller.check(Permission::Read, stream, state)
         })
     }
 
-    fn step(&self, state: &State) -> Result<Step, Refusal> {
-        let stream = present(state, &self.caller, self.name.as_str(), self.stream_id)?;
+    fn step(&self, state: &State) -> Result<NextSource, Refusal> {
+        let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
         if self.position < stream.first {
             return Err(trimmed(stream, self.position));
         }
@@ -310,12 +312,12 @@ impl Reader {
             let chunk = stream.chunks.from(self.position).next();
             let chunk = chunk.filter(|chunk| chunk.base_offset <= self.position.get());
             let chunk = chunk.ok_or_else(|| self.missing_record())?;
-            return Ok(Step::Chunk(Arc::clone(stream), chunk.clone()));
+            return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone()));
         }
         if self.position < stream.next {
-            return Ok(Step::Live { end: stream.next });
+            return Ok(NextSource::Live { end: stream.next });
         }
-        Ok(Step::CaughtUp { next: stream.next })
+        Ok(NextSource::CaughtUp { next: stream.next })
     }
 
     async fn locate(&mut self, stream: &StreamState, chunk: &ChunkRef) -> Result<Item, Refusal> {
@@ -333,14 +335,14 @@ impl Reader {
         self.locations_sent += 1;
         self.member.metrics.locations.inc();
         let records = chunk.next_offset - self.position.get();
-        self.left.take(records, chunk.plain_bytes);
+        self.limit.consume(records, chunk.plain_bytes);
         self.position = Offset::new(chunk.next_offset);
         Ok(Item::Chunk(location))
     }
 
     /// Returns the next batches of the open chunk, or `None` if no chunk is open or it is
     /// exhausted.
-    async fn read_chunk_on(&mut self) -> Result<Option<Vec<Batch>>, Refusal> {
+    async fn read_chunk(&mut self) -> Result<Option<Vec<Batch>>, Refusal> {
         let Some(chunk) = &mut self.chunk else { return Ok(None) };
         let batches = match chunk.reader.next().await {
             Ok(batches) => batches,
@@ -364,7 +366,7 @@ impl Reader {
 
     async fn read_live(&self, end: Offset) -> Result<Vec<Batch>, Refusal> {
         let Member { view, wal, .. } = &*self.member;
-        let bytes_max = if self.account.untaken_bytes() > UNTAKEN_BYTES_MAX {
+        let bytes_max = if self.account.unsent_bytes() > UNSENT_BYTES_MAX {
             FIRST_ITEM_BYTES_MAX
         } else {
             let bytes_max = usize::try_from(self.sent_bytes / 2).unwrap_or(ITEM_BYTES_MAX);
@@ -407,16 +409,16 @@ impl Reader {
                 return Err(self.missing_record());
             }
             let bytes = u64::try_from(batch.encoded_len()).unwrap_or(u64::MAX);
-            if !self.left.allows(u64::from(batch.record_count), bytes) {
-                self.left.use_up();
+            if !self.limit.allows(u64::from(batch.record_count), bytes) {
+                self.limit.exhaust();
                 break;
             }
-            self.left.take(u64::from(batch.record_count), bytes);
+            self.limit.consume(u64::from(batch.record_count), bytes);
             self.sent_bytes = self.sent_bytes.saturating_add(bytes);
             self.position = batch.next_offset();
             encoded.push(batch.encode());
         }
-        self.member.metrics.sent(from, encoded.iter().map(bytes::Bytes::len).sum());
+        self.member.metrics.sent.inc_by(from, encoded.iter().map(|batch| batch.len() as u64).sum());
         let batches = pb::ReadBatches { batches: encoded };
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
     }
@@ -439,31 +441,30 @@ impl Reader {
     }
 }
 
-impl Left {
+impl ReadLimit {
     fn allows(&self, records: u64, bytes: u64) -> bool {
-        self.untouched
+        self.is_first
             || (self.records.is_none_or(|left| records <= left)
                 && self.bytes.is_none_or(|left| bytes <= left))
     }
 
-    fn take(&mut self, records: u64, bytes: u64) {
-        self.untouched = false;
+    fn consume(&mut self, records: u64, bytes: u64) {
+        self.is_first = false;
         self.records = self.records.map(|left| left.saturating_sub(records));
         self.bytes = self.bytes.map(|left| left.saturating_sub(bytes));
     }
 
-    fn use_up(&mut self) {
+    fn exhaust(&mut self) {
         self.records = Some(0);
     }
 
-    fn is_used_up(&self) -> bool {
-        !self.untouched && (self.records == Some(0) || self.bytes == Some(0))
+    fn is_exhausted(&self) -> bool {
+        !self.is_first && (self.records == Some(0) || self.bytes == Some(0))
     }
 }
 
-
 /// Resolves the requested start position to an offset.
-async fn find(
+async fn start_offset(
     member: &Member,
     caller: &Caller,
     account: &Account,
@@ -482,7 +483,9 @@ async fn find(
             let from = stream.next.get().saturating_sub(count).max(stream.first.get());
             Ok(Offset::new(from))
         }
-        Some(Start::TimeMs(time_ms)) => since(member, caller, account, stream, time_ms).await,
+        Some(Start::TimeMs(time_ms)) => {
+            offset_at_time(member, caller, account, stream, time_ms).await
+        }
         None => Ok(stream.first),
     }
 }
@@ -491,21 +494,23 @@ async fn find(
 fn check_epoch(
     stream: &StreamState,
     epoch: u32,
-    of_position: Option<u32>,
+    position_epoch: Option<u32>,
     offset: Offset,
 ) -> Result<(), Refusal> {
-    let Some(of_position) = of_position else { return Ok(()) };
-    if of_position > epoch {
+    let Some(position_epoch) = position_epoch else { return Ok(()) };
+    if position_epoch > epoch {
         return Err(Refusal::new(
             Reason::Unavailable,
-            format!("this replica is at epoch {epoch} and has not seen {of_position} yet; retry"),
+            format!(
+                "this replica is at epoch {epoch} and has not seen {position_epoch} yet; retry"
+            ),
         ));
     }
-    match stream.safe_since(of_position) {
+    match stream.safe_since(position_epoch) {
         Some(safe) if offset > safe => Err(Refusal::new(
             Reason::EpochChanged,
             format!(
-                "the Writer was recovered; offsets of epoch {of_position} are good up to {safe}"
+                "the Writer was recovered; offsets of epoch {position_epoch} are good up to {safe}"
             ),
         )
         .with_detail(Detail::SafeOffset(safe.get()))),
@@ -528,7 +533,7 @@ fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
 }
 
 /// Returns the offset of the first batch appended at or after `time_ms`, or the end of the stream.
-async fn since(
+async fn offset_at_time(
     member: &Member,
     caller: &Caller,
     account: &Account,
@@ -537,7 +542,7 @@ async fn since(
 ) -> Result<Offset, Refusal> {
     // Search chunks and log under one lock, or a range being shipped could be missed in both.
     let found = member.view.read(|state, live| {
-        let stream = present(state, caller, stream.name.as_str(), stream.id)?;
+        let stream = existing_stream(state, caller, stream.name.as_str(), stream.id)?;
         let in_chunk = stream.chunks.from(stream.first).find(|c| c.last_time_ms >= time_ms);
         let in_chunk = in_chunk.cloned();
         Ok::<_, Refusal>((Arc::clone(stream), in_chunk, live.batch_since(stream.id, time_ms)))

@@ -9,33 +9,33 @@ use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::{self, Empty};
-use futures::{Stream, StreamExt};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1::writer_server::Writer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Offset, Records, StreamId, StreamName};
+use pyramid_protocol::{Offset, Records, StreamId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::limits::{Messages, Received, respond};
-use crate::api::streams::{self, deleted, present};
+use crate::api::limits::{Messages, RawRequest, respond};
+use crate::api::streams::{self, deleted, existing_stream, parse_name};
 use crate::api::{attach, read};
-use crate::log::appender::{Answer, Append, Failure, SessionStream};
-use crate::member::rights::{Caller, Right};
+use crate::log::appender::{Append, AppendResult, Failure, SessionStream};
+use crate::member::rights::{Caller, Permission};
 use crate::member::{Member, Phase, refusals};
-use crate::memory::{Account, HeldMemory, Share};
+use crate::memory::{Account, Reservation, Share};
 use crate::metrics::Call;
 use crate::state::entry::{Expectation, Producer};
-use crate::state::{Outcome, Refused, State, Stream as StoredStream};
+use crate::state::{Outcome, Refused, Stream as StoredStream};
 
 /// The memory that a `Watch` call needs per stream: several copies of the name and the last
 /// position sent.
 const WATCHED_STREAM_BYTES: usize = 1 << 10;
 
 /// A placeholder for a response stream, which bypasses tonic. See [`limits`](super::limits).
-type SentByPort<T> = Empty<Result<T, Status>>;
+type ResponsePlaceholder<T> = Empty<Result<T, Status>>;
 
 /// The implementation of the `Writer` service. It returns a retryable refusal until the replica is
 /// a cluster member.
@@ -50,44 +50,37 @@ impl WriterService {
         Self { phase }
     }
 
-    fn member(&self) -> Result<Arc<Member>, Refusal> {
-        match &*self.phase.borrow() {
-            Phase::Serving(member) => Ok(Arc::clone(member)),
-            Phase::Starting(_) => Err(starting()),
-            Phase::Empty => Err(Refusal::new(
-                Reason::Unavailable,
-                "this replica holds no data yet; it waits to be founded (Admin.Bootstrap)",
-            )),
-        }
+    fn authenticate<T>(&self, request: &Request<T>) -> Result<(Arc<Member>, Caller), Refusal> {
+        Ok((self.phase.borrow().member()?, Caller::of(request)?))
     }
-}
-
-pub(crate) fn starting() -> Refusal {
-    Refusal::new(Reason::Unavailable, "this replica starts; retry")
 }
 
 #[tonic::async_trait]
 impl Writer for WriterService {
-    type AppendStream = SentByPort<pb::AppendResponse>;
-    type ReadStream = SentByPort<pb::ReadResponse>;
-    type WatchStream = SentByPort<pb::WatchResponse>;
-    type AttachStream = SentByPort<pb::AttachResponse>;
+    type AppendStream = ResponsePlaceholder<pb::AppendResponse>;
+    type ReadStream = ResponsePlaceholder<pb::ReadResponse>;
+    type WatchStream = ResponsePlaceholder<pb::WatchResponse>;
+    type AttachStream = ResponsePlaceholder<pb::AttachResponse>;
 
     async fn append(
         &self,
         mut request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let (member, caller) = (self.member()?, Caller::of(&request)?);
+        let (member, caller) = self.authenticate(&request)?;
         let (account, requests) = (Account::of(&request)?, Messages::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Append);
-        Ok(respond(answers(member, caller, account, requests), open))
+        let session = Session::new(member, caller, account, requests);
+        let responses = stream::unfold(session, |mut session| async move {
+            Some((session.next_response().await?, session))
+        });
+        Ok(respond(responses, open))
     }
 
     async fn read(
         &self,
         request: Request<pb::ReadRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
-        let (member, caller) = (self.member()?, Caller::of(&request)?);
+        let (member, caller) = self.authenticate(&request)?;
         let account = Account::of(&request)?;
         let open = member.metrics.open_calls.hold(Call::Read);
         Ok(respond(read::items(member, caller, account, request.into_inner()), open))
@@ -97,75 +90,68 @@ impl Writer for WriterService {
         &self,
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (member, caller) = (self.member()?, Caller::of(&request)?);
+        let (member, caller) = self.authenticate(&request)?;
         let shutdown = member.shutdown.clone().cancelled_owned();
         // Requests with more streams are refused by `responses`.
         let streams = request.get_ref().streams.len().min(WATCH_STREAMS_MAX);
         let account = Account::of(&request)?;
-        let held = account.hold(Share::Reads, streams * WATCHED_STREAM_BYTES);
+        let held = account.reserve(Share::Reads, streams * WATCHED_STREAM_BYTES);
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
-        let answers = super::watch::answers(member, caller, account, request.get_ref())?;
-        Ok(respond(answers.take_until(shutdown), (open, held)))
+        let responses = super::watch::responses(member, caller, account, request.get_ref())?;
+        Ok(respond(responses.take_until(shutdown), (open, held)))
     }
 
     async fn attach(
         &self,
         mut request: Request<Streaming<pb::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let (member, caller) = (self.member()?, Caller::of(&request)?);
+        let (member, caller) = self.authenticate(&request)?;
         let (account, requests) = (Account::of(&request)?, Messages::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Attach);
-        Ok(respond(attach::answers(member, caller, account, requests), open))
+        Ok(respond(attach::responses(member, caller, account, requests), open))
     }
 
     async fn get_stream(
         &self,
         request: Request<pb::GetStreamRequest>,
     ) -> Result<Response<pb::StreamInfo>, Status> {
-        let caller = Caller::of(&request)?;
-        let info = streams::get(&*self.member()?, &caller, request.into_inner()).await?;
-        Ok(Response::new(info))
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::get(&member, &caller, request.into_inner()).await?))
     }
 
     async fn list_streams(
         &self,
         request: Request<pb::ListStreamsRequest>,
     ) -> Result<Response<pb::ListStreamsResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let streams = streams::list(&*self.member()?, &caller, request.get_ref()).await?;
-        Ok(Response::new(streams))
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::list(&member, &caller, request.get_ref()).await?))
     }
 
     async fn init_producer(
         &self,
         request: Request<pb::InitProducerRequest>,
     ) -> Result<Response<pb::InitProducerResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let producer =
-            streams::init_producer(&*self.member()?, &caller, request.into_inner()).await?;
-        Ok(Response::new(producer))
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::init_producer(&member, &caller, request.into_inner()).await?))
     }
 
     async fn trim(
         &self,
         request: Request<pb::TrimRequest>,
     ) -> Result<Response<pb::TrimResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let trimmed = streams::trim(&*self.member()?, &caller, request.into_inner()).await?;
-        Ok(Response::new(trimmed))
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::trim(&member, &caller, request.into_inner()).await?))
     }
 
     async fn seal(
         &self,
         request: Request<pb::SealRequest>,
     ) -> Result<Response<pb::SealResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let sealed = streams::seal(&*self.member()?, &caller, request.into_inner()).await?;
-        Ok(Response::new(sealed))
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::seal(&member, &caller, request.into_inner()).await?))
     }
 }
-
 
 /// The maximum bytes in flight per session. A single larger append is accepted on its own.
 const SESSION_BYTES_MAX: usize = 16 << 20;
@@ -183,6 +169,17 @@ const SESSION_STREAMS_MAX: usize = 10_000;
 /// and an unauthorized client could invent any number of names.
 const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 
+/// One `Append` call. It reads requests and yields responses in request order, without a task of
+/// its own. It stops reading at [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] in flight, and
+/// HTTP/2 flow control then blocks the producer.
+///
+/// After a refusal, no later append of the session is written to the same stream. Appends are only
+/// pipelined if the refusal of one implies the refusal of its successors. Otherwise (see
+/// [`StreamState::is_uncertain`]), later appends to the stream are held back until it completes.
+/// Appends to other streams overtake them, and only their responses wait.
+///
+/// However a session is closed, it first responds to all requests that it has read. If the Writer
+/// closes it, the final status is a refusal, and any further requests were not written.
 struct Session {
     member: Arc<Member>,
     caller: Caller,
@@ -190,20 +187,20 @@ struct Session {
     /// Signals configuration changes, which may revoke the append permission.
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
-    configured: u64,
-    requests: Messages<Received>,
+    config_version: u64,
+    requests: Messages<RawRequest>,
     /// Whether the session has stopped reading requests.
-    requests_end: bool,
+    is_closing: bool,
     /// The status to return after the last response.
-    failed: Option<Status>,
+    final_status: Option<Status>,
     /// The responses in request order, with `None` for appends that are still in flight.
-    answers: VecDeque<Option<pb::AppendResponse>>,
+    responses: VecDeque<Option<pb::AppendResponse>>,
     /// The number of responses returned so far, which is also the request number of the first
     /// element of `responses`.
     returned: usize,
     /// The appends that were passed to the appender, in that order.
-    queued: VecDeque<Queued>,
-    unanswered_bytes: usize,
+    queued: VecDeque<QueuedAppend>,
+    in_flight_bytes: usize,
     held_bytes: usize,
     streams: HashMap<String, StreamState>,
     /// The hashed names of streams for which an append was refused before it reached the appender.
@@ -216,9 +213,9 @@ struct StreamState {
     stream_id: StreamId,
     revision: u32,
     /// The configuration version at which the append permission was last checked.
-    checked: u64,
+    checked_version: u64,
     shared: SessionStream,
-    unanswered: usize,
+    in_flight: usize,
     /// Whether the last append could be refused while the next one succeeds. This is the case for a
     /// conditional append, for a producer's first append, and after a gap in the sequence.
     is_uncertain: bool,
@@ -227,103 +224,99 @@ struct StreamState {
     /// The sequence number that follows the last append.
     next_sequence: Option<u64>,
     /// The appends that are held back until earlier ones complete, oldest first.
-    held: VecDeque<Incoming>,
+    held: VecDeque<IncomingAppend>,
 }
 
 /// An append that has not been passed to the appender yet.
-struct Incoming {
+struct IncomingAppend {
     /// The zero-based number of the request within the session.
     number: usize,
     arrived: Instant,
     request: pb::AppendRequest,
     /// Accounts for the append while it is held back. Once it is queued, admission does that.
-    memory: Option<HeldMemory>,
+    memory: Option<Reservation>,
 }
 
 /// An append that was passed to the appender.
-struct Queued {
+struct QueuedAppend {
     number: usize,
     arrived: Instant,
     stream: String,
     has_producer: bool,
     bytes: usize,
-    answer: oneshot::Receiver<Answer>,
-}
-
-fn answers(
-    member: Arc<Member>,
-    caller: Caller,
-    account: Account,
-    requests: Messages<Received>,
-) -> impl Stream<Item = Result<pb::AppendResponse, Status>> {
-    let mut configuration = member.view.configuration();
-    let configured = *configuration.borrow_and_update();
-    let session = Session {
-        member,
-        caller,
-        account,
-        configuration,
-        configured,
-        requests,
-        requests_end: false,
-        failed: None,
-        answers: VecDeque::new(),
-        returned: 0,
-        queued: VecDeque::new(),
-        unanswered_bytes: 0,
-        held_bytes: 0,
-        streams: HashMap::new(),
-        broken: HashSet::new(),
-        hasher: RandomState::new(),
-    };
-    stream::unfold(session, |mut session| async move {
-        let answer = session.next_answer().await?;
-        Some((answer, session))
-    })
+    result: oneshot::Receiver<AppendResult>,
 }
 
 impl Session {
+    fn new(
+        member: Arc<Member>,
+        caller: Caller,
+        account: Account,
+        requests: Messages<RawRequest>,
+    ) -> Self {
+        let mut configuration = member.view.configuration();
+        let config_version = *configuration.borrow_and_update();
+        Self {
+            member,
+            caller,
+            account,
+            configuration,
+            config_version,
+            requests,
+            is_closing: false,
+            final_status: None,
+            responses: VecDeque::new(),
+            returned: 0,
+            queued: VecDeque::new(),
+            in_flight_bytes: 0,
+            held_bytes: 0,
+            streams: HashMap::new(),
+            broken: HashSet::new(),
+            hasher: RandomState::new(),
+        }
+    }
+
     /// Returns the next response, or `None` once all requests have been read and completed.
-    async fn next_answer(&mut self) -> Option<Result<pb::AppendResponse, Status>> {
+    async fn next_response(&mut self) -> Option<Result<pb::AppendResponse, Status>> {
         loop {
-            if let Some(answer) = self.answers.pop_front_if(|answer| answer.is_some()).flatten() {
+            if let Some(result) = self.responses.pop_front_if(|result| result.is_some()).flatten() {
                 self.returned += 1;
-                return Some(Ok(answer));
+                return Some(Ok(result));
             }
-            let reads = !self.requests_end
-                && self.answers.len() < SESSION_APPENDS_MAX
-                && self.unanswered_bytes < SESSION_BYTES_MAX
+            let can_read = !self.is_closing
+                && self.responses.len() < SESSION_APPENDS_MAX
+                && self.in_flight_bytes < SESSION_BYTES_MAX
                 && self.held_bytes < SESSION_HELD_BYTES_MAX;
-            if self.answers.is_empty() && !reads {
-                return self.failed.take().map(Err);
+            if self.responses.is_empty() && !can_read {
+                return self.final_status.take().map(Err);
             }
             let shutdown = self.member.shutdown.clone();
             tokio::select! {
                 biased;
-                answer = first_answer(&mut self.queued) => self.answered(answer),
+                result = oldest_result(&mut self.queued) => self.complete(result),
                 // The appender completes in-flight appends and refuses the rest.
-                () = shutdown.cancelled(), if reads => self.end(refusals::stops()),
-                request = self.requests.message(), if reads => match request {
-                    Ok(Some((request, memory))) => self.take(request, memory),
-                    Ok(None) => self.requests_end = true,
-                    Err(status) => self.end_at(status),
+                () = shutdown.cancelled(), if can_read => self.close(refusals::shutting_down()),
+                request = self.requests.message(), if can_read => match request {
+                    Ok(Some((request, memory))) => self.receive(request, memory),
+                    Ok(None) => self.is_closing = true,
+                    Err(status) => self.close_on_read_error(status),
                 }
             }
         }
     }
 
     /// Closes the session with `refusal` after the outstanding responses.
-    fn end(&mut self, refusal: Refusal) {
-        self.requests_end = true;
-        self.failed = Some(refusal.into());
+    fn close(&mut self, refusal: Refusal) {
+        self.is_closing = true;
+        self.final_status = Some(refusal.into());
     }
 
     /// Closes the session because a request could not be read: it was too large, it timed out,
     /// request memory is exhausted, or the connection was lost.
-    fn end_at(&mut self, status: Status) {
+    fn close_on_read_error(&mut self, status: Status) {
         let Some(refusal) = Refusal::from_trailer(&status) else {
-            self.requests_end = true;
-            self.failed = Some(status);
+            self.is_closing = true;
+            self.final_status = Some(status);
             return;
         };
         let refusal = if refusal.reason() == Reason::Invalid {
@@ -335,28 +328,28 @@ impl Session {
             refusal
         };
         self.member.metrics.refused(Call::Append, &refusal);
-        self.answers.push_back(Some(refusals::append_response(Err(refusal))));
+        self.responses.push_back(Some(refusals::append_response(Err(refusal))));
         let text = "the session ended at an append that could not be read; send later ones in a new session";
-        self.end(Refusal::new(Reason::SessionBroken, text));
+        self.close(Refusal::new(Reason::SessionBroken, text));
     }
 
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
-    fn answered(&mut self, answer: Answer) {
+    fn complete(&mut self, result: AppendResult) {
         let Some(queued) = self.queued.pop_front() else { return };
-        let Queued { number, arrived, stream, has_producer, bytes, answer: _ } = queued;
+        let QueuedAppend { number, arrived, stream, has_producer, bytes, result: _ } = queued;
         if let Some(state) = self.streams.get_mut(&stream) {
-            state.answered(&answer);
+            state.complete(&result);
         }
         let epoch = self.member.view.read(|state, _| state.epoch());
-        let answer = match answer {
+        let result = match result {
             Ok(Outcome::Refused(Refused::NoStream)) => {
-                Err(gone(&self.member, &self.caller, &stream))
+                Err(self.member.view.read(|state, _| deleted(state, &self.caller, &stream)))
             }
             Ok(outcome) => refusals::appended(outcome, epoch),
             Err(failure) => Err(refusals::failure(failure).for_append(has_producer)),
         };
-        self.member.metrics.answered(&answer, bytes, arrived.elapsed());
-        self.set_answer(number, bytes, answer);
+        self.member.metrics.record_append(&result, bytes, arrived.elapsed());
+        self.set_response(number, bytes, result);
         while let Some(held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
             self.held_bytes -= held.request.records.len();
             self.admit(held);
@@ -364,14 +357,14 @@ impl Session {
     }
 
     /// Submits an append, or holds it back until earlier appends to its stream complete.
-    fn take(&mut self, request: pb::AppendRequest, memory: Option<HeldMemory>) {
-        let (number, bytes) = (self.returned + self.answers.len(), request.records.len());
-        self.answers.push_back(None);
-        self.unanswered_bytes += bytes;
-        let mut incoming = Incoming { number, arrived: Instant::now(), request, memory };
+    fn receive(&mut self, request: pb::AppendRequest, memory: Option<Reservation>) {
+        let (number, bytes) = (self.returned + self.responses.len(), request.records.len());
+        self.responses.push_back(None);
+        self.in_flight_bytes += bytes;
+        let mut incoming = IncomingAppend { number, arrived: Instant::now(), request, memory };
         match self.streams.get_mut(&incoming.request.stream) {
             Some(state) if !state.held.is_empty() || state.must_wait(&incoming.request) => {
-                let memory = || self.account.keep(Share::Calls, bytes);
+                let memory = || self.account.track(Share::Calls, bytes);
                 incoming.memory.get_or_insert_with(memory);
                 self.held_bytes += bytes;
                 state.held.push_back(incoming);
@@ -381,41 +374,41 @@ impl Session {
     }
 
     /// Queues an append. If it is refused, all later appends to its stream are refused as well.
-    fn admit(&mut self, incoming: Incoming) {
-        let Incoming { number, arrived, request, memory: _ } = incoming;
+    fn admit(&mut self, incoming: IncomingAppend) {
+        let IncomingAppend { number, arrived, request, memory: _ } = incoming;
         let stream = request.stream.clone();
         let (has_producer, bytes) = (request.producer.is_some(), request.records.len());
         match self.enqueue(request) {
-            Ok(answer) => {
-                let queued = Queued { number, arrived, stream, has_producer, bytes, answer };
+            Ok(result) => {
+                let queued = QueuedAppend { number, arrived, stream, has_producer, bytes, result };
                 self.queued.push_back(queued);
             }
             Err(refusal) => {
                 self.member.metrics.refused(Call::Append, &refusal);
                 self.broken.insert(self.hasher.hash_one(&stream));
-                self.set_answer(number, bytes, Err(refusal));
-                if self.broken.len() == SESSION_REFUSED_STREAMS_MAX && !self.requests_end {
+                self.set_response(number, bytes, Err(refusal));
+                if self.broken.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
                     let text = format!(
                         "the session ended after appends to {SESSION_REFUSED_STREAMS_MAX} streams were \
                          refused; send later ones in a new session"
                     );
-                    self.end(Refusal::new(Reason::SessionBroken, text));
+                    self.close(Refusal::new(Reason::SessionBroken, text));
                 }
             }
         }
     }
 
-    fn set_answer(&mut self, number: usize, bytes: usize, answer: Result<pb::Appended, Refusal>) {
-        self.unanswered_bytes -= bytes;
-        if let Some(place) = self.answers.get_mut(number - self.returned) {
-            *place = Some(refusals::append_response(answer));
+    fn set_response(&mut self, number: usize, bytes: usize, result: Result<pb::Appended, Refusal>) {
+        self.in_flight_bytes -= bytes;
+        if let Some(slot) = self.responses.get_mut(number - self.returned) {
+            *slot = Some(refusals::append_response(result));
         }
     }
 
     fn enqueue(
         &mut self,
         request: pb::AppendRequest,
-    ) -> Result<oneshot::Receiver<Answer>, Refusal> {
+    ) -> Result<oneshot::Receiver<AppendResult>, Refusal> {
         let pb::AppendRequest {
             stream,
             stream_id,
@@ -429,9 +422,9 @@ impl Session {
             return Err(refusals::failure(Failure::SessionBroken));
         }
         if self.configuration.has_changed().unwrap_or(false) {
-            self.configured = *self.configuration.borrow_and_update();
+            self.config_version = *self.configuration.borrow_and_update();
         }
-        let (member, caller, configured) = (&*self.member, &self.caller, self.configured);
+        let (member, caller, config_version) = (&*self.member, &self.caller, self.config_version);
         if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
             return Err(refusals::invalid(format!(
                 "a session appends to at most {SESSION_STREAMS_MAX} streams; begin another"
@@ -440,14 +433,20 @@ impl Session {
         let state = match self.streams.entry(stream.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(first) => {
-                let state = StreamState::resolve(member, caller, configured, &stream)?;
-                self.account.confirm_rights();
+                let state = StreamState::resolve(member, caller, config_version, &stream)?;
+                self.account.mark_authorized();
                 first.insert(state)
             }
         };
-        if state.checked != configured {
-            member.view.read(|view, _| check_right(view, caller, &stream, state.stream_id))?;
-            state.checked = configured;
+        if state.checked_version != config_version {
+            member.view.read(|view, _| {
+                caller.check(
+                    Permission::Append,
+                    existing_stream(view, caller, &stream, state.stream_id)?,
+                    view,
+                )
+            })?;
+            state.checked_version = config_version;
         }
         if state.shared.is_broken() {
             return Err(refusals::failure(Failure::SessionBroken));
@@ -455,12 +454,12 @@ impl Session {
         if stream_id.is_some_and(|id| id != state.stream_id.get()) {
             return Err(refusals::recreated(&stream, state.stream_id.get()));
         }
-        let records = checked(records, records_crc32c)?;
+        let records = validate_records(records, records_crc32c)?;
         let expectation =
-            expected_next_offset.map(|offset| expectation(epoch, offset)).transpose()?;
-        let stamped = producer.map(stamped).transpose()?;
+            expected_next_offset.map(|offset| parse_expectation(epoch, offset)).transpose()?;
+        let entry_producer = producer.map(parse_producer).transpose()?;
         member.view.read(|view, _| {
-            let stored = present(view, caller, &stream, state.stream_id)?;
+            let stored = existing_stream(view, caller, &stream, state.stream_id)?;
             check_open(stored, caller, producer.map(|producer| producer.id))
         })?;
         let usage = member.usage();
@@ -472,21 +471,21 @@ impl Session {
             .admit(state.stream_id, records.bytes().len(), usage.admitted_permille())
             .map_err(refusals::exhausted)?;
 
-        let (answer, answered) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let record_count = records.count();
         let append = Append {
             stream_id: state.stream_id,
             stream_revision: state.revision,
             expectation,
-            producer: stamped,
+            producer: entry_producer,
             records,
             session: state.shared.clone(),
             permit,
-            answer,
+            reply,
         };
         member.appender.append(append).map_err(refusals::queue_full)?;
-        state.queued(expectation.is_some(), producer, record_count);
-        Ok(answered)
+        state.record_queued(expectation.is_some(), producer, record_count);
+        Ok(receiver)
     }
 }
 
@@ -495,29 +494,28 @@ impl StreamState {
     fn resolve(
         member: &Member,
         caller: &Caller,
-        configured: u64,
+        config_version: u64,
         name: &str,
     ) -> Result<Self, Refusal> {
-        let stream: StreamName =
-            name.parse().map_err(|error| refusals::invalid(format!("stream: {error}")))?;
+        let stream = parse_name(name)?;
         if member.appender.log_time_ms().is_none() {
             return Err(refusals::failure(Failure::NotLeader));
         }
         let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
             let stream = state.stream_by_name(&stream).ok_or_else(|| caller.no_stream(name))?;
-            caller.check(Right::Append, stream, state)?;
+            caller.check(Permission::Append, stream, state)?;
             Ok((stream.id, stream.revision))
         })?;
-        Ok(Self::new(stream_id, revision, configured))
+        Ok(Self::new(stream_id, revision, config_version))
     }
 
-    fn new(stream_id: StreamId, revision: u32, configured: u64) -> Self {
+    fn new(stream_id: StreamId, revision: u32, config_version: u64) -> Self {
         Self {
             stream_id,
             revision,
-            checked: configured,
+            checked_version: config_version,
             shared: SessionStream::default(),
-            unanswered: 0,
+            in_flight: 0,
             is_uncertain: false,
             producer: None,
             next_sequence: None,
@@ -528,11 +526,11 @@ impl StreamState {
     /// Returns whether an append must be held back. An uncertain append holds back later ones, and
     /// a change of producer waits for all earlier appends. Everything else is pipelined.
     fn must_wait(&self, request: &pb::AppendRequest) -> bool {
-        self.unanswered > 0 && (self.is_uncertain || self.producer != producer_of(request))
+        self.in_flight > 0 && (self.is_uncertain || self.producer != producer_of(request))
     }
 
     /// Removes and returns the oldest held-back append if it may proceed.
-    fn next_held(&mut self) -> Option<Incoming> {
+    fn next_held(&mut self) -> Option<IncomingAppend> {
         if self.must_wait(&self.held.front()?.request) {
             return None;
         }
@@ -545,30 +543,35 @@ impl StreamState {
     }
 
     /// Records that an append was queued.
-    fn queued(&mut self, expects: bool, producer: Option<pb::Producer>, record_count: u32) {
+    fn record_queued(
+        &mut self,
+        is_conditional: bool,
+        producer: Option<pb::Producer>,
+        record_count: u32,
+    ) {
         let continues = producer.is_none_or(|producer| {
             self.producer == Some((producer.id, producer.epoch))
                 && self.next_sequence == Some(producer.sequence)
         });
-        self.unanswered += 1;
-        self.is_uncertain = expects || !continues;
+        self.in_flight += 1;
+        self.is_uncertain = is_conditional || !continues;
         self.producer = producer.map(|producer| (producer.id, producer.epoch));
         self.next_sequence =
             producer.and_then(|producer| producer.sequence.checked_add(record_count.into()));
     }
 
-    fn answered(&mut self, answer: &Answer) {
-        self.unanswered -= 1;
+    fn complete(&mut self, result: &AppendResult) {
+        self.in_flight -= 1;
         // The producer may have batched its records differently the first time, so the next append
         // can be refused even though its sequence continues this one.
-        if matches!(answer, Ok(Outcome::Duplicate(_))) {
+        if matches!(result, Ok(Outcome::Duplicate(_))) {
             self.next_sequence = None;
         }
     }
 }
 
 /// Validates the encoded records. This is the only place on the append path that parses them.
-fn checked(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
+fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
     let records = Records::check(records).map_err(|error| refusals::invalid(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
         return Err(refusals::invalid(
@@ -578,12 +581,12 @@ fn checked(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refus
     Ok(records)
 }
 
-fn expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
+fn parse_expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
     Expectation::new(epoch, Offset::new(offset))
         .ok_or_else(|| refusals::invalid("expected_next_offset is out of range"))
 }
 
-fn stamped(producer: pb::Producer) -> Result<Producer, Refusal> {
+fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
     let pb::Producer { id, epoch, sequence } = producer;
     Producer::new(id, epoch, sequence)
         .ok_or_else(|| refusals::invalid("a producer's id is 1 to 2^53 - 1"))
@@ -613,23 +616,15 @@ fn check_open(
     }
 }
 
-fn check_right(state: &State, caller: &Caller, name: &str, id: StreamId) -> Result<(), Refusal> {
-    caller.check(Right::Append, present(state, caller, name, id)?, state)
-}
-
-fn gone(member: &Member, caller: &Caller, name: &str) -> Refusal {
-    member.view.read(|state, _| deleted(state, caller, name))
-}
-
 /// Waits for the result of the oldest queued append. Never completes if the queue is empty.
 ///
 /// # Cancel safety
 ///
 /// No result is lost if the future is dropped.
-async fn first_answer(queued: &mut VecDeque<Queued>) -> Answer {
+async fn oldest_result(queued: &mut VecDeque<QueuedAppend>) -> AppendResult {
     match queued.front_mut() {
         // The appender drops a reply channel only when the process is exiting.
-        Some(Queued { answer, .. }) => answer.await.unwrap_or(Err(Failure::Unknown)),
+        Some(QueuedAppend { result, .. }) => result.await.unwrap_or(Err(Failure::Unknown)),
         None => std::future::pending().await,
     }
 }
@@ -639,10 +634,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn appends_wait_for_the_first_of_a_producer_and_not_for_those_that_continue_it() {
+    fn only_consecutive_unconditional_appends_are_pipelined() {
         let mut state = StreamState::new(StreamId::new(1).unwrap(), 1, 0);
         let of = |epoch, sequence| Some(pb::Producer { id: 7, epoch, sequence });
-        for (expects, producer, is_uncertain) in [
+        for (is_conditional, producer, is_uncertain) in [
             (false, None, false),
             (true, None, true),
             (false, None, false),
@@ -655,13 +650,13 @@ mod tests {
             (false, of(2, 21), true),
             (false, None, false),
         ] {
-            state.queued(expects, producer, 2);
-            assert_eq!(state.is_uncertain, is_uncertain, "{expects} {producer:?}");
+            state.record_queued(is_conditional, producer, 2);
+            assert_eq!(state.is_uncertain, is_uncertain, "{is_conditional} {producer:?}");
         }
-        state.queued(false, of(1, 0), 2);
-        state.answered(&Ok(Outcome::Duplicate(None)));
-        state.queued(false, of(1, 2), 2);
+        state.record_queued(false, of(1, 0), 2);
+        state.complete(&Ok(Outcome::Duplicate(None)));
+        state.record_queued(false, of(1, 2), 2);
         assert!(state.is_uncertain, "the append after a duplicate");
-        assert_eq!(state.unanswered, 12);
+        assert_eq!(state.in_flight, 12);
     }
 }

@@ -10,7 +10,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 use tokio::time::timeout;
 
-use crate::member::rights::{Caller, Right};
+use crate::log::appender::Failure;
+use crate::member::rights::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State, Stream};
@@ -19,13 +20,13 @@ use crate::state::{ControlOutcome, State, Stream};
 const LIST_LEN_MAX: usize = 1_000;
 
 /// The maximum number of streams that `ListStreams` scans while it holds the state lock.
-const LOOKS_MAX: usize = 1_000;
+const SCAN_LEN_MAX: usize = 1_000;
 
 /// How long a call waits for the replica to catch up with an offset that the caller has seen.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of random ids to try before giving up on the generator.
-const DRAWS_MAX: usize = 8;
+pub(super) const ID_ATTEMPTS_MAX: usize = 8;
 
 pub(crate) fn stream_info(state: &State, live: &LiveIndex, stream: &Stream) -> pb::StreamInfo {
     pb::StreamInfo {
@@ -45,6 +46,11 @@ pub(crate) fn stream_info(state: &State, live: &LiveIndex, stream: &Stream) -> p
     }
 }
 
+/// Returns the page length for a requested limit, where 0 selects the maximum.
+pub(super) fn page_len(limit: u32) -> usize {
+    if limit == 0 { LIST_LEN_MAX } else { LIST_LEN_MAX.min(limit as usize) }
+}
+
 pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
     name.parse().map_err(|error| refusals::invalid(format!("stream: {error}")))
 }
@@ -54,7 +60,7 @@ pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
 pub(super) fn resolve(
     member: &Member,
     caller: &Caller,
-    right: Right,
+    right: Permission,
     name: &StreamName,
     stream_id: Option<u64>,
 ) -> Result<Arc<Stream>, Refusal> {
@@ -72,7 +78,7 @@ pub(super) fn resolve(
 }
 
 /// Returns the stream that a call resolved earlier, unless it has been deleted since.
-pub(super) fn present<'a>(
+pub(super) fn existing_stream<'a>(
     state: &'a State,
     caller: &Caller,
     name: &str,
@@ -84,19 +90,15 @@ pub(super) fn present<'a>(
 /// Returns the refusal for a stream that was deleted, and possibly recreated, during a call.
 pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
     let other = name.parse().ok().and_then(|name| state.stream_by_name(&name));
-    match other.filter(|other| caller.sees(other, state)) {
+    match other.filter(|other| caller.can_see(other, state)) {
         Some(other) => refusals::recreated(name, other.id.get()),
         None => caller.no_stream(name),
     }
 }
 
 /// Waits for a read barrier, so that subsequent reads of the state are linearizable.
-pub(crate) async fn leaders_word(member: &Member) -> Result<(), Refusal> {
-    member
-        .consensus
-        .read_barrier()
-        .await
-        .map_err(|_| refusals::failure(crate::log::appender::Failure::NotLeader))
+pub(crate) async fn ensure_leader(member: &Member) -> Result<(), Refusal> {
+    member.consensus.read_barrier().await.map_err(|_| refusals::failure(Failure::NotLeader))
 }
 
 /// Waits until the stream's next offset reaches `min_next`, if given.
@@ -130,19 +132,19 @@ pub(super) async fn get(
     request: pb::GetStreamRequest,
 ) -> Result<pb::StreamInfo, Refusal> {
     let name = parse_name(&request.stream)?;
-    leaders_word(member).await?;
+    ensure_leader(member).await?;
     // Any permission on a stream allows the caller to see its offsets.
-    let look = |state: &State, live: &LiveIndex| {
-        let stream = state.stream_by_name(&name).filter(|stream| caller.sees(stream, state));
+    let describe = |state: &State, live: &LiveIndex| {
+        let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
         let stream = stream.ok_or_else(|| caller.no_stream(name.as_str()))?;
         Ok::<_, Refusal>((stream.id, stream_info(state, live, stream)))
     };
-    let (id, info) = member.view.read(look)?;
+    let (id, info) = member.view.read(describe)?;
     if request.min_next_offset.is_none() {
         return Ok(info);
     }
     wait_for(member, id, request.min_next_offset).await?;
-    member.view.read(look).map(|(_, info)| info)
+    member.view.read(describe).map(|(_, info)| info)
 }
 
 pub(super) async fn list(
@@ -150,11 +152,8 @@ pub(super) async fn list(
     caller: &Caller,
     request: &pb::ListStreamsRequest,
 ) -> Result<pb::ListStreamsResponse, Refusal> {
-    leaders_word(member).await?;
-    let limit = match usize::try_from(request.limit) {
-        Ok(0) | Err(_) => LIST_LEN_MAX,
-        Ok(limit) => limit.min(LIST_LEN_MAX),
-    };
+    ensure_leader(member).await?;
+    let limit = page_len(request.limit);
     let mut after = match request.after.as_str() {
         "" => None,
         name => Some(parse_name(name)?),
@@ -163,16 +162,17 @@ pub(super) async fn list(
     loop {
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
-            let (mut looks, mut last) = (0, None);
-            for stream in state.streams_by_name(&request.prefix, after.as_ref()).take(LOOKS_MAX) {
-                if caller.sees(stream, state) {
+            let (mut scanned, mut last) = (0, None);
+            for stream in state.streams_by_name(&request.prefix, after.as_ref()).take(SCAN_LEN_MAX)
+            {
+                if caller.can_see(stream, state) {
                     if streams.len() == limit {
                         return (None, true);
                     }
                     streams.push(stream_info(state, live, stream));
                 }
-                looks += 1;
-                last = (looks == LOOKS_MAX).then(|| stream.name.clone());
+                scanned += 1;
+                last = (scanned == SCAN_LEN_MAX).then(|| stream.name.clone());
             }
             (last, false)
         });
@@ -190,14 +190,14 @@ pub(super) async fn init_producer(
     request: pb::InitProducerRequest,
 ) -> Result<pb::InitProducerResponse, Refusal> {
     let name = parse_name(&request.stream)?;
-    leaders_word(member).await?;
-    let stream = resolve(member, caller, Right::Append, &name, None)?;
+    ensure_leader(member).await?;
+    let stream = resolve(member, caller, Permission::Append, &name, None)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
         return Err(refusals::invalid(format!(
             "a producer's name has 1 to {NAME_BYTES_MAX} bytes"
         )));
     }
-    for _ in 0..DRAWS_MAX {
+    for _ in 0..ID_ATTEMPTS_MAX {
         let command = Command::InitProducer(stored::InitProducer {
             stream_id: stream.id.get(),
             identity: caller.identity().to_owned(),
@@ -230,8 +230,8 @@ pub(super) async fn trim(
     request: pb::TrimRequest,
 ) -> Result<pb::TrimResponse, Refusal> {
     let name = parse_name(&request.stream)?;
-    leaders_word(member).await?;
-    let stream = resolve(member, caller, Right::Manage, &name, request.stream_id)?;
+    ensure_leader(member).await?;
+    let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
     let command = Command::Trim(stored::Trim {
         stream_id: stream.id.get(),
         first_offset: request.first_offset,
@@ -248,8 +248,8 @@ pub(super) async fn seal(
     request: pb::SealRequest,
 ) -> Result<pb::SealResponse, Refusal> {
     let name = parse_name(&request.stream)?;
-    leaders_word(member).await?;
-    let stream = resolve(member, caller, Right::Manage, &name, request.stream_id)?;
+    ensure_leader(member).await?;
+    let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
     let sealed = member.shipper.seal(stream.id, stream.next).await.map_err(refusals::failure)?;
     Ok(pb::SealResponse { sealed_offset: Offset::get(sealed) })
 }

@@ -27,22 +27,22 @@ struct Watcher {
     names: Box<[StreamName]>,
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
-    configured: u64,
+    config_version: u64,
     /// This is `None` until the first response.
-    following: Option<Following>,
+    following: Option<WatchedStreams>,
     /// The names to check for the next response.
-    untold: BTreeSet<usize>,
+    dirty: BTreeSet<usize>,
     /// The position that was last sent for each name.
-    told: BTreeMap<usize, Option<Position>>,
+    last_sent: BTreeMap<usize, Option<Position>>,
 }
 
-struct Following {
+struct WatchedStreams {
     /// Maps each stream to its index in [`Watcher::names`].
-    places: BTreeMap<StreamId, usize>,
+    indexes: BTreeMap<StreamId, usize>,
     subscription: Subscription,
 }
 
-pub(super) fn answers(
+pub(super) fn responses(
     member: Arc<Member>,
     caller: Caller,
     account: Account,
@@ -57,17 +57,17 @@ pub(super) fn answers(
         request.streams.iter().map(|name| parse_name(name)).collect::<Result<_, _>>()?;
     let names: Box<[StreamName]> = names.into_iter().collect();
     let mut configuration = member.view.configuration();
-    let configured = *configuration.borrow_and_update();
+    let config_version = *configuration.borrow_and_update();
     let watcher = Watcher {
         member,
         caller,
         account,
-        untold: (0..names.len()).collect(),
+        dirty: (0..names.len()).collect(),
         names,
         configuration,
-        configured,
+        config_version,
         following: None,
-        told: BTreeMap::new(),
+        last_sent: BTreeMap::new(),
     };
     Ok(stream::unfold(watcher, |mut watcher| async move {
         let streams = watcher.next().await?;
@@ -83,100 +83,100 @@ impl Watcher {
             if self.following.is_none() {
                 self.following = Some(self.follow());
             }
-            let news = self.news();
-            if !news.is_empty() {
-                return Some(news);
+            let changes = self.changes();
+            if !changes.is_empty() {
+                return Some(changes);
             }
             let Some(following) = &self.following else { continue };
             tokio::select! {
                 changed = self.configuration.changed() => {
                     changed.ok()?;
-                    let configured = *self.configuration.borrow_and_update();
-                    let before = std::mem::replace(&mut self.configured, configured);
+                    let config_version = *self.configuration.borrow_and_update();
+                    let before = std::mem::replace(&mut self.config_version, config_version);
                     match self.member.view.configured_since(before) {
-                        Some(changed) => self.look_at(&changed),
-                        None => self.look_at_all(),
+                        Some(changed) => self.refresh(&changed),
+                        None => self.refresh_all(),
                     }
                 }
                 grown = following.subscription.changed() => {
-                    let grown = grown.iter().filter_map(|id| following.places.get(id));
-                    self.untold.extend(grown);
+                    let grown = grown.iter().filter_map(|id| following.indexes.get(id));
+                    self.dirty.extend(grown);
                 }
             }
         }
     }
 
     /// Refreshes the watched streams that were created, deleted or reconfigured.
-    fn look_at(&mut self, changed: &[(StreamId, StreamName)]) {
+    fn refresh(&mut self, changed: &[(StreamId, StreamName)]) {
         let Some(following) = &mut self.following else { return };
         for (stream_id, name) in changed {
-            let Ok(at) = self.names.binary_search(name) else { continue };
-            let is_seen = self.member.view.read(|state, _| {
+            let Ok(index) = self.names.binary_search(name) else { continue };
+            let is_visible = self.member.view.read(|state, _| {
                 let stream = state.stream(*stream_id);
-                stream.is_some_and(|stream| self.caller.sees(stream, state))
+                stream.is_some_and(|stream| self.caller.can_see(stream, state))
             });
-            if is_seen {
-                following.places.insert(*stream_id, at);
+            if is_visible {
+                following.indexes.insert(*stream_id, index);
                 following.subscription.add(*stream_id);
             } else {
-                following.places.remove(stream_id);
+                following.indexes.remove(stream_id);
                 following.subscription.remove(*stream_id);
             }
-            self.untold.insert(at);
+            self.dirty.insert(index);
         }
     }
 
     /// Resolves all names again. Permission changes usually affect other callers, in which case
     /// nothing needs to be sent.
-    fn look_at_all(&mut self) {
-        let places = self.places();
-        if self.following.as_ref().is_none_or(|following| following.places != places) {
+    fn refresh_all(&mut self) {
+        let indexes = self.indexes();
+        if self.following.as_ref().is_none_or(|following| following.indexes != indexes) {
             self.following = Some(self.follow());
-            self.untold.extend(0..self.names.len());
+            self.dirty.extend(0..self.names.len());
         }
     }
 
     /// Resolves the names to the streams that are currently visible to the caller.
-    fn places(&self) -> BTreeMap<StreamId, usize> {
+    fn indexes(&self) -> BTreeMap<StreamId, usize> {
         self.member.view.read(|state, _| {
             let named = self.names.iter().enumerate();
-            let found = named.filter_map(|(at, name)| Some((state.stream_by_name(name)?, at)));
-            let found = found.filter(|(stream, _)| self.caller.sees(stream, state));
-            found.map(|(stream, at)| (stream.id, at)).collect()
+            let found =
+                named.filter_map(|(index, name)| Some((state.stream_by_name(name)?, index)));
+            let found = found.filter(|(stream, _)| self.caller.can_see(stream, state));
+            found.map(|(stream, index)| (stream.id, index)).collect()
         })
     }
 
     /// Subscribes to the streams that the names currently refer to. Read the state after this call
     /// to avoid missing an update.
-    fn follow(&self) -> Following {
-        let places = self.places();
-        if !places.is_empty() {
-            self.account.confirm_rights();
+    fn follow(&self) -> WatchedStreams {
+        let indexes = self.indexes();
+        if !indexes.is_empty() {
+            self.account.mark_authorized();
         }
-        let ids: BTreeSet<StreamId> = places.keys().copied().collect();
-        Following { places, subscription: self.member.view.subscribe(ids) }
+        let ids: BTreeSet<StreamId> = indexes.keys().copied().collect();
+        WatchedStreams { indexes, subscription: self.member.view.subscribe(ids) }
     }
 
     /// Returns the dirty streams whose position differs from the one last sent. One response can
     /// hold all names of a call.
-    fn news(&mut self) -> Vec<pb::WatchedStream> {
-        let mut news = Vec::new();
-        while let Some(at) = self.untold.pop_first() {
-            let Some(name) = self.names.get(at) else { continue };
-            let next = self.member.view.read(|state, _| {
-                let stream = state.stream_by_name(name);
-                stream.filter(|stream| self.caller.sees(stream, state)).map(|stream| Position {
-                    stream_id: stream.id,
-                    epoch: state.epoch(),
-                    offset: stream.next,
-                })
-            });
-            if self.told.get(&at) != Some(&next) {
+    fn changes(&mut self) -> Vec<pb::WatchedStream> {
+        let mut changes = Vec::new();
+        while let Some(index) = self.dirty.pop_first() {
+            let Some(name) = self.names.get(index) else { continue };
+            let next =
+                self.member.view.read(|state, _| {
+                    let stream = state.stream_by_name(name);
+                    stream.filter(|stream| self.caller.can_see(stream, state)).map(|stream| {
+                        Position { stream_id: stream.id, epoch: state.epoch(), offset: stream.next }
+                    })
+                });
+            if self.last_sent.get(&index) != Some(&next) {
                 let stream = name.to_string();
-                self.told.insert(at, next);
-                news.push(pb::WatchedStream { stream, next: next.map(Into::into) });
+                self.last_sent.insert(index, next);
+                changes.push(pb::WatchedStream { stream, next: next.map(Into::into) });
             }
         }
-        news
+        changes
     }
 }

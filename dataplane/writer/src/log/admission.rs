@@ -5,8 +5,9 @@
 //! error; it never waits.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use pyramid_protocol::StreamId;
 
 /// How long a refused producer should wait before it retries.
@@ -28,11 +29,11 @@ pub struct Limits {
 #[derive(Debug)]
 pub struct Admission {
     limits: Limits,
-    used: Mutex<Used>,
+    used: Mutex<InFlight>,
 }
 
 #[derive(Debug, Default)]
-struct Used {
+struct InFlight {
     process_bytes: usize,
     streams: HashMap<StreamId, usize>,
 }
@@ -42,23 +43,17 @@ struct Used {
 pub enum Exhausted {
     /// The process budget is exhausted. All producers should slow down.
     #[error("the Writer has {used_bytes} bytes of appends in flight and takes no more; retry")]
-    Process {
-        used_bytes: usize,
-    },
+    Process { used_bytes: usize },
     /// The process budget is reduced and exhausted: the log is filling up because records arrive
     /// faster than chunks are shipped.
     #[error(
         "the write-ahead log fills up, so the Writer takes fewer appends at once and has \
          {used_bytes} bytes in flight; retry, and check the object store"
     )]
-    Slowed {
-        used_bytes: usize,
-    },
+    Throttled { used_bytes: usize },
     /// The stream's budget is exhausted. Its producers should slow down.
     #[error("the stream has {used_bytes} bytes of appends in flight and takes no more; retry")]
-    Stream {
-        used_bytes: usize,
-    },
+    Stream { used_bytes: usize },
 }
 
 /// A reservation of bytes in flight, which is released on drop.
@@ -79,7 +74,7 @@ impl Admission {
     /// Returns the bytes in flight and their limit.
     #[must_use]
     pub fn in_flight_bytes(&self) -> (usize, usize) {
-        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = self.used.lock();
         (used.process_bytes, self.limits.process_bytes_max)
     }
 
@@ -99,15 +94,15 @@ impl Admission {
         permille: u32,
     ) -> Result<Permit, Exhausted> {
         let bytes = records_bytes + APPEND_OVERHEAD_BYTES;
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         let process_bytes = used.process_bytes;
         if process_bytes > 0 && process_bytes + bytes > self.limits.process_bytes_max {
             return Err(Exhausted::Process { used_bytes: process_bytes });
         }
         let share = usize::try_from(permille.min(1000)).unwrap_or(1000);
-        let slowed_max = self.limits.process_bytes_max.saturating_mul(share) / 1000;
-        if share < 1000 && process_bytes > 0 && process_bytes + bytes > slowed_max {
-            return Err(Exhausted::Slowed { used_bytes: process_bytes });
+        let throttled_max = self.limits.process_bytes_max.saturating_mul(share) / 1000;
+        if share < 1000 && process_bytes > 0 && process_bytes + bytes > throttled_max {
+            return Err(Exhausted::Throttled { used_bytes: process_bytes });
         }
         let stream_bytes = used.streams.get(&stream).copied().unwrap_or(0);
         if stream_bytes > 0 && stream_bytes + bytes > self.limits.stream_bytes_max {
@@ -121,7 +116,7 @@ impl Admission {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut used = self.admission.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.admission.used.lock();
         used.process_bytes -= self.bytes;
         if let Some(stream_bytes) = used.streams.get_mut(&self.stream) {
             *stream_bytes -= self.bytes;
@@ -147,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_takes_its_budget_and_no_more() {
+    fn stream_budget_is_enforced() {
         let admission = admission(100, 2);
         let _first = admission.admit(stream(1), 1_000, 1_000).unwrap();
         let second = admission.admit(stream(1), 1_000, 1_000).unwrap();
@@ -161,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_process_takes_its_budget_and_no_more() {
+    fn process_budget_is_enforced() {
         let admission = admission(2, 100);
         let _first = admission.admit(stream(1), 1_000, 1_000).unwrap();
         let second = admission.admit(stream(2), 1_000, 1_000).unwrap();
@@ -174,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_fills_up_shrinks_the_budget() {
+    fn filling_log_shrinks_the_budget() {
         let admission = admission(4, 100);
         let first = admission.admit(stream(1), 1_000, 500).unwrap();
         let second = admission.admit(stream(2), 1_000, 500).unwrap();
         assert_eq!(
             admission.admit(stream(3), 1_000, 500).unwrap_err(),
-            Exhausted::Slowed { used_bytes: 2 * ONE }
+            Exhausted::Throttled { used_bytes: 2 * ONE }
         );
         assert!(admission.admit(stream(3), 1_000, 1_000).is_ok());
         drop((first, second));
@@ -188,11 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn an_append_that_is_alone_is_always_admitted() {
+    fn lone_append_is_always_admitted() {
         let admission = admission(1, 1);
         let permit = admission.admit(stream(1), 10_000, 1_000).unwrap();
         assert!(admission.admit(stream(2), 1, 1_000).is_err());
         drop(permit);
-        assert!(admission.used.lock().unwrap().streams.is_empty());
+        assert!(admission.used.lock().streams.is_empty());
     }
 }

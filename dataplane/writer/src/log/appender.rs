@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::admission::Permit;
 use crate::log::log_time::{LogTime, RESYNC_EVERY};
-use crate::log::raft::{Consensus, LeadershipWatch, ProposeError, Proposed};
+use crate::log::raft::{Consensus, LeadershipWatch, ProposeError};
 use crate::log::wal;
 use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
 use crate::state::view::View;
@@ -47,7 +47,7 @@ const SAVE_TIME_AFTER: Duration = Duration::from_secs(3_600);
 const SAVE_TIME_AT_STOP_AFTER: Duration = Duration::from_secs(60);
 
 /// The delay before a command is retried while the log is full.
-const LOG_FULL_PAUSE: Duration = Duration::from_secs(1);
+const LOG_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An append that has passed validation and admission.
 pub struct Append {
@@ -66,11 +66,11 @@ pub struct Append {
     /// The reservation of the append's bytes in flight.
     pub permit: Permit,
     /// Receives the result.
-    pub answer: oneshot::Sender<Answer>,
+    pub reply: oneshot::Sender<AppendResult>,
 }
 
 /// The result of an append.
-pub type Answer = Result<Outcome, Failure>;
+pub type AppendResult = Result<Outcome, Failure>;
 
 /// The reason why an append or command has no outcome from the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,18 +106,18 @@ impl SessionStream {
         self.0.load(Ordering::Acquire)
     }
 
-    fn break_off(&self) {
+    fn mark_broken(&self) {
         self.0.store(true, Ordering::Release);
     }
 }
 
 enum Work {
     Append(Append),
-    Command { command: Command, answer: oneshot::Sender<CommandAnswer> },
+    Command { command: Command, reply: oneshot::Sender<CommandResult> },
 }
 
 /// The result of a command.
-pub type CommandAnswer = Result<(LogId, Arc<Applied>), Failure>;
+pub type CommandResult = Result<(LogId, Arc<Applied>), Failure>;
 
 /// A cloneable handle for submitting work to the appender.
 #[derive(Clone)]
@@ -154,11 +154,11 @@ impl AppenderHandle {
     /// # Errors
     ///
     /// Fails if the command has no outcome from the state machine.
-    pub async fn command(&self, command: Command) -> CommandAnswer {
-        let (answer, answered) = oneshot::channel();
-        let queued = self.queue.send(Work::Command { command, answer }).await;
+    pub async fn command(&self, command: Command) -> CommandResult {
+        let (reply, result) = oneshot::channel();
+        let queued = self.queue.send(Work::Command { command, reply }).await;
         queued.map_err(|_| Failure::NotLeader)?;
-        answered.await.unwrap_or(Err(Failure::Unknown))
+        result.await.unwrap_or(Err(Failure::Unknown))
     }
 
     /// Runs a command and retries for as long as the log is full. This suits commands that
@@ -167,11 +167,11 @@ impl AppenderHandle {
     /// # Errors
     ///
     /// Returns any [`Failure`] except [`Failure::LogFull`].
-    pub async fn command_when_room(&self, command: Command) -> CommandAnswer {
+    pub async fn command_when_room(&self, command: Command) -> CommandResult {
         loop {
             match self.command(command.clone()).await {
-                Err(Failure::LogFull) => sleep(LOG_FULL_PAUSE).await,
-                answer => return answer,
+                Err(Failure::LogFull) => sleep(LOG_FULL_RETRY_DELAY).await,
+                result => return result,
             }
         }
     }
@@ -207,16 +207,16 @@ pub struct Appender {
     flushed: watch::Receiver<Stamp>,
     leadership: LeadershipWatch,
     progress: watch::Receiver<Option<LogId>>,
-    room: Room,
+    gate: ProposalGate,
     /// Set while this replica is the leader and has applied an entry of its own term.
-    term: Option<Term>,
-    in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = Done> + Send>>>,
+    term: Option<LeaderTerm>,
+    in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = Completion> + Send>>>,
     /// Work that was dequeued but has not been added to an entry yet.
-    held: Option<Work>,
+    carried_over: Option<Work>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Term {
+struct LeaderTerm {
     term: u64,
     next_number: u64,
     /// The running time of the newest entry.
@@ -226,14 +226,12 @@ struct Term {
     draining: bool,
 }
 
-struct Done {
-    waiting: Waiting,
-    result: Result<(LogId, Arc<Applied>), ProposeError>,
-}
+/// The waiters of an entry, and the result of proposing it.
+type Completion = (Waiters, Result<(LogId, Arc<Applied>), ProposeError>);
 
-enum Waiting {
-    Appends(Vec<Pending>),
-    Command(oneshot::Sender<CommandAnswer>),
+enum Waiters {
+    Appends(Vec<PendingAppend>),
+    Command(oneshot::Sender<CommandResult>),
 }
 
 impl Appender {
@@ -243,7 +241,7 @@ impl Appender {
         consensus: Consensus,
         view: Arc<View>,
         clock: Arc<dyn Clock>,
-        room: watch::Receiver<wal::Room>,
+        space: watch::Receiver<wal::Room>,
     ) -> (Self, AppenderHandle) {
         let (sender, queue) = mpsc::channel(QUEUE_LEN_MAX);
         let (time, serving) = watch::channel(None);
@@ -252,14 +250,14 @@ impl Appender {
             flushed: consensus.flushed(),
             leadership: consensus.watch_leadership(),
             progress: view.progress(),
-            room: Room::new(room),
+            gate: ProposalGate::new(space),
             consensus,
             view,
             clock,
             time,
             term: None,
             in_flight: FuturesOrdered::new(),
-            held: None,
+            carried_over: None,
         };
         (appender, AppenderHandle { queue: sender, time: serving })
     }
@@ -271,14 +269,14 @@ impl Appender {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.propose_queued().await;
-            let takes = self.takes_work();
+            let accepts = self.accepts_work();
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                Some(done) = self.in_flight.next() => self.answer(done),
+                Some(done) = self.in_flight.next() => self.complete(done),
                 // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
-                Ok(()) = self.flushed.changed(), if !takes => {}
-                Ok(()) = self.room.changed(), if self.held.is_some() => {}
+                Ok(()) = self.flushed.changed(), if !accepts => {}
+                Ok(()) = self.gate.log.changed(), if self.carried_over.is_some() => {}
                 changed = self.consensus.leadership_changed(&mut self.leadership) => {
                     if !changed {
                         break;
@@ -288,8 +286,8 @@ impl Appender {
                 Ok(()) = self.progress.changed(), if self.term.is_none() => {
                     self.follow_leadership();
                 }
-                work = self.queue.recv(), if takes => match work {
-                    Some(work) => self.held = Some(work),
+                work = self.queue.recv(), if accepts => match work {
+                    Some(work) => self.carried_over = Some(work),
                     None => break,
                 },
                 _ = tick.tick() => {
@@ -302,21 +300,21 @@ impl Appender {
         }
         self.time.send_replace(None);
         self.queue.close();
-        while let Some(work) = self.held.take().or_else(|| self.queue.try_recv().ok()) {
+        while let Some(work) = self.next_work() {
             refuse(work, Failure::NotLeader);
         }
         while let Some(done) = self.in_flight.next().await {
-            self.answer(done);
+            self.complete(done);
         }
     }
 
     /// Returns whether the appender can process more queued work now.
-    fn takes_work(&self) -> bool {
-        self.held.is_none() && self.term.is_none_or(|term| self.may_propose(&term))
+    fn accepts_work(&self) -> bool {
+        self.carried_over.is_none() && self.term.is_none_or(|term| self.may_propose(&term))
     }
 
-    fn may_propose(&self, term: &Term) -> bool {
-        !term.draining && self.room.takes_any()
+    fn may_propose(&self, term: &LeaderTerm) -> bool {
+        !term.draining && self.gate.has_capacity()
     }
 
     /// Starts serving a term once one of its entries is applied locally, and stops when leadership
@@ -328,7 +326,7 @@ impl Appender {
         if serves == self.term.map(|term| term.term) {
             return;
         }
-        self.room.reset();
+        self.gate.reset();
         self.term = serves.map(|term| {
             let (log_ms, running_ms) =
                 self.view.read(|state, _| (state.time_ms(), state.running_ms()));
@@ -336,7 +334,7 @@ impl Appender {
             let next_number = self.next_number(term);
             self.time.send_replace(Some(time));
             let draining = !self.in_flight.is_empty();
-            Term { term, next_number, saved_ms: running_ms, draining }
+            LeaderTerm { term, next_number, saved_ms: running_ms, draining }
         });
         if self.term.is_none() {
             self.time.send_replace(None);
@@ -361,7 +359,7 @@ impl Appender {
             };
             let flushed = *self.flushed.borrow();
             if flushed.term == term.term && flushed.number < term.next_number {
-                self.room.flushed(flushed.number);
+                self.gate.flushed(flushed.number);
             }
             if !self.may_propose(&term) {
                 return;
@@ -374,14 +372,17 @@ impl Appender {
                 time_ms: time.log_ms(now),
                 running_ms: time.running_ms(now),
             };
-            let Some((payload, waiting)) = self.next_entry(stamp) else { return };
-            self.room.proposed(stamp.number, payload.len());
+            let Some((payload, waiters)) = self.next_entry(stamp) else { return };
+            self.gate.proposed(stamp.number, payload.len());
             term.next_number += 1;
             term.saved_ms = stamp.running_ms;
             self.term = Some(term);
             match self.consensus.propose(payload).await {
-                Ok(proposed) => self.in_flight.push_back(Box::pin(applied(proposed, waiting))),
-                Err(error) => self.answer(Done { waiting, result: Err(error) }),
+                Ok(proposal) => {
+                    let applied = async move { (waiters, proposal.applied().await) };
+                    self.in_flight.push_back(Box::pin(applied));
+                }
+                Err(error) => self.complete((waiters, Err(error))),
             }
         }
     }
@@ -403,50 +404,51 @@ impl Appender {
         let (Some(term), Some(time)) = (self.term, *self.time.borrow()) else { return false };
         let unsaved_ms = time.running_ms(Instant::now()).saturating_sub(term.saved_ms);
         let is_due = Duration::from_millis(unsaved_ms) >= age
-            && self.held.is_none()
-            && self.room.fits_append(0) == Fits::Now;
+            && self.carried_over.is_none()
+            && self.gate.fits_append(0) == Fit::Now;
         if is_due {
             // The result is not needed.
-            let (answer, _) = oneshot::channel();
-            self.held = Some(Work::Command { command: Command::SetTime(SetTime {}), answer });
+            let (reply, _) = oneshot::channel();
+            self.carried_over =
+                Some(Work::Command { command: Command::SetTime(SetTime {}), reply });
         }
         is_due
     }
 
     fn next_work(&mut self) -> Option<Work> {
-        self.held.take().or_else(|| self.queue.try_recv().ok())
+        self.carried_over.take().or_else(|| self.queue.try_recv().ok())
     }
 
     /// Checks whether `work` fits in the log, in an entry that already has `before_bytes`.
-    fn fits(&self, work: &Work, before_bytes: usize) -> Fits {
+    fn fits(&self, work: &Work, before_bytes: usize) -> Fit {
         match work {
             Work::Append(append) if !append.session.is_broken() => {
-                self.room.fits_append(before_bytes + append.records.bytes().len())
+                self.gate.fits_append(before_bytes + append.records.bytes().len())
             }
-            Work::Append(_) => Fits::Now,
-            Work::Command { command, .. } => self.room.fits_command(command),
+            Work::Append(_) => Fit::Now,
+            Work::Command { command, .. } => self.gate.fits_command(command),
         }
     }
 
     /// Builds the next entry from as many queued appends as fit, or from a single command.
-    fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, Waiting)> {
+    fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, Waiters)> {
         let mut batch = BatchBuilder::default();
         let mut pending = Vec::new();
         while let Some(work) = self.next_work() {
             match self.fits(&work, batch.encoded_len()) {
-                Fits::Now => {}
-                Fits::Later => {
-                    self.held = Some(work);
+                Fit::Now => {}
+                Fit::Later => {
+                    self.carried_over = Some(work);
                     break;
                 }
-                Fits::Not => {
+                Fit::Never => {
                     refuse(work, Failure::LogFull);
                     continue;
                 }
             }
             match work {
                 Work::Append(append) if append.session.is_broken() => {
-                    Pending::from(append).answer(Err(Failure::SessionBroken));
+                    PendingAppend::from(append).complete(Err(Failure::SessionBroken));
                 }
                 Work::Append(append) => {
                     let pushed = batch.push(
@@ -457,135 +459,102 @@ impl Appender {
                         &append.records,
                     );
                     if pushed.is_err() {
-                        self.held = Some(Work::Append(append));
+                        self.carried_over = Some(Work::Append(append));
                         break;
                     }
-                    pending.push(Pending::from(append));
+                    pending.push(PendingAppend::from(append));
                 }
                 Work::Command { .. } if !batch.is_empty() => {
-                    self.held = Some(work);
+                    self.carried_over = Some(work);
                     break;
                 }
-                Work::Command { command, answer } => {
+                Work::Command { command, reply } => {
                     let entry = Entry::Control { stamp, command };
-                    return Some((entry.encode(), Waiting::Command(answer)));
+                    return Some((entry.encode(), Waiters::Command(reply)));
                 }
             }
         }
-        batch.finish(stamp).map(|payload| (payload, Waiting::Appends(pending)))
+        batch.finish(stamp).map(|payload| (payload, Waiters::Appends(pending)))
     }
 
-    fn answer(&mut self, done: Done) {
-        let Done { waiting, result } = done;
-        let dropped = match &result {
-            Ok((_, applied)) => applied.voided,
-            Err(_) => true,
+    /// Delivers the result of an entry to its waiters.
+    fn complete(&mut self, (waiters, result): Completion) {
+        let result = match result {
+            Ok((_, applied)) if applied.voided => Err(Failure::Dropped),
+            Ok(applied) => Ok(applied),
+            Err(ProposeError::NotProposed) => Err(Failure::NotLeader),
+            Err(ProposeError::Unknown) => Err(Failure::Unknown),
         };
         if let Some(term) = &mut self.term {
-            term.draining |= dropped;
+            term.draining |= result.is_err();
         }
-        match waiting {
-            Waiting::Appends(pending) => answer_appends(pending, result),
-            Waiting::Command(answer) => {
-                let result = match result {
-                    Ok((_, applied)) if applied.voided => Err(Failure::Dropped),
-                    Ok(applied) => Ok(applied),
-                    Err(error) => Err(failure(&error)),
-                };
-                drop(answer.send(result));
+        match (waiters, result) {
+            (Waiters::Appends(pending), Ok((_, applied))) => {
+                assert_eq!(
+                    applied.outcomes.len(),
+                    pending.len(),
+                    "each append must have an outcome"
+                );
+                for (append, outcome) in pending.into_iter().zip(&applied.outcomes) {
+                    append.complete(Ok(*outcome));
+                }
             }
+            (Waiters::Appends(pending), Err(failure)) => {
+                pending.into_iter().for_each(|append| append.complete(Err(failure)));
+            }
+            // The caller may have stopped waiting, which does not affect the command.
+            (Waiters::Command(reply), result) => drop(reply.send(result)),
         }
-        self.end_draining();
-    }
-
-    fn end_draining(&mut self) {
-        let Some(mut term) = self.term.filter(|term| term.draining) else { return };
-        if self.in_flight.is_empty() {
-            term.next_number = self.next_number(term.term);
-            term.draining = false;
-            self.room.reset();
-            self.term = Some(term);
+        if let Some(term) = self.term.filter(|term| term.draining && self.in_flight.is_empty()) {
+            let next_number = self.next_number(term.term);
+            self.term = Some(LeaderTerm { next_number, draining: false, ..term });
+            self.gate.reset();
         }
     }
 }
 
-async fn applied(proposed: Proposed, waiting: Waiting) -> Done {
-    Done { result: proposed.applied().await, waiting }
-}
-
-fn refuse(work: Work, why: Failure) {
+fn refuse(work: Work, failure: Failure) {
     match work {
-        Work::Append(append) => Pending::from(append).answer(Err(why)),
+        Work::Append(append) => PendingAppend::from(append).complete(Err(failure)),
         // The caller may have stopped waiting.
-        Work::Command { answer, .. } => drop(answer.send(Err(why))),
+        Work::Command { reply, .. } => drop(reply.send(Err(failure))),
     }
 }
-
 
 /// An append that is waiting for its result. Every result is delivered through this type.
-struct Pending {
+struct PendingAppend {
     session: SessionStream,
-    answer: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<AppendResult>,
     /// Released just before the result is sent, so that the client's next append is admitted.
     permit: Permit,
 }
 
-fn failure(error: &ProposeError) -> Failure {
-    match error {
-        ProposeError::NotProposed => Failure::NotLeader,
-        ProposeError::Unknown => Failure::Unknown,
-    }
-}
-
-fn answer_appends(pending: Vec<Pending>, result: Result<(LogId, Arc<Applied>), ProposeError>) {
-    match result {
-        Ok((_, applied)) if applied.voided => {
-            for append in pending {
-                append.answer(Err(Failure::Dropped));
-            }
-        }
-        Ok((_, applied)) => {
-            let outcomes = &applied.outcomes;
-            assert_eq!(outcomes.len(), pending.len(), "one outcome for each append of the entry");
-            for (append, outcome) in pending.into_iter().zip(outcomes) {
-                append.answer(Ok(*outcome));
-            }
-        }
-        Err(error) => {
-            for append in pending {
-                append.answer(Err(failure(&error)));
-            }
-        }
-    }
-}
-
-impl From<Append> for Pending {
+impl From<Append> for PendingAppend {
     fn from(append: Append) -> Self {
-        let Append { session, answer, permit, .. } = append;
-        Self { session, answer, permit }
+        let Append { session, reply, permit, .. } = append;
+        Self { session, reply, permit }
     }
 }
 
-impl Pending {
-    fn answer(self, result: Answer) {
+impl PendingAppend {
+    fn complete(self, result: AppendResult) {
         if !matches!(result, Ok(Outcome::Appended(_) | Outcome::Duplicate(_))) {
-            self.session.break_off();
+            self.session.mark_broken();
         }
         drop(self.permit);
-        if self.answer.send(result).is_err() {
+        if self.reply.send(result).is_err() {
             // The session has closed. This does not affect the append.
             tracing::trace!("nobody waits for the answer to an append");
         }
     }
 }
 
-
 /// The maximum number of proposed but unflushed entries: one being flushed and one ready.
 const UNFLUSHED_MAX: usize = 2;
 
 /// The effect of an entry on log space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Use {
+pub(crate) enum EntryClass {
     /// The entry adds data: an append, or a new stream, producer or subscription.
     Growing,
     /// The entry frees space in an object store on the same volume, but never in the log. Repeated
@@ -595,13 +564,13 @@ pub(crate) enum Use {
     Sealing,
     Freeing,
     /// The entry bootstraps the cluster and must always be accepted.
-    Founding,
+    Bootstrap,
 }
 
-impl Use {
+impl EntryClass {
     pub(crate) fn of(command: &Command) -> Self {
         match command {
-            Command::Bootstrap(_) => Self::Founding,
+            Command::Bootstrap(_) => Self::Bootstrap,
             Command::Seal(_) => Self::Sealing,
             Command::DeleteStream(_)
             | Command::SetClosed(_)
@@ -627,88 +596,91 @@ impl Use {
     }
 
     /// Returns how many sixteenths of the reserve an entry of this class must leave unused.
-    fn leaves(self) -> u64 {
+    fn reserve_left(self) -> u64 {
         match self {
             Self::Growing => 16,
             Self::Trimming => 15,
             Self::Sealing => 13,
             Self::Freeing => 4,
-            Self::Founding => 0,
+            Self::Bootstrap => 0,
         }
     }
 }
 
-struct Room {
+/// Decides whether the next entry may be proposed, based on the unflushed entries and the free
+/// space in the log's existing files.
+///
+/// Raft cannot withdraw an entry, and one that waits for a file blocks all later ones, including
+/// those that would free space. The appender therefore never proposes an entry that might wait
+/// forever. It also leaves space for the vote of the next startup, without which the replica could
+/// not even serve reads.
+struct ProposalGate {
     log: watch::Receiver<wal::Room>,
     /// The number and length of each entry that may be unflushed, oldest first.
-    on_their_way: VecDeque<(u64, u64)>,
+    unflushed: VecDeque<(u64, u64)>,
 }
 
 /// Whether an entry fits in the log.
 #[derive(Debug, PartialEq, Eq)]
-enum Fits {
+enum Fit {
     Now,
     /// The entry may fit after a flush, or once the next segment has been created.
     Later,
     /// The entry does not fit until space is freed.
-    Not,
+    Never,
 }
 
-impl Room {
+impl ProposalGate {
     fn new(log: watch::Receiver<wal::Room>) -> Self {
-        Self { log, on_their_way: VecDeque::new() }
+        Self { log, unflushed: VecDeque::new() }
     }
 
     /// Records that an entry was proposed.
     fn proposed(&mut self, number: u64, len_bytes: usize) {
-        self.on_their_way.push_back((number, to_u64(len_bytes)));
+        self.unflushed.push_back((number, len_bytes as u64));
     }
 
     /// Records that all entries up to number `upto` are flushed.
     fn flushed(&mut self, upto: u64) {
-        while self.on_their_way.pop_front_if(|(number, _)| *number <= upto).is_some() {}
+        while self.unflushed.pop_front_if(|(number, _)| *number <= upto).is_some() {}
     }
 
     /// Forgets all unflushed entries, because entry numbers may restart.
     fn reset(&mut self) {
-        self.on_their_way.clear();
+        self.unflushed.clear();
     }
 
     /// Returns whether another entry may be in flight.
-    fn takes_any(&self) -> bool {
-        self.on_their_way.len() < UNFLUSHED_MAX
+    fn has_capacity(&self) -> bool {
+        self.unflushed.len() < UNFLUSHED_MAX
     }
 
-    fn fits_append(&self, len_bytes: usize) -> Fits {
-        self.fits(Use::Growing, len_bytes)
+    fn fits_append(&self, len_bytes: usize) -> Fit {
+        self.fits(EntryClass::Growing, len_bytes)
     }
 
-    fn fits_command(&self, command: &Command) -> Fits {
-        let what = Use::of(command);
-        if what == Use::Founding { Fits::Now } else { self.fits(what, command.encoded_len()) }
-    }
-
-    fn fits(&self, what: Use, len_bytes: usize) -> Fits {
-        let log = *self.log.borrow();
-        let leaves_bytes = log.kept_bytes / 16 * what.leaves();
-        let bytes = if what == Use::Growing { log.append_bytes } else { log.bytes };
-        let on_their_way: u64 = self.on_their_way.iter().map(|(_, len_bytes)| len_bytes).sum();
-        if on_their_way + to_u64(len_bytes) + leaves_bytes <= bytes {
-            Fits::Now
-        } else if log.is_last && on_their_way == 0 {
-            Fits::Not
+    fn fits_command(&self, command: &Command) -> Fit {
+        let class = EntryClass::of(command);
+        if class == EntryClass::Bootstrap {
+            Fit::Now
         } else {
-            Fits::Later
+            self.fits(class, command.encoded_len())
         }
     }
 
-    async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
-        self.log.changed().await
+    fn fits(&self, class: EntryClass, len_bytes: usize) -> Fit {
+        let log = *self.log.borrow();
+        let reserved_bytes = log.kept_bytes / 16 * class.reserve_left();
+        let bytes = if class == EntryClass::Growing { log.append_bytes } else { log.bytes };
+        let unflushed: u64 = self.unflushed.iter().map(|(_, len_bytes)| len_bytes).sum();
+        if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
+            Fit::Now
+        } else if log.is_last && unflushed == 0 {
+            Fit::Never
+        } else {
+            Fit::Later
+        }
     }
-}
-
-fn to_u64(len: usize) -> u64 {
-    u64::try_from(len).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -722,29 +694,29 @@ mod tests {
     }
 
     #[test]
-    fn an_append_waits_for_what_is_on_its_way_and_for_files_that_will_come() {
-        let (files, seen) = watch::channel(log(180, true));
-        let mut room = Room::new(seen);
-        let fits = |room: &Room, len: [usize; 2]| len.map(|len| room.fits_append(len));
-        assert_eq!(fits(&room, [100, 101]), [Fits::Now, Fits::Not]);
-        room.proposed(7, 60);
-        assert_eq!(fits(&room, [40, 41]), [Fits::Now, Fits::Later]);
-        room.proposed(8, 10);
-        assert!(!room.takes_any());
-        assert_eq!(fits(&room, [30, 31]), [Fits::Now, Fits::Later]);
-        room.flushed(7);
-        assert_eq!(fits(&room, [90, 91]), [Fits::Now, Fits::Later]);
-        room.flushed(8);
+    fn append_waits_for_flushes_and_pending_segments() {
+        let (files, receiver) = watch::channel(log(180, true));
+        let mut gate = ProposalGate::new(receiver);
+        let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
+        assert_eq!(fits(&gate, [100, 101]), [Fit::Now, Fit::Never]);
+        gate.proposed(7, 60);
+        assert_eq!(fits(&gate, [40, 41]), [Fit::Now, Fit::Later]);
+        gate.proposed(8, 10);
+        assert!(!gate.has_capacity());
+        assert_eq!(fits(&gate, [30, 31]), [Fit::Now, Fit::Later]);
+        gate.flushed(7);
+        assert_eq!(fits(&gate, [90, 91]), [Fit::Now, Fit::Later]);
+        gate.flushed(8);
         files.send_replace(log(120, false));
-        assert_eq!(fits(&room, [40, 41]), [Fits::Now, Fits::Later]);
+        assert_eq!(fits(&gate, [40, 41]), [Fit::Now, Fit::Later]);
         files.send_replace(log(120, true));
-        assert_eq!(fits(&room, [40, 41]), [Fits::Now, Fits::Not]);
+        assert_eq!(fits(&gate, [40, 41]), [Fit::Now, Fit::Never]);
     }
 
     #[test]
-    fn what_frees_space_goes_on_longest_and_leaves_room_for_a_start() {
-        let (files, seen) = watch::channel(log(0, true));
-        let room = Room::new(seen);
+    fn entries_that_free_space_use_most_of_the_reserve() {
+        let (files, receiver) = watch::channel(log(0, true));
+        let gate = ProposalGate::new(receiver);
         let commands = [
             Command::InitProducer(stored::InitProducer::default()),
             Command::Trim(stored::Trim::default()),
@@ -752,21 +724,21 @@ mod tests {
             Command::ChunkCommitted(stored::ChunkCommitted::default()),
             Command::Bootstrap(stored::Bootstrap::default()),
         ];
-        let leaves = commands.map(|command| {
+        let reserve_left = commands.map(|command| {
             let least = (0..=100).find(|bytes| {
                 files.send_replace(log(*bytes, true));
-                room.fits_command(&command) == Fits::Now
+                gate.fits_command(&command) == Fit::Now
             });
             least.unwrap().saturating_sub(command.encoded_len() as u64)
         });
-        assert_eq!(leaves, [80, 75, 65, 20, 0]);
+        assert_eq!(reserve_left, [80, 75, 65, 20, 0]);
     }
 
     #[test]
-    fn appends_leave_a_spare_file_to_all_others() {
-        let (_files, seen) = watch::channel(wal::Room { append_bytes: 90, ..log(200, true) });
-        let room = Room::new(seen);
-        assert_eq!([10, 11].map(|len| room.fits_append(len)), [Fits::Now, Fits::Not]);
-        assert_eq!(room.fits_command(&Command::Trim(stored::Trim::default())), Fits::Now);
+    fn appends_leave_a_spare_for_commands() {
+        let (_files, receiver) = watch::channel(wal::Room { append_bytes: 90, ..log(200, true) });
+        let gate = ProposalGate::new(receiver);
+        assert_eq!([10, 11].map(|len| gate.fits_append(len)), [Fit::Now, Fit::Never]);
+        assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), Fit::Now);
     }
 }

@@ -23,6 +23,7 @@
 //! again.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
 use pyramid_protocol::Entropy;
@@ -35,7 +36,7 @@ use crate::objects::checkpoint::{self, Checkpoint};
 const MAGIC: &[u8; 8] = b"PYRAMID1";
 const VERSION: u32 = 3;
 const FILE: &str = "identity";
-const UNFINISHED: &str = "identity.tmp";
+const TEMP_FILE: &str = "identity.tmp";
 
 const IDENTITY_LEN: usize = 76;
 
@@ -63,11 +64,7 @@ pub enum Error {
 
     /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
-    Io {
-        action: &'static str,
-        path: &'static str,
-        source: io::Error,
-    },
+    Io { action: &'static str, path: &'static str, source: io::Error },
 
     /// The volume is too small for a new log. No files are left on it.
     #[error(
@@ -76,10 +73,7 @@ pub enum Error {
         needed_bytes.div_ceil(1 << 20),
         free_bytes >> 20
     )]
-    NoRoom {
-        needed_bytes: u64,
-        free_bytes: u64,
-    },
+    NoRoom { needed_bytes: u64, free_bytes: u64 },
 
     /// The identity is unreadable, or is missing although a log exists. The replica must not join
     /// its cluster, and its files are left untouched.
@@ -87,30 +81,24 @@ pub enum Error {
         "the identity of the data directory is {what}; replace this replica, or restore the volume if it \
          is the only one"
     )]
-    Quarantined {
-        what: &'static str,
-    },
+    Quarantined { what: &'static str },
 
     /// The directory was written by an incompatible version.
     #[error(
         "the data directory has format {version}, and this program reads format {VERSION}; start the \
          version that wrote it; only a new cluster can begin with an empty directory"
     )]
-    Unsupported {
-        version: u32,
-    },
+    Unsupported { version: u32 },
 
     /// The directory already belongs to another node or cluster.
     #[error("the data directory already belongs to node {node_id}, maybe of another cluster")]
-    Foreign {
-        node_id: u64,
-    },
+    Foreign { node_id: u64 },
 }
 
 /// A data directory that is locked by this process.
 #[derive(Debug)]
 pub struct DataDir {
-    disk: std::sync::Arc<dyn Disk>,
+    disk: Arc<dyn Disk>,
     contents: Contents,
     lock: Box<dyn disk::Lock>,
 }
@@ -121,7 +109,7 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns any error except [`Error::Foreign`] and [`Error::NoRoom`]. Nothing is written.
-    pub fn open(disk: std::sync::Arc<dyn Disk>) -> Result<Self, Error> {
+    pub fn open(disk: Arc<dyn Disk>) -> Result<Self, Error> {
         let lock = disk.lock().map_err(|source| {
             if source.kind() == io::ErrorKind::WouldBlock {
                 return Error::Locked;
@@ -135,7 +123,7 @@ impl DataDir {
                 disk.sync_dir("").map_err(failed("sync", "the data directory"))?;
                 Contents::Member(identity)
             }
-            None if holds_a_used_log(disk.as_ref())? => {
+            None if has_used_log(disk.as_ref())? => {
                 return Err(Error::Quarantined { what: "missing" });
             }
             None => Contents::Empty,
@@ -160,7 +148,7 @@ impl DataDir {
 
     /// Returns the underlying disk.
     #[must_use]
-    pub fn disk(&self) -> &std::sync::Arc<dyn Disk> {
+    pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
@@ -225,10 +213,10 @@ impl DataDir {
     pub(crate) fn write_identity(&mut self, identity: Identity) -> Result<(), Error> {
         let disk = self.disk.as_ref();
         let write = || -> io::Result<()> {
-            let file = disk.create(UNFINISHED)?;
+            let file = disk.create(TEMP_FILE)?;
             file.write_at(&identity.encode(), 0)?;
             file.sync()?;
-            disk.rename(UNFINISHED, FILE)?;
+            disk.rename(TEMP_FILE, FILE)?;
             disk.sync_dir("")
         };
         write().map_err(failed("write", FILE))?;
@@ -322,7 +310,7 @@ fn read(disk: &dyn Disk) -> Result<Option<Vec<u8>>, Error> {
 }
 
 /// Returns whether the log contains more than an interrupted bootstrap would leave.
-fn holds_a_used_log(disk: &dyn Disk) -> Result<bool, Error> {
+fn has_used_log(disk: &dyn Disk) -> Result<bool, Error> {
     let names = match disk.list(wal::DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         other => other.map_err(failed("list", wal::DIR))?,
@@ -336,8 +324,6 @@ fn failed(action: &'static str, path: &'static str) -> impl FnOnce(io::Error) ->
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use pyramid_protocol::SeededEntropy;
     use pyramid_protocol::pb::stored::v1 as stored;
 
@@ -366,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_directory_becomes_a_members_and_stays_it() {
+    fn bootstrap_is_durable_and_idempotent() {
         let disk = SimDisk::new();
         assert_eq!(open(&disk).unwrap().contents(), Contents::Empty);
         let identity = found(&disk).unwrap();
@@ -379,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_not_founded_for_another_cluster_or_node() {
+    fn bootstrap_for_another_cluster_or_node_is_refused() {
         let disk = SimDisk::new();
         let identity = found(&disk).unwrap();
         let before = disk.contents("identity").unwrap();
@@ -393,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_is_told_that_the_directory_is_in_use() {
+    fn second_process_finds_the_directory_locked() {
         let disk = SimDisk::new();
         let first = open(&disk).unwrap();
         assert!(matches!(open(&disk), Err(Error::Locked)));
@@ -402,15 +388,15 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_at_any_operation_of_founding_is_mended_by_founding_again() {
-        let whole = SimDisk::new();
-        found(&whole).unwrap();
+    fn bootstrap_can_be_repeated_after_any_crash() {
+        let reference = SimDisk::new();
+        found(&reference).unwrap();
         let mut states = 0;
-        for crash_at in 0..=whole.operations() {
+        for crash_at in 0..=reference.operations() {
             let disk = SimDisk::new();
             disk.crash_at(crash_at);
-            let founded = found(&disk);
-            assert_eq!(founded.is_ok(), crash_at == whole.operations(), "crash at {crash_at}");
+            let result = found(&disk);
+            assert_eq!(result.is_ok(), crash_at == reference.operations(), "crash at {crash_at}");
             let pending = disk.pending();
             for mask in 0..1u32 << pending {
                 let disk = disk.after_power_cut(|piece| mask >> piece & 1 == 1);
@@ -419,8 +405,8 @@ mod tests {
                 if let Contents::Member(member) = contents {
                     assert_eq!(identity, member);
                 }
-                if let Ok(founded) = &founded {
-                    assert_eq!(identity, *founded);
+                if let Ok(result) = &result {
+                    assert_eq!(identity, *result);
                 }
                 let disk = disk.after_power_cut(|_| false);
                 wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
@@ -444,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_behind_a_checkpoint_continues_where_that_ends() {
+    fn restored_log_continues_after_the_checkpoint() {
         let (disk, covers) = (SimDisk::new(), wal::LogId { term: 7, index: 1 << 40 });
         let mut dir = open(&disk).unwrap();
         let identity = Identity::draw(CLUSTER, 3, &SeededEntropy::new(1));
@@ -473,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_log_does_not_begin_with_the_checkpoint_of_an_interrupted_recovery() {
+    fn bootstrap_removes_checkpoints_of_an_interrupted_recovery() {
         let disk = SimDisk::new();
         let dir = open(&disk).unwrap();
         let identity = Identity::draw(CLUSTER, 3, &SeededEntropy::new(1));
@@ -486,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_without_room_for_the_log_is_reported_and_left_as_it_was() {
+    fn too_small_volume_is_reported_and_left_unchanged() {
         let disk = SimDisk::new();
         disk.set_capacity(Some(12 << 10));
         let refused = found(&disk);
@@ -501,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_log_needs_room_for_its_spare_files() {
+    fn new_log_needs_space_for_its_spares() {
         let needed = |total_bytes: u64, free_bytes: u64| {
             let volume = Some(Volume { total_bytes, free_bytes });
             match check_room(volume, &wal::Config::new(wal::default_bytes_max(volume), 0)) {
@@ -516,15 +502,15 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_the_identity_is_noticed() {
+    fn every_flipped_bit_of_the_identity_is_detected() {
         let disk = SimDisk::new();
         found(&disk).unwrap();
         for bit in 0..IDENTITY_LEN * 8 {
             let disk = disk.after_kill();
             disk.damage("identity", |bytes| bytes[bit / 8] ^= 1 << (bit % 8)).unwrap();
             let refused = open(&disk).map(|dir| dir.contents());
-            let is_seen = matches!(refused, Err(Error::Quarantined { what: "damaged" }));
-            assert!(is_seen, "bit {bit}: {refused:?}");
+            let is_detected = matches!(refused, Err(Error::Quarantined { what: "damaged" }));
+            assert!(is_detected, "bit {bit}: {refused:?}");
         }
         for len in [0, IDENTITY_LEN - 1, IDENTITY_LEN + 1] {
             let disk = disk.after_kill();
@@ -534,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_an_older_or_newer_format_is_refused() {
+    fn older_or_newer_format_is_refused() {
         let disk = SimDisk::new();
         found(&disk).unwrap();
         for other in [2, 4] {
@@ -553,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_log_without_identity_is_not_taken_for_an_empty_directory() {
+    fn used_log_without_identity_is_quarantined() {
         let disk = SimDisk::new();
         let identity = found(&disk).unwrap();
         let lost = disk.after_kill();
@@ -570,10 +556,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_while_founding_is_reported_and_founded_again() {
-        let whole = SimDisk::new();
-        found(&whole).unwrap();
-        let syncs = whole.trace().into_iter().enumerate();
+    fn bootstrap_can_be_repeated_after_a_failed_sync() {
+        let reference = SimDisk::new();
+        found(&reference).unwrap();
+        let syncs = reference.trace().into_iter().enumerate();
         let syncs = syncs.filter(|(_, operation)| {
             matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDir)
         });

@@ -12,6 +12,8 @@
 //! All methods return the error of the operating system, such as `NotFound` for a missing file.
 //! Append mode, truncation, memory maps and direct I/O are deliberately not offered.
 
+#![allow(clippy::missing_errors_doc, reason = "the module docs describe the errors")]
+
 mod sim;
 
 use std::fmt;
@@ -108,7 +110,6 @@ pub trait Lock: Send + Sync + fmt::Debug {
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
-
 
 /// The file that is locked on behalf of the whole directory.
 const LOCK_FILE: &str = "lock";
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_lock_is_refused_until_the_first_is_dropped() {
+    fn lock_is_exclusive_until_dropped() {
         let root = tempfile::tempdir().unwrap();
         let (first, second) = (disk(root.path()), disk(root.path()));
         let lock = first.lock().unwrap();
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_a_directory_has_another_place() {
+    fn copied_directory_has_a_different_lock_location() {
         let roots = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let place = |root: &Path| disk(root).lock().unwrap().place().unwrap();
         let first = place(roots[0].path());
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_past_the_end_is_short() {
+    fn read_past_the_end_is_short() {
         let root = tempfile::tempdir().unwrap();
         let disk = disk(&root.path().join("new"));
         let file = disk.create("a").unwrap();
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_has_a_size() {
+    fn volume_reports_its_size() {
         let root = tempfile::tempdir().unwrap();
         let Volume { total_bytes, free_bytes } = disk(root.path()).volume().unwrap();
         assert!(
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_create_rename_and_remove() {
+    fn listing_reflects_create_rename_and_remove() {
         let root = tempfile::tempdir().unwrap();
         let disk = disk(root.path());
         disk.create_dir("wal").unwrap();

@@ -22,17 +22,10 @@ pub enum Error {
     Moved,
     /// The local log cannot be read.
     #[error("read log index {index}")]
-    Log {
-        index: u64,
-        source: wal::ReadError,
-    },
+    Log { index: u64, source: wal::ReadError },
     /// The entry does not match the live index, so one of them is corrupt.
     #[error("log index {index} does not hold the batch at offset {offset}")]
-    Entry {
-        index: u64,
-        offset: Offset,
-        source: entry::Error,
-    },
+    Entry { index: u64, offset: Offset, source: entry::Error },
 }
 
 /// Reads whole batches, starting with the one that contains `from`. Returns at least one batch, and
@@ -49,16 +42,16 @@ pub async fn read(
     end: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, Error> {
-    let places = find(view, stream_id, from, end, bytes_max)?;
+    let locations = find(view, stream_id, from, end, bytes_max)?;
     let cached = |index| {
         let entry = wal.cached(index);
         entry.map(|entry| entry.payload).ok_or(wal::ReadError::Moved { index })
     };
-    if let Ok(batches) = batches(&places, cached, batch) {
+    if let Ok(batches) = batches(&locations, cached, batch) {
         return Ok(batches);
     }
     // Some entries are not cached.
-    read_log(view, wal, stream_id, places).await
+    read_log(view, wal, stream_id, locations).await
 }
 
 /// Reads batches like [`read`], for callers that retain many of them, such as the chunk builder.
@@ -77,8 +70,8 @@ pub async fn read_many(
     end: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, Error> {
-    let places = find(view, stream_id, from, end, bytes_max)?;
-    read_log(view, wal, stream_id, places).await
+    let locations = find(view, stream_id, from, end, bytes_max)?;
+    read_log(view, wal, stream_id, locations).await
 }
 
 /// Looks up the batches of a read in the live index.
@@ -89,29 +82,30 @@ fn find(
     end: Offset,
     bytes_max: usize,
 ) -> Result<Vec<LiveBatch>, Error> {
-    let places = view.read(|_, live| places(live.batches(stream_id, from), end, bytes_max));
-    match places.first() {
+    let locations = view.read(|_, live| select(live.batches(stream_id, from), end, bytes_max));
+    match locations.first() {
         Some(first) if first.base > from => Err(Error::Moved),
-        Some(_) | None => Ok(places),
+        Some(_) | None => Ok(locations),
     }
 }
 
-fn places(live: impl Iterator<Item = LiveBatch>, end: Offset, bytes_max: usize) -> Vec<LiveBatch> {
+fn select(live: impl Iterator<Item = LiveBatch>, end: Offset, bytes_max: usize) -> Vec<LiveBatch> {
     let mut bytes = 0;
-    let mut places: Vec<LiveBatch> = Vec::new();
-    for place in live.take_while(|place| place.base < end) {
+    let mut locations: Vec<LiveBatch> = Vec::new();
+    for location in live.take_while(|location| location.base < end) {
         // The encoded size also includes the batch's fixed fields and its protobuf framing.
-        bytes += usize::try_from(place.len_bytes).unwrap_or(usize::MAX) + FIXED_LEN + FIELD_LEN_MAX;
-        if bytes > bytes_max && !places.is_empty() {
+        bytes +=
+            usize::try_from(location.len_bytes).unwrap_or(usize::MAX) + FIXED_LEN + FIELD_LEN_MAX;
+        if bytes > bytes_max && !locations.is_empty() {
             break;
         }
-        places.push(place);
+        locations.push(location);
     }
-    places
+    locations
 }
 
-fn is_live(view: &View, stream_id: StreamId, place: LiveBatch) -> bool {
-    view.read(|_, live| live.batch_at(stream_id, place.base)) == Some(place)
+fn is_live(view: &View, stream_id: StreamId, location: LiveBatch) -> bool {
+    view.read(|_, live| live.batch_at(stream_id, location.base)) == Some(location)
 }
 
 /// Reads batches of one stream from the cache or the segments, on a blocking thread.
@@ -119,13 +113,13 @@ async fn read_log(
     view: &View,
     wal: &Wal,
     stream_id: StreamId,
-    places: Vec<LiveBatch>,
+    locations: Vec<LiveBatch>,
 ) -> Result<Vec<Batch>, Error> {
-    let Some(first) = places.first().copied() else { return Ok(Vec::new()) };
+    let Some(first) = locations.first().copied() else { return Ok(Vec::new()) };
     let (wal, threads) = (wal.clone(), wal.threads());
     // Reusing one handle lets each read continue from the cursor of the previous one.
-    let reading =
-        threads.spawn_blocking(move || batches(&places, |index| payload(&wal, index), small_batch));
+    let reading = threads
+        .spawn_blocking(move || batches(&locations, |index| payload(&wal, index), compact_batch));
     match reading.await {
         // Shipping and deletion always remove the first live batch of a stream first.
         Ok(Err(Error::Log { source: wal::ReadError::Moved { .. }, .. }))
@@ -152,15 +146,15 @@ fn payload(wal: &Wal, index: u64) -> Result<Bytes, wal::ReadError> {
 
 /// Extracts batches from the entries that `payload` loads.
 fn batches(
-    places: &[LiveBatch],
+    locations: &[LiveBatch],
     payload: impl Fn(u64) -> Result<Bytes, wal::ReadError>,
     batch: fn(&Bytes, LiveBatch) -> Result<Batch, Error>,
 ) -> Result<Vec<Batch>, Error> {
-    let mut batches = Vec::with_capacity(places.len());
+    let mut batches = Vec::with_capacity(locations.len());
     // Consecutive batches of a stream are often in the same entry.
     let mut entry: Option<(u64, Bytes)> = None;
-    for place in places {
-        let index = place.index;
+    for location in locations {
+        let index = location.index;
         let payload = match &entry {
             Some((last, payload)) if *last == index => payload,
             Some(_) | None => {
@@ -168,21 +162,21 @@ fn batches(
                 &entry.insert((index, payload)).1
             }
         };
-        batches.push(batch(payload, *place)?);
+        batches.push(batch(payload, *location)?);
     }
     Ok(batches)
 }
 
 /// Extracts a batch without copying, which keeps its whole entry in memory.
-fn batch(payload: &Bytes, place: LiveBatch) -> Result<Batch, Error> {
-    let stored = stored_append(payload, place.op).map_err(|source| Error::Entry {
-        index: place.index,
-        offset: place.base,
+fn batch(payload: &Bytes, location: LiveBatch) -> Result<Batch, Error> {
+    let stored = stored_append(payload, location.op).map_err(|source| Error::Entry {
+        index: location.index,
+        offset: location.base,
         source,
     })?;
     Ok(Batch {
-        base_offset: place.base,
-        append_time_ms: place.time_ms,
+        base_offset: location.base,
+        append_time_ms: location.time_ms,
         record_count: stored.op.record_count,
         records_crc32c: stored.op.records_crc32c,
         records: stored.records,
@@ -191,8 +185,8 @@ fn batch(payload: &Bytes, place: LiveBatch) -> Result<Batch, Error> {
 
 /// Extracts a batch, and copies it if it is a small part of its entry. Entries contain appends to
 /// many streams, so the batches of one stream could otherwise pin the whole log in memory.
-fn small_batch(payload: &Bytes, place: LiveBatch) -> Result<Batch, Error> {
-    let mut batch = batch(payload, place)?;
+fn compact_batch(payload: &Bytes, location: LiveBatch) -> Result<Batch, Error> {
+    let mut batch = batch(payload, location)?;
     if batch.records.len() < payload.len() / 2 {
         batch.records = Bytes::copy_from_slice(&batch.records);
     }
@@ -231,17 +225,17 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_as_long_as_it_was_meant_to_be_however_small_its_batches_are() {
+    fn size_limit_includes_per_batch_overhead() {
         for value_bytes in [0, 1, 100, 10_000] {
-            let places = places(stream_of(value_bytes), Offset::new(u64::MAX), 1 << 20);
-            let batches = vec![batch_of(value_bytes); places.len()];
+            let locations = select(stream_of(value_bytes), Offset::new(u64::MAX), 1 << 20);
+            let batches = vec![batch_of(value_bytes); locations.len()];
             let encoded_len = pb::ReadBatches { batches }.encoded_len();
             assert!((900_000..=1 << 20).contains(&encoded_len), "{value_bytes}: {encoded_len}");
         }
     }
 
     #[tokio::test]
-    async fn what_is_live_and_not_in_the_log_is_lost_and_has_not_moved() {
+    async fn live_batch_missing_from_the_log_is_an_error() {
         let Log { state, live, .. } = Log::with_orders(1);
         let view = View::new(Image { state, live, ..Image::default() });
         let (wal, _driver) = fixture::empty();
@@ -250,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_batches_are_not_read_on_the_thread_of_the_caller() {
+    async fn read_many_runs_on_a_blocking_thread() {
         let Log { state, live, .. } = Log::with_orders(1);
         let view = View::new(Image { state, live, ..Image::default() });
         let (wal, _driver) = fixture::empty();
@@ -260,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_batch_does_not_keep_its_whole_entry_in_memory() {
+    fn small_batch_does_not_pin_its_entry() {
         let mut appends = BatchBuilder::default();
         for value_bytes in [100, 10_000] {
             let record = pb::Record { value: vec![0; value_bytes].into(), headers: vec![] };
@@ -268,18 +262,18 @@ mod tests {
             appends.push(id(ORDERS), 1, None, None, &records).unwrap();
         }
         let payload = appends.finish(Stamp::default()).unwrap();
-        let place = stream_of(100).next().unwrap();
-        let small = small_batch(&payload, place).unwrap();
+        let location = stream_of(100).next().unwrap();
+        let small = compact_batch(&payload, location).unwrap();
         assert!(payload.is_unique(), "the batch has its own records");
-        assert_eq!(small.records.len(), usize::try_from(place.len_bytes).unwrap());
-        let large = small_batch(&payload, LiveBatch { op: 1, ..place }).unwrap();
+        assert_eq!(small.records.len(), usize::try_from(location.len_bytes).unwrap());
+        let large = compact_batch(&payload, LiveBatch { op: 1, ..location }).unwrap();
         assert!(!payload.is_unique(), "the records of a large batch are not copied");
         drop(large);
     }
 
     #[test]
-    fn one_batch_is_taken_however_large_it_is() {
-        let places = places(stream_of(10_000), Offset::new(u64::MAX), 1);
-        assert_eq!(places.len(), 1);
+    fn oversized_batch_is_still_returned() {
+        let locations = select(stream_of(10_000), Offset::new(u64::MAX), 1);
+        assert_eq!(locations.len(), 1);
     }
 }

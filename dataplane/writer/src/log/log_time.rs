@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use pyramid_protocol::millis;
 use tokio::time::Instant;
 
 /// How often log time is compared with the wall clock.
@@ -70,8 +71,7 @@ impl LogTime {
     }
 
     fn elapsed_ms(&self, now: Instant) -> u64 {
-        let elapsed = now.saturating_duration_since(self.set_at);
-        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+        millis(now.saturating_duration_since(self.set_at))
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn log_time_runs_at_half_speed_until_the_wall_clock_has_caught_up() {
+    async fn log_time_runs_at_half_speed_while_it_is_ahead() {
         // Log time is one hour ahead, so the wall clock needs two hours to catch up.
         let (mut now, ahead_ms) = (Instant::now(), 60 * MINUTE_MS);
         let mut time = LogTime::start(ahead_ms, 0, 0, now);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_wall_clock_is_read_every_ten_minutes_and_never_turns_log_time_back() {
+    async fn resync_is_periodic_and_never_moves_log_time_back() {
         let start = Instant::now();
         let time = LogTime::start(0, 0, 1_000, start);
         let early = start + RESYNC_EVERY - Duration::from_millis(1);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_jump_of_the_wall_clock_moves_running_time() {
+    async fn wall_clock_jumps_do_not_affect_running_time() {
         let (start, due) = (Instant::now(), Instant::now() + RESYNC_EVERY);
         for wall_ms in [0, DAY_MS, 9 * DAY_MS, 9_000 * DAY_MS] {
             let time = LogTime::start(4 * DAY_MS, 70, wall_ms, start);

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, Bound};
 use std::fmt::Debug;
 use std::io;
 use std::ops::{RangeBounds, RangeInclusive};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -40,6 +40,7 @@ use openraft::{
     ServerState, SnapshotPolicy,
 };
 use openraft_rt_tokio::TokioRuntime;
+use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::{Membership, SnapshotDescriptor};
 use pyramid_protocol::{Canary, Entropy, Threads, millis};
 use tokio::runtime::{Builder, Handle};
@@ -51,7 +52,7 @@ use self::types::{
     EntryOf, LogIdOf, Node, Payload, StoredMembership, TypeConfig, VoteOf, log_id, membership,
     stored_membership, vote, wal_log_id, wal_vote,
 };
-use crate::log::wal::{self, LogId, Wal};
+use crate::log::wal::{self, LogId, Wal, WriteOn};
 use crate::state::Applied;
 use crate::state::entry::{self, Entry, Stamp};
 use crate::state::view::View;
@@ -87,11 +88,11 @@ pub enum ProposeError {
 }
 
 /// A proposal that is in flight.
-pub struct Proposed(
+pub struct Proposal(
     openraft::alias::OneshotReceiverOf<TypeConfig, openraft::raft::ClientWriteResult<TypeConfig>>,
 );
 
-impl Proposed {
+impl Proposal {
     /// Waits until the entry is applied locally.
     ///
     /// # Errors
@@ -152,7 +153,7 @@ pub async fn start(
     let config = config.validate().map_err(|error| StartError(error.to_string()))?;
     let voters = view.read(|state, _| state.membership().map_or(0, |(_, known)| voters(known)));
     let (log, flushed) = LogStore::new(wal, voters);
-    let machine = StateMachine::new(view);
+    let machine = StateMachine { view };
     let raft = DeterministicRng::<TokioRuntime>::scope(
         entropy.u64(),
         Raft::new(node_id, Arc::new(config), NoPeers, log, machine),
@@ -175,13 +176,13 @@ impl Consensus {
     /// # Errors
     ///
     /// Fails if Raft has stopped.
-    pub async fn found(&self, host: String, disk_id: Bytes) -> Result<(), StartError> {
+    pub async fn bootstrap(&self, host: String, disk_id: Bytes) -> Result<(), StartError> {
         let members = BTreeMap::from([(self.node_id, Node { host, disk_id })]);
         match self.raft.initialize(members).await {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
-                let asked = self.raft.trigger().elect(true).await;
-                asked.map_err(|error| StartError(error.to_string()))
+                let triggered = self.raft.trigger().elect(true).await;
+                triggered.map_err(|error| StartError(error.to_string()))
             }
             Err(error) => Err(StartError(error.to_string())),
         }
@@ -192,13 +193,13 @@ impl Consensus {
     /// # Errors
     ///
     /// Returns [`ProposeError::NotProposed`] if Raft has stopped.
-    pub async fn propose(&self, payload: Bytes) -> Result<Proposed, ProposeError> {
-        let (responder, answer) = ProgressResponder::complete_only();
+    pub async fn propose(&self, payload: Bytes) -> Result<Proposal, ProposeError> {
+        let (responder, result) = ProgressResponder::complete_only();
         self.raft
             .client_write_ff(Payload(payload), Some(responder))
             .await
             .map_err(|_| ProposeError::NotProposed)?;
-        Ok(Proposed(answer))
+        Ok(Proposal(result))
     }
 
     /// Watches the stamp of the newest appender entry that is flushed locally.
@@ -236,8 +237,8 @@ impl Consensus {
     }
 
     /// Waits until leadership may have changed. Returns `false` once Raft has stopped.
-    pub async fn leadership_changed(&self, since: &mut LeadershipWatch) -> bool {
-        since.0.changed().await.is_ok()
+    pub async fn leadership_changed(&self, watch: &mut LeadershipWatch) -> bool {
+        watch.0.changed().await.is_ok()
     }
 
     /// Returns a watch for use with [`Consensus::leadership_changed`].
@@ -269,13 +270,13 @@ impl Consensus {
             metrics.snapshot.as_ref().map(|snapshot| wal_log_id(snapshot).index)
         };
         let trigger = self.raft.trigger();
-        let asked = if known.is_some_and(|known| known >= upto) {
+        let triggered = if known.is_some_and(|known| known >= upto) {
             trigger.purge_log(upto).await
         } else {
             // openraft must learn of the snapshot before it can purge.
             trigger.snapshot().await
         };
-        if let Err(error) = asked {
+        if let Err(error) = triggered {
             tracing::debug!(%error, "raft has stopped; nothing is purged");
         }
     }
@@ -309,7 +310,6 @@ pub struct LeadershipWatch(
     openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
 );
 
-
 /// The maximum bytes of entries that are read at a time for replication.
 const SEND_BYTES_MAX: u64 = 4 << 20;
 
@@ -319,10 +319,14 @@ const APPLY_BYTES_MAX: u64 = 8 << 20;
 /// Appends up to this size are written on the Raft thread, because the round trip to the WAL thread
 /// takes as long as the disk write. For larger appends it is better to prepare the next entry
 /// during the write.
-const HERE_BYTES_MAX: usize = 16 << 10;
+const INLINE_BYTES_MAX: usize = 16 << 10;
 
+/// Implements openraft's log storage on the WAL.
+///
+/// It only converts entries. The WAL reports flushes in order, rejects gaps, and stops the replica
+/// if the disk fails.
 #[derive(Clone)]
-pub(crate) struct LogStore {
+struct LogStore {
     wal: Wal,
     flushed: watch::Sender<Stamp>,
     /// The number of voters in the newest membership. With several voters, replication must proceed
@@ -332,7 +336,7 @@ pub(crate) struct LogStore {
 
 impl LogStore {
     /// Returns the store, and a watch on the stamp of the newest flushed appender entry.
-    pub(crate) fn new(wal: Wal, voters: usize) -> (Self, watch::Receiver<Stamp>) {
+    fn new(wal: Wal, voters: usize) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
         (Self { wal, flushed, voters }, newest)
     }
@@ -399,17 +403,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<EntryOf>> {
-        let (mut start, end) = self.bounds(&range);
-        let mut entries = Vec::new();
-        while start < end {
-            let read = self.read(start, end, APPLY_BYTES_MAX)?;
-            let Some(last) = read.last() else {
-                return Err(io::Error::other(format!("log index {start} is missing")));
-            };
-            start = last.log_id.index() + 1;
-            entries.extend(read);
-        }
-        Ok(entries)
+        self.entries_stream(range).await.try_collect().await
     }
 
     async fn entries_stream<RB>(
@@ -456,10 +450,6 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-fn newest_stamp<'a>(payloads: impl DoubleEndedIterator<Item = &'a Bytes>) -> Option<Stamp> {
-    payloads.rev().find_map(entry::stamp_of)
-}
-
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
@@ -476,9 +466,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf) -> io::Result<()> {
-        let (done, flushed) = oneshot::channel();
-        self.wal.save_vote(wal_vote(vote), Box::new(move |result| report(done, result)))?;
-        flushed.await.unwrap_or_else(|_| Err(stopped()))
+        until_flushed(|on_flushed| self.wal.save_vote(wal_vote(vote), on_flushed)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogIdOf>) -> io::Result<()> {
@@ -504,7 +492,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let entries: Vec<wal::LogEntry> =
             entries.into_iter().inspect(count_voters).map(to_wal).collect();
-        let stamp = newest_stamp(entries.iter().map(|entry| &entry.payload));
+        let stamp = entries.iter().rev().find_map(|entry| entry::stamp_of(&entry.payload));
         let newest = self.flushed.clone();
         let on_flushed: wal::Callback = Box::new(move |result| {
             if let (Ok(()), Some(stamp)) = (&result, stamp) {
@@ -512,25 +500,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             callback.io_completed(result);
         });
+        // This is a deliberate bug for `make canaries`: it acknowledges entries before the flush.
         if Canary::AcknowledgesBeforeFlush.is_planted() {
             self.wal.append(entries, Box::new(drop))?;
             on_flushed(Ok(()));
             return Ok(());
         }
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
-        if self.voters <= 1 && bytes <= HERE_BYTES_MAX {
-            self.wal.append_here(entries, on_flushed)?;
-        } else {
-            self.wal.append(entries, on_flushed)?;
-        }
-        Ok(())
+        let is_inline = self.voters <= 1 && bytes <= INLINE_BYTES_MAX;
+        let write_on = if is_inline { WriteOn::Caller } else { WriteOn::WalThread };
+        Ok(self.wal.append_on(write_on, entries, on_flushed)?)
     }
 
     async fn truncate_after(&mut self, last: Option<LogIdOf>) -> io::Result<()> {
-        let (done, flushed) = oneshot::channel();
         let last = last.as_ref().map(wal_log_id);
-        self.wal.truncate_after(last, Box::new(move |result| report(done, result)))?;
-        flushed.await.unwrap_or_else(|_| Err(stopped()))
+        until_flushed(|on_flushed| self.wal.truncate_after(last, on_flushed)).await
     }
 
     async fn purge(&mut self, upto: LogIdOf) -> io::Result<()> {
@@ -546,31 +530,30 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-fn report(done: oneshot::Sender<io::Result<()>>, result: io::Result<()>) {
-    drop(done.send(result));
+/// Submits a request to the WAL and waits until it is durable.
+async fn until_flushed(
+    request: impl FnOnce(wal::Callback) -> Result<(), wal::Error>,
+) -> io::Result<()> {
+    let (done, flushed) = oneshot::channel();
+    // The receiver is dropped only when Raft has stopped.
+    request(Box::new(move |result| drop(done.send(result))))?;
+    flushed.await.unwrap_or_else(|_| Err(io::Error::other("the write-ahead log has stopped")))
 }
-
-fn stopped() -> io::Error {
-    io::Error::other("the write-ahead log has stopped")
-}
-
 
 /// The descriptor of a published snapshot.
-pub(crate) type Published = Arc<SnapshotDescriptor>;
+type SnapshotRef = Arc<SnapshotDescriptor>;
 
-pub(crate) struct StateMachine {
+/// Applies committed entries to the [`View`].
+///
+/// A snapshot is only a reference to an object in the object store. openraft uses it to learn how
+/// far it may purge, and never transfers its contents.
+struct StateMachine {
     view: Arc<View>,
 }
 
-impl StateMachine {
-    pub(crate) fn new(view: Arc<View>) -> Self {
-        Self { view }
-    }
-}
-
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = Published;
-    type SnapshotBuilder = Newest;
+    type SnapshotData = SnapshotRef;
+    type SnapshotBuilder = PublishedSnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf>, StoredMembership)> {
         let (applied, stored) = self.view.read(|state, _| {
@@ -593,9 +576,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((raft_entry, responder)) = entries.try_next().await? {
             let at = wal_log_id(&raft_entry.log_id);
             let entry = match raft_entry.payload {
-                EntryPayload::Normal(Payload(bytes)) => {
-                    Entry::decode(&bytes).map_err(|error| unknown_entry(at.index, &error))?
-                }
+                // Skipping an undecodable entry would make this replica diverge from the others.
+                EntryPayload::Normal(Payload(bytes)) => Entry::decode(&bytes).map_err(|error| {
+                    io::Error::other(format!("log index {}: {error}", at.index))
+                })?,
                 EntryPayload::Blank => Entry::Blank,
                 EntryPayload::Membership(membership) => {
                     Entry::Membership(stored_membership(&membership))
@@ -609,19 +593,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<Newest> {
-        self.view.snapshot().map(Newest)
+    async fn try_create_snapshot_builder(
+        &mut self,
+        _force: bool,
+    ) -> Option<PublishedSnapshotBuilder> {
+        self.view.snapshot().map(PublishedSnapshotBuilder)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Newest {
+    async fn get_snapshot_builder(&mut self) -> PublishedSnapshotBuilder {
         // openraft only calls `try_create_snapshot_builder`.
-        Newest(self.view.snapshot().unwrap_or_default())
+        PublishedSnapshotBuilder(self.view.snapshot().unwrap_or_default())
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMetaOf<TypeConfig>,
-        _snapshot: Published,
+        _snapshot: SnapshotRef,
     ) -> io::Result<()> {
         // A replica that starts from a snapshot loads it as a checkpoint before Raft starts.
         Err(io::Error::other(format!("a snapshot up to {:?} came too late", meta.last_log_id)))
@@ -629,39 +616,36 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> io::Result<Option<SnapshotOf<TypeConfig, Published>>> {
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotRef>>> {
         self.view.snapshot().map(snapshot).transpose()
     }
 }
 
-fn snapshot(published: Published) -> io::Result<SnapshotOf<TypeConfig, Published>> {
+fn snapshot(published: SnapshotRef) -> io::Result<SnapshotOf<TypeConfig, SnapshotRef>> {
     let stored = published.membership.clone().unwrap_or_default();
     let at = LogId { term: published.membership_term, index: published.membership_index };
     let last_membership =
         StoredMembership::new(Some(log_id(at)), membership(stored).map_err(io::Error::other)?);
     let last = LogId { term: published.term, index: published.index };
     let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: Some(log_id(last)), last_membership };
-    Ok(SnapshotOf::<TypeConfig, Published> { meta, snapshot: published })
-}
-
-fn unknown_entry(index: u64, error: &entry::Error) -> io::Error {
-    io::Error::other(format!("log index {index}: {error}"))
+    Ok(SnapshotOf::<TypeConfig, SnapshotRef> { meta, snapshot: published })
 }
 
 /// A snapshot builder that returns the newest published snapshot instead of building one.
-pub(crate) struct Newest(Published);
+struct PublishedSnapshotBuilder(SnapshotRef);
 
-impl RaftSnapshotBuilder<TypeConfig> for Newest {
-    type SnapshotData = Published;
+impl RaftSnapshotBuilder<TypeConfig> for PublishedSnapshotBuilder {
+    type SnapshotData = SnapshotRef;
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Published>> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotRef>> {
         snapshot(Arc::clone(&self.0))
     }
 }
 
-
+/// The network of a single-replica cluster. Every peer is unreachable, so openraft backs off and
+/// never counts a peer's vote.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NoPeers;
+struct NoPeers;
 
 impl RaftNetworkFactory<TypeConfig> for NoPeers {
     type Network = Self;
@@ -676,7 +660,7 @@ fn unreachable() -> Unreachable<TypeConfig> {
 }
 
 impl RaftNetworkV2<TypeConfig> for NoPeers {
-    type SnapshotData = Published;
+    type SnapshotData = SnapshotRef;
 
     async fn append_entries(
         &mut self,
@@ -706,14 +690,13 @@ impl RaftNetworkV2<TypeConfig> for NoPeers {
     async fn full_snapshot(
         &mut self,
         _vote: VoteOf,
-        _snapshot: SnapshotOf<TypeConfig, Published>,
+        _snapshot: SnapshotOf<TypeConfig, SnapshotRef>,
         _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         Err(StreamingError::Unreachable(unreachable()))
     }
 }
-
 
 /// The thread that runs Raft and the appender. It exits on [`RaftThread::stop`] or on drop.
 pub(crate) struct RaftThread {
@@ -755,7 +738,7 @@ impl RaftThread {
         F::Output: Send + 'static,
     {
         let task = self.runtime.spawn(task);
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task.abort_handle());
+        self.tasks.lock().push(task.abort_handle());
         task
     }
 
@@ -775,7 +758,7 @@ impl RaftThread {
     /// Aborts the remaining tasks and joins the thread.
     pub(crate) fn stop(&mut self) {
         self.stop.cancel();
-        for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        for task in self.tasks.lock().drain(..) {
             task.abort();
         }
         if let Some(thread) = self.thread.take()

@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use driver::{Driver, Turn};
-pub use handle::{LogState, Wal};
+pub use handle::{LogState, Wal, WriteOn};
 use pyramid_protocol::Priority;
 pub use read::ReadError;
 pub use recovery::{OpenError, Report};
@@ -105,6 +105,12 @@ pub struct LogEntry {
     pub payload: Bytes,
 }
 
+impl LogEntry {
+    fn payload_bytes(&self) -> u64 {
+        self.payload.len() as u64
+    }
+}
+
 /// A mark that records that the entries up to `upto` are purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Purged {
@@ -148,9 +154,7 @@ impl Config {
             spares_min: 2,
         }
     }
-}
 
-impl Config {
     /// Panics if the largest block does not fit in a segment, or the segment size is unaligned.
     fn check(&self) {
         let frames = self.block_bytes_max.max(self.entry_bytes_max + 32);
@@ -239,35 +243,22 @@ pub struct Opened {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The entries are not contiguous with the log, which is a bug in the caller.
-    #[error("entry {got} does not follow, the log continues at {expected}")]
-    Gap {
-        expected: u64,
-        got: u64,
-    },
+    #[error("entry {actual} does not follow, the log continues at {expected}")]
+    Gap { expected: u64, actual: u64 },
 
     /// The entry exceeds the maximum payload size.
     #[error("entry {index} has {len_bytes} bytes, at most {len_bytes_max} fit")]
-    TooLarge {
-        index: u64,
-        len_bytes: u64,
-        len_bytes_max: u64,
-    },
+    TooLarge { index: u64, len_bytes: u64, len_bytes_max: u64 },
 
     /// The truncation would remove committed entries. This violates a Raft invariant, and the
     /// replica must stop.
     #[error("cutting the log after {after:?} would remove committed entries up to {committed}")]
-    CutsCommitted {
-        after: Option<LogId>,
-        committed: LogId,
-    },
+    CutsCommitted { after: Option<LogId>, committed: LogId },
 
     /// The vote is older than the last one. This violates a Raft invariant, and the replica must
     /// stop.
     #[error("vote of term {term} after one of term {last_term}")]
-    VoteWentBack {
-        term: u64,
-        last_term: u64,
-    },
+    VoteWentBack { term: u64, last_term: u64 },
 
     /// The log has stopped. See [`Wal::fatal`].
     #[error("the log has stopped")]
@@ -286,20 +277,14 @@ impl From<Error> for io::Error {
 pub enum Fatal {
     /// A disk operation failed, and the result of the last write is unknown.
     #[error("{action} {path}")]
-    Io {
-        action: &'static str,
-        path: String,
-        source: Arc<io::Error>,
-    },
+    Io { action: &'static str, path: String, source: Arc<io::Error> },
 
     /// Both the budget and its reserve are exhausted.
     #[error(
         "the log needs another segment, but its budget of {wal_bytes_max} bytes and the reserve \
          are used up; raise the WAL budget"
     )]
-    BudgetUsedUp {
-        wal_bytes_max: u64,
-    },
+    BudgetUsedUp { wal_bytes_max: u64 },
 }
 
 impl From<Fatal> for io::Error {
@@ -311,7 +296,6 @@ impl From<Fatal> for io::Error {
         Self::new(kind, fatal)
     }
 }
-
 
 /// Appends are refused above this percentage of the budget.
 const REFUSE_PERCENT: u64 = 90;
@@ -403,24 +387,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_budget_that_is_used_more_counts() {
+    fn higher_utilization_of_the_two_budgets_applies() {
         let log = Usage { used_bytes: 100, max_bytes: 1_000, is_short_of_room: false };
         let used = [0, 5, 45, 50].map(|memory_bytes| log.with(memory_bytes, 50).used_bytes);
         assert_eq!(used, [100, 105, 900, 1_000]);
     }
 
     #[test]
-    fn background_work_has_the_priority_of_appends_before_they_are_slowed_down() {
-        let of = |used_bytes| Usage { used_bytes, max_bytes: 1_000, is_short_of_room: false };
-        assert_eq!([0, 500].map(|used| of(used).background_priority()), [Priority::Low; 2]);
-        assert_eq!([501, 2_000].map(|used| of(used).background_priority()), [Priority::Normal; 2]);
-        assert!(!of(501).is_under_pressure());
-        let short_of_room = Usage { is_short_of_room: true, ..of(0) };
-        assert_eq!(short_of_room.background_priority(), Priority::Normal);
+    fn background_priority_rises_before_appends_are_throttled() {
+        let usage = |used_bytes| Usage { used_bytes, max_bytes: 1_000, is_short_of_room: false };
+        assert_eq!([0, 500].map(|used| usage(used).background_priority()), [Priority::Low; 2]);
+        assert_eq!(
+            [501, 2_000].map(|used| usage(used).background_priority()),
+            [Priority::Normal; 2]
+        );
+        assert!(!usage(501).is_under_pressure());
+        let disk_full = Usage { is_short_of_room: true, ..usage(0) };
+        assert_eq!(disk_full.background_priority(), Priority::Normal);
     }
 
     #[test]
-    fn less_and_less_is_admitted_between_pressure_and_refusal() {
+    fn admission_falls_linearly_between_pressure_and_refusal() {
         let permille = [0, 699, 700, 705, 800, 899, 900, 901, 2_000].map(|used_bytes| {
             Usage { used_bytes, max_bytes: 1_000, is_short_of_room: false }.admitted_permille()
         });

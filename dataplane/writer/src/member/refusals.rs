@@ -7,24 +7,24 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, append_response};
 use crate::log::admission::{self, Exhausted};
 use crate::log::appender::{Failure, QueueFull};
 use crate::log::wal::Usage;
-use crate::member::attachments::Full;
+use crate::member::attachments::TooManyPushers;
 use crate::state::{Appended, ControlRefused, Outcome, Refused};
 
 /// Wraps the result of an append in a response.
-pub(crate) fn append_response(answer: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
-    let answer = match answer {
+pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
+    let result = match result {
         Ok(appended) => append_response::Answer::Appended(appended),
         Err(refusal) => append_response::Answer::Refused(refusal),
     };
-    pb::AppendResponse { answer: Some(answer) }
+    pb::AppendResponse { answer: Some(result) }
 }
 
 /// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
 /// duplicates whose offsets are no longer known.
 pub(crate) fn appended(outcome: Outcome, epoch: u32) -> Result<pb::Appended, Refusal> {
     match outcome {
-        Outcome::Appended(appended) => Ok(placed(appended, false)),
-        Outcome::Duplicate(Some(appended)) => Ok(placed(appended, true)),
+        Outcome::Appended(appended) => Ok(with_offsets(appended, false)),
+        Outcome::Duplicate(Some(appended)) => Ok(with_offsets(appended, true)),
         Outcome::Duplicate(None) => Ok(pb::Appended {
             first_offset: None,
             next_offset: None,
@@ -36,7 +36,7 @@ pub(crate) fn appended(outcome: Outcome, epoch: u32) -> Result<pb::Appended, Ref
     }
 }
 
-fn placed(appended: Appended, duplicate: bool) -> pb::Appended {
+fn with_offsets(appended: Appended, duplicate: bool) -> pb::Appended {
     pb::Appended {
         first_offset: Some(appended.first.get()),
         next_offset: Some(appended.next.get()),
@@ -131,7 +131,7 @@ pub(crate) fn closed() -> Refusal {
 /// How long a pusher should wait before it retries a full subscription.
 const ATTACH_RETRY_AFTER_MS: u32 = 5_000;
 
-pub(crate) fn attachments_full(full: Full) -> Refusal {
+pub(crate) fn attachments_full(full: TooManyPushers) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, full.to_string())
         .with_retry_after_ms(ATTACH_RETRY_AFTER_MS)
 }
@@ -151,7 +151,7 @@ pub(crate) fn wal_full(usage: Usage) -> Refusal {
     Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
 }
 
-pub(crate) fn stops() -> Refusal {
+pub(crate) fn shutting_down() -> Refusal {
     Refusal::new(Reason::Unavailable, "the Writer stops; ask again")
 }
 
@@ -242,8 +242,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_subscription_refuses_retryably() {
-        let refusal = attachments_full(Full);
+    fn full_subscription_refusal_is_retryable() {
+        let refusal = attachments_full(TooManyPushers);
         assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
         assert_eq!(refusal.retry_after_ms, ATTACH_RETRY_AFTER_MS);
     }

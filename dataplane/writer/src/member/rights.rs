@@ -18,7 +18,7 @@ use pyramid_protocol::pb::stored::v1::{ObjectRef, Subscription};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Status};
+use tonic::{Request, Status};
 
 use crate::state::{State, Stream};
 
@@ -32,7 +32,7 @@ pub enum Caller {
     /// A loopback connection without TLS, which has all permissions.
     Local,
     /// A client with a certificate.
-    Known {
+    Authenticated {
         /// The identity in the certificate.
         identity: SpiffeId,
         /// The uid of the client's namespace, if the certificate contains one.
@@ -42,7 +42,7 @@ pub enum Caller {
 
 /// An operation that a caller may be allowed to perform on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
+pub enum Permission {
     /// Allows appending, with or without a producer.
     Append,
     /// Allows reading records. A subscription grants this for streams in its own namespace; streams
@@ -63,7 +63,7 @@ pub enum Access {
     Hidden,
 }
 
-const RIGHTS: [Right; 3] = [Right::Append, Right::Read, Right::Manage];
+const PERMISSIONS: [Permission; 3] = [Permission::Append, Permission::Read, Permission::Manage];
 
 impl Caller {
     /// Returns the caller of a request.
@@ -72,14 +72,10 @@ impl Caller {
     ///
     /// Fails if the connection has no peer information, so that nothing is allowed.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Refusal> {
-        Self::from_extensions(request.extensions())
-    }
-
-    pub(crate) fn from_extensions(extensions: &Extensions) -> Result<Self, Refusal> {
-        match extensions.get::<Peer>() {
+        match request.extensions().get::<Peer>() {
             Some(Peer { identity: Some(identity), namespace_uid, .. }) => {
                 let (identity, namespace_uid) = (identity.clone(), namespace_uid.clone());
-                Ok(Self::Known { identity, namespace_uid })
+                Ok(Self::Authenticated { identity, namespace_uid })
             }
             Some(Peer { identity: None, .. }) => Ok(Self::Local),
             None => Err(Refusal::new(Reason::Internal, "the connection does not say who calls")),
@@ -91,16 +87,16 @@ impl Caller {
     pub fn identity(&self) -> &str {
         match self {
             Self::Local => LOCAL,
-            Self::Known { identity, .. } => identity.as_str(),
+            Self::Authenticated { identity, .. } => identity.as_str(),
         }
     }
 
     /// Checks one permission on a stream.
     #[must_use]
-    pub fn may(&self, right: Right, stream: &Stream, state: &State) -> Access {
-        if self.has(right, stream, state) {
+    pub fn attaches(&self, permission: Permission, stream: &Stream, state: &State) -> Access {
+        if self.has_permission(permission, stream, state) {
             Access::Allowed
-        } else if self.sees(stream, state) {
+        } else if self.can_see(stream, state) {
             Access::Denied
         } else {
             Access::Hidden
@@ -109,20 +105,22 @@ impl Caller {
 
     /// Returns whether the caller has any permission on the stream.
     #[must_use]
-    pub fn sees(&self, stream: &Stream, state: &State) -> bool {
-        RIGHTS.into_iter().any(|right| self.has(right, stream, state))
+    pub fn can_see(&self, stream: &Stream, state: &State) -> bool {
+        PERMISSIONS.into_iter().any(|permission| self.has_permission(permission, stream, state))
     }
 
     /// Returns whether the caller may attach to the subscription.
     #[must_use]
-    pub fn may_attach(&self, subscription: &Subscription) -> bool {
+    pub fn can_attach(&self, subscription: &Subscription) -> bool {
         match self {
             Self::Local => true,
-            Self::Known { identity, .. } => {
+            Self::Authenticated { identity, .. } => {
                 let object = subscription.object.as_ref();
-                let is_former = object.is_some_and(|it| self.is_former(&subscription.name, it));
+                let is_from_deleted_namespace =
+                    object.is_some_and(|it| self.is_from_deleted_namespace(&subscription.name, it));
                 let accounts = &subscription.service_accounts;
-                !is_former && accounts.iter().any(|text| Grantee::covers(text, identity))
+                !is_from_deleted_namespace
+                    && accounts.iter().any(|text| Grantee::covers(text, identity))
             }
         }
     }
@@ -130,8 +128,8 @@ impl Caller {
     /// Returns whether the caller's namespace was deleted and recreated, as shown by a different
     /// namespace uid in `object`, whose name is `namespace/name`. A certificate outlives its
     /// namespace by up to a day, and must not grant access to the new owner's data.
-    fn is_former(&self, name: &str, object: &ObjectRef) -> bool {
-        let Self::Known { identity, namespace_uid: Some(uid) } = self else { return false };
+    fn is_from_deleted_namespace(&self, name: &str, object: &ObjectRef) -> bool {
+        let Self::Authenticated { identity, namespace_uid: Some(uid) } = self else { return false };
         let namespace = name.split_once('/').map(|(namespace, _)| namespace);
         namespace.is_some()
             && namespace == identity.service_account_namespace()
@@ -142,31 +140,31 @@ impl Caller {
     /// Returns whether the caller may use a producer that belongs to this identity. Local callers
     /// may use any producer.
     #[must_use]
-    pub fn owns(&self, producers_identity: &str) -> bool {
+    pub fn owns(&self, owner: &str) -> bool {
         match self {
             Self::Local => true,
-            Self::Known { identity, .. } => identity.as_str() == producers_identity,
+            Self::Authenticated { identity, .. } => identity.as_str() == owner,
         }
     }
 
-    fn has(&self, right: Right, stream: &Stream, state: &State) -> bool {
+    fn has_permission(&self, permission: Permission, stream: &Stream, state: &State) -> bool {
         let identity = match self {
             Self::Local => return true,
-            Self::Known { identity, .. } => identity,
+            Self::Authenticated { identity, .. } => identity,
         };
         // The object that granted the permissions of a closed stream is gone. The listed identities
         // may now belong to a new namespace with the same name.
-        if stream.closed || self.is_former(stream.name.as_str(), &stream.object) {
+        if stream.closed || self.is_from_deleted_namespace(stream.name.as_str(), &stream.object) {
             return false;
         }
         let is_in = |list: &[String]| list.iter().any(|text| Grantee::covers(text, identity));
-        match right {
-            Right::Append => is_in(&stream.rights.appenders),
-            Right::Read => {
+        match permission {
+            Permission::Append => is_in(&stream.rights.appenders),
+            Permission::Read => {
                 is_in(&stream.rights.readers)
                     || state.subscription_lets_read(identity, &stream.name)
             }
-            Right::Manage => is_in(&stream.rights.managers),
+            Permission::Manage => is_in(&stream.rights.managers),
         }
     }
 
@@ -175,7 +173,7 @@ impl Caller {
     pub fn no_stream(&self, name: &str) -> Refusal {
         let message = match self {
             Self::Local => format!("there is no stream {name:?}"),
-            Self::Known { identity, .. } => format!(
+            Self::Authenticated { identity, .. } => format!(
                 "there is no stream {name:?} that {identity} may use; if it should exist, ask whoever manages it for a right"
             ),
         };
@@ -187,22 +185,11 @@ impl Caller {
     pub fn no_subscription(&self, name: &str) -> Refusal {
         let message = match self {
             Self::Local => format!("there is no subscription {name:?}; declare it first"),
-            Self::Known { identity, .. } => format!(
+            Self::Authenticated { identity, .. } => format!(
                 "there is no subscription {name:?} that {identity} may attach to; declare it with this identity in its service accounts"
             ),
         };
         Refusal::new(Reason::NotFound, message)
-    }
-
-    #[must_use]
-    pub fn denied(&self, right: Right, name: &str) -> Refusal {
-        let identity = self.identity();
-        Refusal::new(
-            Reason::Denied,
-            format!(
-                "{identity} may use stream {name:?} but has not the right to {right}; ask whoever manages it for the right to {right}"
-            ),
-        )
     }
 
     /// Requires a permission on a stream.
@@ -210,16 +197,27 @@ impl Caller {
     /// # Errors
     ///
     /// Returns the refusal for the client if the permission is missing.
-    pub fn check(&self, right: Right, stream: &Stream, state: &State) -> Result<(), Refusal> {
-        match self.may(right, stream, state) {
+    pub fn check(
+        &self,
+        permission: Permission,
+        stream: &Stream,
+        state: &State,
+    ) -> Result<(), Refusal> {
+        match self.access(permission, stream, state) {
             Access::Allowed => Ok(()),
-            Access::Denied => Err(self.denied(right, stream.name.as_str())),
+            Access::Denied => {
+                let (identity, name) = (self.identity(), stream.name.as_str());
+                let message = format!(
+                    "{identity} lacks the {permission} permission on stream {name:?}; its manager can grant it"
+                );
+                Err(Refusal::new(Reason::Denied, message))
+            }
             Access::Hidden => Err(self.no_stream(stream.name.as_str())),
         }
     }
 }
 
-impl fmt::Display for Right {
+impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Append => "append",
@@ -233,15 +231,14 @@ impl fmt::Display for Right {
 pub(crate) fn operator_only(request: Request<()>) -> Result<Request<()>, Status> {
     match Caller::of(&request)? {
         Caller::Local => Ok(request),
-        Caller::Known { identity, .. } if identity.is_operator() => Ok(request),
-        Caller::Known { identity, .. } => Err(Refusal::new(
+        Caller::Authenticated { identity, .. } if identity.is_operator() => Ok(request),
+        Caller::Authenticated { identity, .. } => Err(Refusal::new(
             Reason::Denied,
             format!("{identity} may not call Admin, which only the operator may; call with the operator's certificate"),
         )
         .into()),
     }
 }
-
 
 /// Fences off deposed operators by remembering the highest operator term seen. Clones share the
 /// term.
@@ -290,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn who_led_before_is_refused_from_the_first_call_of_the_next_one() {
+    fn stale_term_is_refused_once_a_newer_one_was_seen() {
         let fence = Fence::default();
         assert_eq!(calls(&fence, 5), Ok(()));
         assert_eq!(calls(&fence.clone(), 5), Ok(()));
@@ -301,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_that_is_none_is_refused_and_moves_nothing() {
+    fn malformed_term_is_refused_and_has_no_effect() {
         let fence = Fence::default();
         let mut metadata = MetadataMap::new();
         metadata.insert("pyramid-operator-term", "later".parse().unwrap());
@@ -311,8 +308,13 @@ mod tests {
 
     const WEB: &str = "spiffe://td/ns/a/sa/web";
 
-    fn known(identity: &str) -> Caller {
-        Caller::Known { identity: identity.parse().unwrap(), namespace_uid: None }
+    fn all_permissions() -> StreamRights {
+        let list = || vec![WEB.to_owned()];
+        StreamRights { appenders: list(), readers: list(), managers: list() }
+    }
+
+    fn authenticated(identity: &str) -> Caller {
+        Caller::Authenticated { identity: identity.parse().unwrap(), namespace_uid: None }
     }
 
     /// Returns a state with the streams `a` and `b`, these permissions on `a`, and these
@@ -366,11 +368,11 @@ mod tests {
     /// Returns the caller's append, read and manage access to a stream.
     fn access(caller: &Caller, state: &State, stream: &str) -> [Access; 3] {
         let stream = state.stream_by_name(&stream.parse().unwrap()).unwrap();
-        RIGHTS.map(|right| caller.may(right, stream, state))
+        PERMISSIONS.map(|permission| caller.access(permission, stream, state))
     }
 
     #[test]
-    fn one_right_is_not_another_and_none_hides_the_stream() {
+    fn permissions_are_independent_and_none_hides_the_stream() {
         use Access::{Allowed, Denied, Hidden};
 
         let list = || vec!["spiffe://td/ns/other/sa/x".to_owned(), WEB.to_owned()];
@@ -379,17 +381,17 @@ mod tests {
             readers: if reads { list() } else { vec![] },
             managers: if manages { list() } else { vec![] },
         };
-        let with = |rights| access(&known(WEB), &state(rights, vec![]), "a");
+        let with = |rights| access(&authenticated(WEB), &state(rights, vec![]), "a");
         assert_eq!(with(rights(false, false, false)), [Hidden; 3]);
         assert_eq!(with(rights(true, false, false)), [Allowed, Denied, Denied]);
         assert_eq!(with(rights(false, true, false)), [Denied, Allowed, Denied]);
         assert_eq!(with(rights(false, false, true)), [Denied, Denied, Allowed]);
         assert_eq!(with(rights(true, true, true)), [Allowed; 3]);
         let all = state(rights(true, true, true), vec![]);
-        assert_eq!(access(&known(WEB), &all, "b"), [Hidden; 3], "another stream");
+        assert_eq!(access(&authenticated(WEB), &all, "b"), [Hidden; 3], "another stream");
         for other in ["spiffe://td/ns/a/sa/webb", "spiffe://td/ns/a/sa/we", "spiffe://td/operator"]
         {
-            assert_eq!(access(&known(other), &all, "a"), [Hidden; 3], "{other}");
+            assert_eq!(access(&authenticated(other), &all, "a"), [Hidden; 3], "{other}");
         }
         assert_eq!(
             access(&Caller::Local, &state(rights(false, false, false), vec![]), "a"),
@@ -398,35 +400,50 @@ mod tests {
     }
 
     #[test]
-    fn who_may_attach_may_read_what_the_subscription_names() {
+    fn subscription_grants_read_on_its_streams() {
         use Access::{Allowed, Denied, Hidden};
 
         let other = "spiffe://td/ns/a/sa/other";
         let subscriptions =
             vec![subscription("s", &["a"], &[WEB]), subscription("t", &["b"], &[other])];
         let state = state(StreamRights::default(), subscriptions);
-        assert_eq!(access(&known(WEB), &state, "a"), [Denied, Allowed, Denied]);
-        assert_eq!(access(&known(WEB), &state, "b"), [Hidden; 3]);
-        let may =
-            |caller: &Caller, name: &str| caller.may_attach(state.subscription(name).unwrap());
-        assert_eq!((may(&known(WEB), "s"), may(&known(WEB), "t")), (true, false));
-        assert_eq!((may(&known(other), "s"), may(&known(other), "t")), (false, true));
-        assert!(may(&Caller::Local, "s"));
+        assert_eq!(access(&authenticated(WEB), &state, "a"), [Denied, Allowed, Denied]);
+        assert_eq!(access(&authenticated(WEB), &state, "b"), [Hidden; 3]);
+        let attaches =
+            |caller: &Caller, name: &str| caller.can_attach(state.subscription(name).unwrap());
+        assert_eq!(
+            (attaches(&authenticated(WEB), "s"), attaches(&authenticated(WEB), "t")),
+            (true, false)
+        );
+        assert_eq!(
+            (attaches(&authenticated(other), "s"), attaches(&authenticated(other), "t")),
+            (false, true)
+        );
+        assert!(attaches(&Caller::Local, "s"));
     }
 
     #[test]
-    fn a_right_of_a_namespace_is_that_of_each_of_its_service_accounts() {
+    fn wildcard_covers_all_service_accounts_of_a_namespace() {
         use Access::{Allowed, Denied, Hidden};
 
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
         let rights = StreamRights { appenders: every(), ..Default::default() };
         let subscriptions = vec![subscription("s", &["b"], &["spiffe://td/ns/a/sa/*"])];
         let state = state(rights, subscriptions);
-        let may_attach = |caller: &str| known(caller).may_attach(state.subscription("s").unwrap());
+        let can_attach =
+            |caller: &str| authenticated(caller).can_attach(state.subscription("s").unwrap());
         for inside in [WEB, "spiffe://td/ns/a/sa/other"] {
-            assert_eq!(access(&known(inside), &state, "a"), [Allowed, Denied, Denied], "{inside}");
-            assert_eq!(access(&known(inside), &state, "b"), [Denied, Allowed, Denied], "{inside}");
-            assert!(may_attach(inside), "{inside}");
+            assert_eq!(
+                access(&authenticated(inside), &state, "a"),
+                [Allowed, Denied, Denied],
+                "{inside}"
+            );
+            assert_eq!(
+                access(&authenticated(inside), &state, "b"),
+                [Denied, Allowed, Denied],
+                "{inside}"
+            );
+            assert!(can_attach(inside), "{inside}");
         }
         for outside in [
             "spiffe://td/ns/aa/sa/web",
@@ -435,30 +452,28 @@ mod tests {
             "spiffe://td/ns/a/writer/web",
             "spiffe://td/operator",
         ] {
-            assert_eq!(access(&known(outside), &state, "a"), [Hidden; 3], "{outside}");
-            assert_eq!(access(&known(outside), &state, "b"), [Hidden; 3], "{outside}");
-            assert!(!may_attach(outside), "{outside}");
+            assert_eq!(access(&authenticated(outside), &state, "a"), [Hidden; 3], "{outside}");
+            assert_eq!(access(&authenticated(outside), &state, "b"), [Hidden; 3], "{outside}");
+            assert!(!can_attach(outside), "{outside}");
         }
     }
 
     #[test]
-    fn a_closed_stream_is_hidden_from_every_identity() {
-        let list = || vec![WEB.to_owned()];
-        let rights = StreamRights { appenders: list(), readers: list(), managers: list() };
+    fn closed_stream_is_hidden_from_every_identity() {
+        let rights = all_permissions();
         let mut state = state(rights, vec![subscription("s", &["a"], &[WEB])]);
-        assert_eq!(access(&known(WEB), &state, "a"), [Access::Allowed; 3]);
+        assert_eq!(access(&authenticated(WEB), &state, "a"), [Access::Allowed; 3]);
         let number = state.last_number(1) + 1;
         let stamp = Stamp { term: 1, number, time_ms: 1, running_ms: 1 };
         let command = Command::SetClosed(stored::SetClosed { stream_id: 1, closed: true });
         state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
-        assert_eq!(access(&known(WEB), &state, "a"), [Access::Hidden; 3]);
+        assert_eq!(access(&authenticated(WEB), &state, "a"), [Access::Hidden; 3]);
         assert_eq!(access(&Caller::Local, &state, "a"), [Access::Allowed; 3]);
     }
 
     #[test]
-    fn a_certificate_of_a_deleted_namespace_opens_nothing_of_its_successor() {
-        let list = || vec![WEB.to_owned()];
-        let rights = StreamRights { appenders: list(), readers: list(), managers: list() };
+    fn old_certificate_has_no_access_to_a_recreated_namespace() {
+        let rights = all_permissions();
         let state = state(rights, vec![subscription("a/s", &["a"], &[WEB])]);
         let object = |namespace_uid: &str| ObjectRef {
             namespace_uid: namespace_uid.into(),
@@ -466,16 +481,16 @@ mod tests {
         };
         let access = |certificate: Option<&str>, declared: &str, name: &str| {
             let namespace_uid = certificate.map(Arc::from);
-            let caller = Caller::Known { identity: WEB.parse().unwrap(), namespace_uid };
+            let caller = Caller::Authenticated { identity: WEB.parse().unwrap(), namespace_uid };
             let mut stream = Stream::clone(state.stream_by_name(&"a".parse().unwrap()).unwrap());
             stream.name = name.parse().unwrap();
             stream.object = object(declared);
             let mut subscription = Subscription::clone(state.subscription("a/s").unwrap());
             subscription.name = name.into();
             subscription.object = Some(object(declared));
-            let access = RIGHTS.map(|right| caller.may(right, &stream, &state));
+            let access = PERMISSIONS.map(|permission| caller.access(permission, &stream, &state));
             assert!(access.iter().all(|one| *one == access[0]), "{access:?}");
-            assert_eq!(caller.may_attach(&subscription), access[0] == Access::Allowed);
+            assert_eq!(caller.can_attach(&subscription), access[0] == Access::Allowed);
             access[0]
         };
         assert_eq!(access(Some("old"), "new", "a/orders"), Access::Hidden);
@@ -488,22 +503,22 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_caller_and_what_is_missing() {
+    fn refusal_names_the_caller_and_the_missing_permission() {
         let rights = StreamRights { readers: vec![WEB.into()], ..Default::default() };
         let state = state(rights, vec![]);
         let a = state.stream_by_name(&"a".parse().unwrap()).unwrap();
-        let denied = known(WEB).check(Right::Append, a, &state).unwrap_err();
-        let text = "spiffe://td/ns/a/sa/web may use stream \"a\" but has not the right to append; ask whoever manages it for the right to append";
+        let denied = authenticated(WEB).check(Permission::Append, a, &state).unwrap_err();
+        let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"; its manager can grant it";
         assert_eq!(denied, Refusal::new(Reason::Denied, text));
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
-        let hidden = known(WEB).check(Right::Append, b, &state).unwrap_err();
-        assert_eq!(hidden, known(WEB).no_stream("b"));
+        let hidden = authenticated(WEB).check(Permission::Append, b, &state).unwrap_err();
+        assert_eq!(hidden, authenticated(WEB).no_stream("b"));
         assert!(hidden.message.contains("no stream \"b\" that spiffe://td/ns/a/sa/web may use"));
-        assert_eq!(known(WEB).check(Right::Read, a, &state), Ok(()));
+        assert_eq!(authenticated(WEB).check(Permission::Read, a, &state), Ok(()));
     }
 
     #[test]
-    fn only_the_operator_and_local_callers_pass_to_admin() {
+    fn admin_admits_only_the_operator_and_local_callers() {
         let call = |peer: Option<Peer>| {
             let mut request = Request::new(());
             peer.map(|peer| request.extensions_mut().insert(peer));
@@ -526,10 +541,10 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_belongs_to_the_identity_that_made_it() {
-        assert!(known(WEB).owns(known(WEB).identity()));
-        assert!(!known(WEB).owns(Caller::Local.identity()));
-        assert!(!known(WEB).owns("spiffe://td/ns/a/sa/web2"));
+    fn producer_belongs_to_its_creator() {
+        assert!(authenticated(WEB).owns(authenticated(WEB).identity()));
+        assert!(!authenticated(WEB).owns(Caller::Local.identity()));
+        assert!(!authenticated(WEB).owns("spiffe://td/ns/a/sa/web2"));
         assert!(Caller::Local.owns(WEB));
     }
 }

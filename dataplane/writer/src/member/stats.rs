@@ -12,7 +12,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::Status;
 
 use crate::member::Member;
-use crate::member::rights::{Access, Caller, Right};
+use crate::member::rights::{Access, Caller, Permission};
 use crate::state::State;
 
 /// The default interval between messages. The next two constants bound the requested interval.
@@ -25,7 +25,7 @@ const STREAMS_MAX: usize = 1_000;
 /// An upper bound on the size of a message without its pushers.
 const TOTALS_BYTES: usize = 64;
 /// An upper bound on the size of the tag and length of a nested message.
-const INNER_BYTES: usize = 8;
+const FIELD_OVERHEAD_BYTES: usize = 8;
 
 /// Returns a stream that yields one message immediately, and then one per interval.
 pub(crate) fn watch(
@@ -53,7 +53,7 @@ fn stats(member: &Member) -> pb::WatchStatsResponse {
         let pushers = attached.into_iter().map(|pusher| {
             let reports = pusher.reports.into_values().take(STREAMS_MAX);
             let caller = &pusher.caller;
-            let streams = reports.map(|report| with_end(state, caller, report)).collect();
+            let streams = reports.map(|report| with_next_offset(state, caller, report)).collect();
             // Omit the hash, which is the largest field and is not used by clients of this call.
             let hello = pb::AttachHello { trust_bundle_sha256: String::new(), ..pusher.hello };
             pb::AttachedPusher { hello: Some(hello), streams }
@@ -63,24 +63,24 @@ fn stats(member: &Member) -> pb::WatchStatsResponse {
             live_bytes: live.len_bytes(),
             open_seals: count(state.open_seal_count()),
             wal_bytes,
-            pushers: fitted(pushers),
+            pushers: fit_to_message(pushers),
         }
     })
 }
 
 /// Truncates the pushers and their streams to fit in one message.
-fn fitted(pushers: impl Iterator<Item = pb::AttachedPusher>) -> Vec<pb::AttachedPusher> {
-    let mut left = STREAMS_MAX;
-    let mut room = STATS_BYTES_MAX - TOTALS_BYTES;
+fn fit_to_message(pushers: impl Iterator<Item = pb::AttachedPusher>) -> Vec<pb::AttachedPusher> {
+    let mut streams_left = STREAMS_MAX;
+    let mut bytes_left = STATS_BYTES_MAX - TOTALS_BYTES;
     let pushers = pushers.map_while(|pb::AttachedPusher { hello, streams }| {
         let hello_len = hello.as_ref().map_or(0, pb::AttachHello::encoded_len);
-        room = room.checked_sub(hello_len + 2 * INNER_BYTES)?;
-        let streams = streams.into_iter().take(left).map_while(|stream| {
-            room = room.checked_sub(stream.encoded_len() + INNER_BYTES)?;
+        bytes_left = bytes_left.checked_sub(hello_len + 2 * FIELD_OVERHEAD_BYTES)?;
+        let streams = streams.into_iter().take(streams_left).map_while(|stream| {
+            bytes_left = bytes_left.checked_sub(stream.encoded_len() + FIELD_OVERHEAD_BYTES)?;
             Some(stream)
         });
         let streams: Vec<_> = streams.collect();
-        left -= streams.len();
+        streams_left -= streams.len();
         Some(pb::AttachedPusher { hello, streams })
     });
     pushers.collect()
@@ -88,10 +88,15 @@ fn fitted(pushers: impl Iterator<Item = pb::AttachedPusher>) -> Vec<pb::Attached
 
 /// Adds the stream's next offset to a report, unless the pusher may not read the stream. The
 /// operator shows the result to the owner of the subscription.
-fn with_end(state: &State, caller: &Caller, report: pb::StreamReport) -> pb::AttachedStream {
+fn with_next_offset(
+    state: &State,
+    caller: &Caller,
+    report: pb::StreamReport,
+) -> pb::AttachedStream {
     let name: Option<StreamName> = report.stream.parse().ok();
     let stream = name.and_then(|name| state.stream_by_name(&name));
-    let stream = stream.filter(|one| caller.may(Right::Read, one, state) == Access::Allowed);
+    let stream =
+        stream.filter(|one| caller.access(Permission::Read, one, state) == Access::Allowed);
     pb::AttachedStream { next_offset: stream.map(|stream| stream.next.get()), report: Some(report) }
 }
 
@@ -111,14 +116,14 @@ mod tests {
     #[test]
     fn pushers_with_few_streams_are_all_reported() {
         let all = vec![pusher(1, 400); 900];
-        assert_eq!(fitted(all.clone().into_iter()), all);
+        assert_eq!(fit_to_message(all.clone().into_iter()), all);
     }
 
     #[test]
-    fn a_message_has_at_most_a_thousand_streams_and_half_a_mebibyte() {
+    fn message_is_limited_in_streams_and_bytes() {
         for (streams, text_len, count_max) in [(700, 10, 1_000), (700, 1_100, 470), (0, 0, 0)] {
             let pushers =
-                fitted(vec![pusher(streams, text_len); 60_000 / (streams + 1)].into_iter());
+                fit_to_message(vec![pusher(streams, text_len); 60_000 / (streams + 1)].into_iter());
             let count: usize = pushers.iter().map(|pusher| pusher.streams.len()).sum();
             assert!(count <= count_max && count + 20 > count_max, "{count}");
             let message = pb::WatchStatsResponse {

@@ -32,14 +32,14 @@ const CHUNK_BYTES: usize = 300;
 const PRODUCER_BYTES: usize = 1_500;
 
 /// Collects the gauges of a replica.
-pub(crate) struct Collected {
+pub(crate) struct ReplicaCollector {
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) vitals: Arc<Vitals>,
 }
 
 /// The values that are read under the state lock.
 #[derive(Default)]
-struct Contents {
+struct StateSample {
     streams: u64,
     subscriptions: u64,
     live_bytes: u64,
@@ -82,116 +82,88 @@ struct Lag {
     records: u64,
 }
 
-impl Collector for Collected {
+/// Writes gauges from a table of name, unit, value and help text. A value of `None` has no series.
+macro_rules! gauges {
+    ($scrape:ident; $($name:literal $(in $unit:ident)? = $value:expr, $help:literal;)*) => {
+        $($scrape.gauge_if($name, None$(.or(Some(Unit::$unit)))?, $help, $value)?;)*
+    };
+}
+
+impl Collector for ReplicaCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        let member = match &*self.phase.borrow() {
-            Phase::Serving(member) => Some(Arc::clone(member)),
-            Phase::Empty | Phase::Starting(_) => None,
-        };
+        let member = self.phase.borrow().member().ok();
         let member = member.as_deref();
-        scrape.info("build", "The version", &[("version", env!("CARGO_PKG_VERSION"))])?;
-        scrape.gauge(
-            "serving",
-            None,
-            "1 once the replica holds data and takes requests",
-            u64::from(member.is_some()),
-        )?;
-        self.raft(scrape)?;
-        log(scrape, member)?;
-        scrape.gauge_if(
-            "key_file_refused",
-            None,
-            "1 while the key file cannot be read, or lacks a key that is in use",
-            member.map(|member| u64::from(member.chunks.keks.is_refused())),
-        )?;
-        scrape.gauge_if(
-            "keys_needed",
-            None,
-            "Keys of the key file that something in the object store needs",
-            member.map(keys_needed),
-        )?;
-        in_flight(scrape, member)?;
-        client_memory(scrape, member)?;
-        let pushers = member.map(|member| member.attachments.pushers()).unwrap_or_default();
-        let attached = count(pushers.len());
-        let contents = member
-            .map(|member| member.view.read(|state, live| Contents::look(state, live, &pushers)));
-        contents.unwrap_or_default().write(scrape, member, attached)
-    }
-}
-
-impl Collected {
-    fn raft(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let consensus = self.vitals.consensus();
-        let leads = consensus.and_then(Consensus::leads).is_some();
-        let leader = consensus.and_then(Consensus::leader);
-        scrape.gauge("leader", None, "1 while this replica leads", u64::from(leads))?;
-        scrape.gauge(
-            "leader_known",
-            None,
-            "1 while this replica knows a leader",
-            u64::from(leader.is_some()),
-        )?;
-        scrape.gauge_if("term", None, "Raft's term", consensus.map(Consensus::term))?;
-        scrape.gauge_if(
-            "committed_index",
-            None,
-            "Last entry of the log that is committed, as far as this replica knows",
-            consensus.and_then(Consensus::committed),
-        )?;
-        scrape.gauge_if(
-            "applied_index",
-            None,
-            "Last entry of the log that is applied here",
-            self.vitals.applied(),
-        )
+        scrape.info("build", "Version of the Writer", &[("version", env!("CARGO_PKG_VERSION"))])?;
+        gauges! { scrape;
+            "serving" = Some(u64::from(member.is_some())),
+                "1 if the replica has data and accepts requests";
+            "leader" = Some(u64::from(consensus.and_then(Consensus::leads).is_some())),
+                "1 if this replica is the leader";
+            "leader_known" = Some(u64::from(consensus.and_then(Consensus::leader).is_some())),
+                "1 if this replica knows the leader";
+            "term" = consensus.map(Consensus::term), "Current Raft term";
+            "committed_index" = consensus.and_then(Consensus::committed),
+                "Highest log index that this replica knows to be committed";
+            "applied_index" = self.vitals.applied(), "Highest log index applied on this replica";
+        }
+        write_storage(scrape, member)?;
+        write_memory(scrape, member)?;
+        let pushers = member.map(|member| member.attachments.pushers()).unwrap_or_default();
+        let contents = member
+            .map(|member| member.view.read(|state, live| StateSample::read(state, live, &pushers)));
+        contents.unwrap_or_default().write(scrape, member, count(pushers.len()))
     }
 }
 
-fn log(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let usage = member.map(Member::usage);
-    scrape.gauge_if(
-        "wal_used",
-        Some(Unit::Bytes),
-        "Write-ahead log, with the index of its live records in memory and the room to ship them",
-        usage.map(|usage| usage.used_bytes),
-    )?;
-    scrape.gauge_if(
-        "wal_max",
-        Some(Unit::Bytes),
-        "Budget of the write-ahead log, without a spare file",
-        usage.map(|usage| usage.max_bytes),
-    )?;
-    scrape.gauge_if(
-        "wal_refuses",
-        None,
-        "1 while appends are refused because the log or its disk is full",
-        usage.map(|usage| u64::from(usage.refuses_appends())),
-    )?;
-    scrape.gauge_if(
-        "snapshot_index",
-        None,
-        "Last entry of the log that is in a published snapshot; missing without one",
-        member.and_then(|member| member.view.snapshot()).map(|snapshot| snapshot.index),
-    )?;
-    scrape.gauge_if(
-        "purged_index",
-        None,
-        "Last entry that the write-ahead log has forgotten",
-        member.and_then(|member| member.wal.log_state().purged).map(|purged| purged.upto.index),
-    )?;
-    scrape.gauge_if(
-        "disk_free",
-        Some(Unit::Bytes),
-        "Room on the volume of the data directory",
-        member.map(Member::free_disk_bytes),
-    )?;
-    scrape.gauge_if(
-        "log_timestamp",
-        Some(Unit::Seconds),
-        "Log time as the leader stamps it now, in seconds since 1970; only while it leads",
-        member.and_then(|member| member.appender.log_time_ms()).map(seconds),
-    )
+    let snapshot = member.and_then(|member| member.view.snapshot());
+    let purged = member.and_then(|member| member.wal.log_state().purged);
+    let log_time_ms = member.and_then(|member| member.appender.log_time_ms());
+    gauges! { scrape;
+        "wal_used" in Bytes = usage.map(|usage| usage.used_bytes),
+            "Size of the write-ahead log, plus its live index and the space needed to ship it";
+        "wal_max" in Bytes = usage.map(|usage| usage.max_bytes),
+            "Budget of the write-ahead log, excluding one spare segment";
+        "wal_refuses" = usage.map(|usage| u64::from(usage.refuses_appends())),
+            "1 if appends are refused because the write-ahead log or its disk is full";
+        "snapshot_index" = snapshot.map(|snapshot| snapshot.index),
+            "Highest log index in a published snapshot; absent if there is none";
+        "purged_index" = purged.map(|purged| purged.upto.index),
+            "Highest log index purged from the write-ahead log";
+        "disk_free" in Bytes = member.map(Member::free_disk_bytes),
+            "Free space on the volume of the data directory";
+        "log_timestamp" in Seconds = log_time_ms.map(seconds),
+            "Current log time as a Unix timestamp; reported by the leader only";
+        "key_file_refused" = member.map(|member| u64::from(member.chunks.keks.is_refused())),
+            "1 if the key file is unreadable or lacks a key that is in use";
+        "keys_needed" = member.map(keys_needed),
+            "Number of keys in the key file that stored objects depend on";
+    }
+    Ok(())
+}
+
+fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+    let in_flight = member.map(|member| member.admission.in_flight_bytes());
+    let share = |share| member.map(|member| member.memory.clients.used_bytes(share));
+    let calls = share(Share::Calls);
+    let reads = share(Share::Reads).zip(share(Share::Responses));
+    gauges! { scrape;
+        "in_flight" in Bytes = in_flight.map(|(used, _)| count(used)),
+            "Size of the appends that are waiting for a response";
+        "in_flight_max" in Bytes = in_flight.map(|(_, max)| count(max)),
+            "Limit on the size of in-flight appends; further appends are refused";
+        "call_memory" in Bytes = calls.map(|(used, _)| count(used)),
+            "Memory used by connections, sessions and partial requests";
+        "call_memory_max" in Bytes = calls.map(|(_, max)| count(max)),
+            "Limit on call memory; further calls are refused";
+        "read_memory" in Bytes = reads.map(|((reads, _), (unsent, _))| count(reads + unsent)),
+            "Memory used by open reads and by responses that clients have not consumed";
+        "read_memory_max" in Bytes = reads.map(|((_, reads), (_, unsent))| count(reads + unsent)),
+            "Limit on read memory; further reads are refused";
+    }
+    Ok(())
 }
 
 /// Returns the number of KEKs in use. The newest one always counts.
@@ -232,7 +204,7 @@ fn client_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
     )?;
     let bytes = member.map(|member| {
         let of = |share| member.memory.clients.used_bytes(share);
-        let ((reads, reads_max), (answers, answers_max)) = (of(Share::Reads), of(Share::Answers));
+        let ((reads, reads_max), (answers, answers_max)) = (of(Share::Reads), of(Share::Responses));
         (reads + answers, reads_max + answers_max)
     });
     scrape.gauge_if(
@@ -255,8 +227,8 @@ fn memory_bytes(stream: &Stream) -> usize {
     STREAM_BYTES + chunks * CHUNK_BYTES + stream.producers.len() * PRODUCER_BYTES
 }
 
-impl Contents {
-    fn look(state: &State, live: &LiveIndex, pushers: &[Pusher]) -> Self {
+impl StateSample {
+    fn read(state: &State, live: &LiveIndex, pushers: &[Pusher]) -> Self {
         let oldest_seals = state.streams().filter_map(|stream| stream.open_seals.first());
         let next_offsets = if state.stream_count() > SERIES_MAX {
             Vec::new()
@@ -285,77 +257,40 @@ impl Contents {
         member: Option<&Member>,
         attached: u64,
     ) -> fmt::Result {
-        scrape.gauge("streams", None, "Streams", self.streams)?;
-        scrape.gauge("subscriptions", None, "Subscriptions", self.subscriptions)?;
-        scrape.gauge(
-            "live",
-            Some(Unit::Bytes),
-            "Records that are in no committed chunk yet",
-            self.live_bytes,
-        )?;
-        scrape.gauge(
-            "live_index",
-            Some(Unit::Bytes),
-            "Memory of the index of live records",
-            self.live_index_bytes,
-        )?;
-        scrape.gauge_if(
-            "live_index_max",
-            Some(Unit::Bytes),
-            "Memory that the index of live records may take; appends are refused shortly before",
-            member.map(|member| member.shipper.live_index_bytes_max()),
-        )?;
-        scrape.gauge(
-            "state_memory",
-            Some(Unit::Bytes),
-            "Memory of what the Writer knows of streams, their chunks and producers, estimated",
-            self.memory_bytes,
-        )?;
-        scrape.gauge_if(
-            "state_memory_max",
-            Some(Unit::Bytes),
-            "The share of the memory limit that is meant for it; nothing is refused above it",
-            member.map(|member| member.memory.shares.state),
-        )?;
-        scrape.gauge(
-            "open_seals",
-            None,
-            "Ranges that are cut and not yet in a committed chunk: what the shipper has to do",
-            self.open_seals,
-        )?;
-        scrape.gauge(
-            "streams_deleting",
-            None,
-            "Deleted streams of which objects may be left in the object store",
-            self.streams_deleting,
-        )?;
-        let now_ms = member.and_then(|member| member.appender.running_ms());
-        let age = self.oldest_sealed_ms.zip(now_ms).map(|(at, now)| now.saturating_sub(at));
-        scrape.gauge(
-            "open_seal_age_max",
-            Some(Unit::Seconds),
-            "Time for which the oldest sealed range waits to be uploaded; 0 if none does",
-            age.map_or(0.0, seconds),
-        )?;
-        let now_ms = member.and_then(|member| member.appender.log_time_ms());
-        let age = self.live_since_ms.zip(now_ms).map(|(at, now)| now.saturating_sub(at));
-        scrape.gauge(
-            "unshipped_age_max",
-            Some(Unit::Seconds),
-            "Age of the oldest record that is in no committed chunk yet; 0 if there is none",
-            age.map_or(0.0, seconds),
-        )?;
+        let age = |at: Option<u64>, now: Option<u64>| {
+            Some(at.zip(now).map_or(0.0, |(at, now)| seconds(now.saturating_sub(at))))
+        };
+        let running_ms = member.and_then(|member| member.appender.running_ms());
+        let log_time_ms = member.and_then(|member| member.appender.log_time_ms());
+        gauges! { scrape;
+            "streams" = Some(self.streams), "Number of streams";
+            "subscriptions" = Some(self.subscriptions), "Number of subscriptions";
+            "live" in Bytes = Some(self.live_bytes),
+                "Size of the records that are not in a committed chunk yet";
+            "live_index" in Bytes = Some(self.live_index_bytes),
+                "Memory used by the index of live records";
+            "live_index_max" in Bytes = member.map(|member| member.shipper.live_index_bytes_max()),
+                "Limit on live index memory; appends are refused shortly before it is reached";
+            "state_memory" in Bytes = Some(self.memory_bytes),
+                "Estimated memory used by the metadata of streams, chunks and producers";
+            "state_memory_max" in Bytes = member.map(|member| member.memory.shares.state),
+                "Share of the memory limit intended for metadata; not enforced";
+            "open_seals" = Some(self.open_seals),
+                "Number of sealed ranges that are waiting to be shipped";
+            "streams_deleting" = Some(self.streams_deleting),
+                "Number of deleted streams that may still have objects in the object store";
+            "open_seal_age_max" in Seconds = age(self.oldest_sealed_ms, running_ms),
+                "Age of the oldest sealed range that is waiting to be shipped; 0 if there is none";
+            "unshipped_age_max" in Seconds = age(self.live_since_ms, log_time_ms),
+                "Age of the oldest record that is not in a committed chunk; 0 if there is none";
+        }
         scrape.gauges(
             "stream_next_offset",
             None,
             "The offset that the next record gets, by stream; up to 1000 streams",
             self.next_offsets.iter().map(|(name, next)| ([("stream", name.as_str())], next.get())),
         )?;
-        self.write_closed_streams(scrape)?;
-        self.write_lags(scrape, attached)
-    }
 
-    fn write_closed_streams(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         scrape.gauges(
             "closed_stream",
             Some(Unit::Bytes),
@@ -364,7 +299,8 @@ impl Contents {
                 let labels = [("stream", closed.name.as_str()), ("stream_id", closed.id.as_str())];
                 (labels, closed.size_bytes)
             }),
-        )
+        )?;
+        self.write_lags(scrape, attached)
     }
 
     fn write_lags(&self, scrape: &mut Scrape<'_>, attached: u64) -> fmt::Result {
@@ -382,18 +318,13 @@ impl Contents {
                 (labels, lag.records)
             }),
         )?;
-        scrape.gauge(
-            "lag_records",
-            None,
-            "Records that applications have not accepted, of all attached pushers together",
-            self.lags.records,
-        )?;
-        scrape.gauge(
-            "lag_max_records",
-            None,
-            "The largest lag of one stream of one attached pusher",
-            self.lags.max_records,
-        )
+        gauges! { scrape;
+            "lag_records" = Some(self.lags.records),
+                "Number of records that applications have not accepted, summed over all pushers";
+            "lag_max_records" = Some(self.lags.max_records),
+                "Largest lag of any attached pusher on any stream";
+        }
+        Ok(())
     }
 }
 
@@ -424,11 +355,11 @@ fn lags(state: &State, pushers: &[Pusher]) -> Lags {
 }
 
 /// A subscription, stream and pod, with the lag in records.
-type Missing<'a> = ((&'a str, &'a str, &'a str), u64);
+type LagEntry<'a> = ((&'a str, &'a str, &'a str), u64);
 
 impl Lags {
     /// Keeps the largest lags, so that a subscription with many pushers cannot hide the others.
-    fn of(mut all: Vec<Missing<'_>>) -> Self {
+    fn of(mut all: Vec<LagEntry<'_>>) -> Self {
         let records = all.iter().fold(0_u64, |sum, (_, records)| sum.saturating_add(*records));
         // Break ties by name, so that successive scrapes show the same series.
         all.sort_unstable_by_key(|(names, records)| (Reverse(*records), *names));
@@ -452,7 +383,7 @@ fn lag(state: &State, report: &pb::StreamReport) -> Option<u64> {
 }
 
 fn count(count: usize) -> u64 {
-    u64::try_from(count).unwrap_or(u64::MAX)
+    count as u64
 }
 
 fn seconds(ms: u64) -> f64 {
@@ -464,12 +395,12 @@ mod tests {
     use super::*;
 
     /// Returns a lag of one record for each pod.
-    fn crowd(pods: &[String]) -> Vec<Missing<'_>> {
+    fn crowd(pods: &[String]) -> Vec<LagEntry<'_>> {
         pods.iter().map(|pod| (("crowd", "s", pod.as_str()), 1)).collect()
     }
 
     #[test]
-    fn one_subscription_of_very_many_pods_hides_no_larger_lag_of_another() {
+    fn large_subscription_does_not_hide_larger_lags() {
         let pods: Vec<String> = (0..SERIES_MAX).map(|number| format!("{number:04}")).collect();
         let series = |(subscription, pod, records): (&str, &str, u64)| Lag {
             subscription: subscription.into(),
@@ -493,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn without_pushers_nothing_is_behind() {
+    fn lag_is_zero_without_pushers() {
         assert_eq!(Lags::of(Vec::new()), Lags::default());
     }
 }

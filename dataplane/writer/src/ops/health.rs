@@ -24,7 +24,7 @@ use crate::state::entry::LogId;
 const LEADER_LOSS_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum number of unapplied committed entries at which a replica is still ready.
-const BEHIND_MAX: u64 = 10_000;
+const APPLY_LAG_MAX: u64 = 10_000;
 
 /// The lifecycle stage of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,49 +41,49 @@ enum Stage {
 
 /// The inputs of the probes at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct Sample {
     stage: Stage,
     /// How long the replay has made no progress. The next three fields are the equivalents for the
     /// runtime and the two threads, with `None` for a thread that has not started.
-    recovery_still: Duration,
-    runtime_still: Duration,
-    raft_still: Option<Duration>,
-    disk_still: Option<Duration>,
+    recovery_stall: Duration,
+    runtime_stall: Duration,
+    raft_stall: Option<Duration>,
+    disk_stall: Option<Duration>,
     /// How long no leader has been known. This is zero while one is known, and `None` if none ever
     /// was.
     leader_lost: Option<Duration>,
     /// The number of entries that are committed but not applied.
-    behind: u64,
+    apply_lag: u64,
 }
 
-fn started(seen: &Seen) -> ProbeResult {
-    match seen.stage {
-        Stage::Recovering => check_progress("the start", seen.recovery_still),
+fn started(sample: &Sample) -> Answer {
+    match sample.stage {
+        Stage::Recovering => moves("the start", sample.recovery_stall),
         Stage::Empty | Stage::Recovered | Stage::Serving | Stage::Stopping => Ok(()),
     }
 }
 
-fn alive(seen: &Seen) -> ProbeResult {
-    check_progress("the runtime", seen.runtime_still)?;
-    check_progress("the thread of Raft", seen.raft_still.unwrap_or_default())?;
-    check_progress("the thread of the write-ahead log", seen.disk_still.unwrap_or_default())
+fn alive(sample: &Sample) -> Answer {
+    moves("the runtime", sample.runtime_stall)?;
+    moves("the thread of Raft", sample.raft_stall.unwrap_or_default())?;
+    moves("the thread of the write-ahead log", sample.disk_stall.unwrap_or_default())
 }
 
-fn ready(seen: &Seen) -> ProbeResult {
-    match seen.stage {
+fn ready(sample: &Sample) -> Answer {
+    match sample.stage {
         Stage::Empty => {
             Err("it holds no data and waits to be founded (Admin.Bootstrap)".to_owned())
         }
         Stage::Recovering => Err("it reads its log".to_owned()),
-        Stage::Recovered if seen.leader_lost == Some(Duration::ZERO) => {
+        Stage::Recovered if sample.leader_lost == Some(Duration::ZERO) => {
             Err("it has read its log and checks that no other Writer uses its objects".to_owned())
         }
         Stage::Recovered => Err("it has read its log and waits for a leader".to_owned()),
         Stage::Stopping => Err("it stops".to_owned()),
-        Stage::Serving => match seen.leader_lost {
-            Some(lost) if lost <= LEADER_LOSS_MAX && seen.behind <= BEHIND_MAX => Ok(()),
+        Stage::Serving => match sample.leader_lost {
+            Some(lost) if lost <= LEADER_LOSS_MAX && sample.apply_lag <= APPLY_LAG_MAX => Ok(()),
             Some(lost) if lost <= LEADER_LOSS_MAX => {
-                Err(format!("it is {} entries behind", seen.behind))
+                Err(format!("it is {} entries behind", sample.apply_lag))
             }
             Some(lost) => Err(format!("no leader is known for {} s", lost.as_secs())),
             None => Err("no leader is known".to_owned()),
@@ -99,21 +99,21 @@ pub(crate) struct Vitals {
     pub(crate) reads: Pulse,
     /// Tracks the progress of disk reads and of the applied index.
     recovery: Monitor,
-    runtime: Beating,
+    runtime: Heartbeat,
     /// Set once the log is open.
-    opened: OnceLock<Opened>,
+    opened: OnceLock<OpenLog>,
     /// Set once Raft is running.
-    raft: OnceLock<(Consensus, Beating)>,
+    raft: OnceLock<(Consensus, Heartbeat)>,
     leader: LastTrue,
 }
 
 /// A heartbeat together with its stall monitor.
-struct Beating {
+struct Heartbeat {
     pulse: Pulse,
     monitor: Monitor,
 }
 
-impl Beating {
+impl Heartbeat {
     fn new(pulse: Pulse) -> Self {
         Self { monitor: Monitor::new(pulse.beats()), pulse }
     }
@@ -123,11 +123,11 @@ impl Beating {
     }
 }
 
-struct Opened {
+struct OpenLog {
     /// The commit index when the log was opened. The replay is complete once it is applied.
     committed: Option<u64>,
     applied: watch::Receiver<Option<LogId>>,
-    disk: Beating,
+    disk: Heartbeat,
 }
 
 impl Vitals {
@@ -137,7 +137,7 @@ impl Vitals {
             shutdown,
             reads: Pulse::default(),
             recovery: Monitor::new(0),
-            runtime: Beating::new(Pulse::default()),
+            runtime: Heartbeat::new(Pulse::default()),
             opened: OnceLock::new(),
             raft: OnceLock::new(),
             leader: LastTrue::default(),
@@ -151,27 +151,27 @@ impl Vitals {
         committed: Option<u64>,
         applied: watch::Receiver<Option<LogId>>,
     ) {
-        let disk = Beating::new(wal.pulse());
+        let disk = Heartbeat::new(wal.pulse());
         // A replica opens its log only once.
-        self.opened.get_or_init(|| Opened { committed, applied, disk });
+        self.opened.get_or_init(|| OpenLog { committed, applied, disk });
     }
 
     /// Records that Raft has started, and returns the pulse that its thread must beat.
-    pub(crate) fn raft_runs(&self, consensus: Consensus) -> Pulse {
+    pub(crate) fn raft_started(&self, consensus: Consensus) -> Pulse {
         let pulse = Pulse::default();
-        self.raft.get_or_init(|| (consensus, Beating::new(pulse.clone())));
+        self.raft.get_or_init(|| (consensus, Heartbeat::new(pulse.clone())));
         pulse
     }
 
     /// Beats the runtime's pulse forever, and samples the inputs so that changes between two probes
     /// are not missed.
-    pub(crate) async fn keep_looking(self: Arc<Self>) {
-        let mut ticks = interval(HEARTBEAT_INTERVAL);
+    pub(crate) async fn sample_forever(self: Arc<Self>) {
+        let mut ticks = interval(BEAT_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             self.runtime.pulse.beat();
-            self.seen();
+            self.sample();
         }
     }
 
@@ -186,7 +186,7 @@ impl Vitals {
         self.raft.get().map(|(consensus, _)| consensus)
     }
 
-    fn seen(&self) -> Seen {
+    fn sample(&self) -> Sample {
         let opened = self.opened.get();
         let applied = self.applied();
         let consensus = self.consensus();
@@ -200,33 +200,33 @@ impl Vitals {
             Phase::Serving(_) => Stage::Serving,
         };
         let knows_leader = consensus.is_some_and(|consensus| consensus.leader().is_some());
-        Seen {
+        Sample {
             stage,
             // Either a disk read or an applied entry counts as progress, since entries may be
             // cached.
-            recovery_still: self
+            recovery_stall: self
                 .recovery
-                .stalled_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
-            runtime_still: self.runtime.stalled_for(),
-            raft_still: self.raft.get().map(|(_, raft)| raft.stalled_for()),
-            disk_still: opened.map(|opened| opened.disk.stalled_for()),
+                .still_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
+            runtime_stall: self.runtime.still_for(),
+            raft_stall: self.raft.get().map(|(_, raft)| raft.still_for()),
+            disk_stall: opened.map(|opened| opened.disk.still_for()),
             leader_lost: self.leader.lost_for(knows_leader),
-            behind: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
+            apply_lag: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
         }
     }
 }
 
 impl Health for Vitals {
-    fn started(&self) -> ProbeResult {
-        started(&self.seen())
+    fn started(&self) -> Answer {
+        started(&self.sample())
     }
 
-    fn alive(&self) -> ProbeResult {
-        alive(&self.seen())
+    fn alive(&self) -> Answer {
+        alive(&self.sample())
     }
 
-    fn ready(&self) -> ProbeResult {
-        ready(&self.seen())
+    fn ready(&self) -> Answer {
+        ready(&self.sample())
     }
 }
 
@@ -239,25 +239,25 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// A healthy leader on which nothing has stalled.
-    const WELL: Seen = Seen {
+    const HEALTHY: Sample = Sample {
         stage: Stage::Serving,
-        recovery_still: Duration::ZERO,
-        runtime_still: Duration::ZERO,
-        raft_still: Some(Duration::ZERO),
-        disk_still: Some(Duration::ZERO),
+        recovery_stall: Duration::ZERO,
+        runtime_stall: Duration::ZERO,
+        raft_stall: Some(Duration::ZERO),
+        disk_stall: Some(Duration::ZERO),
         leader_lost: Some(Duration::ZERO),
-        behind: 0,
+        apply_lag: 0,
     };
 
     /// A replica with only problems that a restart cannot fix.
-    const UNLUCKY: Seen = Seen { leader_lost: None, behind: u64::MAX, ..WELL };
+    const LEADERLESS: Sample = Sample { leader_lost: None, apply_lag: u64::MAX, ..HEALTHY };
 
-    fn answers(seen: Seen) -> [bool; 3] {
-        [started(&seen).is_ok(), alive(&seen).is_ok(), ready(&seen).is_ok()]
+    fn probes(sample: Sample) -> [bool; 3] {
+        [started(&sample).is_ok(), alive(&sample).is_ok(), ready(&sample).is_ok()]
     }
 
     #[test]
-    fn each_stage_has_its_answers() {
+    fn probe_results_follow_the_stage() {
         let table = [
             (Stage::Empty, [true, true, false]),
             (Stage::Recovering, [true, true, false]),
@@ -266,13 +266,14 @@ mod tests {
             (Stage::Stopping, [true, true, false]),
         ];
         for (stage, expected) in table {
-            assert_eq!(answers(Seen { stage, ..WELL }), expected, "{stage:?}");
+            assert_eq!(probes(Sample { stage, ..HEALTHY }), expected, "{stage:?}");
         }
     }
 
     #[test]
-    fn a_start_reports_whether_it_waits_for_a_leader_or_for_the_object_store() {
-        let waits = |leader_lost| ready(&Seen { stage: Stage::Recovered, leader_lost, ..WELL });
+    fn readiness_names_the_leader_or_the_object_store() {
+        let waits =
+            |leader_lost| ready(&Sample { stage: Stage::Recovered, leader_lost, ..HEALTHY });
         let leader = Err("it has read its log and waits for a leader".to_owned());
         assert_eq!([None, Some(SECOND)].map(waits), [leader.clone(), leader]);
         let objects = waits(Some(Duration::ZERO)).unwrap_err();
@@ -280,47 +281,47 @@ mod tests {
     }
 
     #[test]
-    fn a_start_counts_while_it_moves_and_once_it_is_over() {
-        let still = |stage, recovery_still| started(&Seen { stage, recovery_still, ..WELL });
-        assert_eq!(still(Stage::Recovering, STALL_TIMEOUT), Ok(()));
-        let expected = Err("the start has made no progress for 61 s".to_owned());
-        assert_eq!(still(Stage::Recovering, STALL_TIMEOUT + SECOND), expected);
+    fn startup_probe_fails_only_for_a_stalled_replay() {
+        let stalled = |stage, recovery_stall| started(&Sample { stage, recovery_stall, ..HEALTHY });
+        assert_eq!(stalled(Stage::Recovering, STILL_MAX), Ok(()));
+        let expected = Err("the start has not moved for 61 s".to_owned());
+        assert_eq!(stalled(Stage::Recovering, STILL_MAX + SECOND), expected);
         for stage in [Stage::Empty, Stage::Recovered, Stage::Serving, Stage::Stopping] {
-            assert_eq!(still(stage, STALL_TIMEOUT + SECOND), Ok(()), "{stage:?}");
+            assert_eq!(stalled(stage, STILL_MAX + SECOND), Ok(()), "{stage:?}");
         }
     }
 
     #[test]
-    fn a_thread_that_is_still_for_too_long_is_dead() {
-        let late = STALL_TIMEOUT + SECOND;
+    fn stalled_thread_fails_the_liveness_probe() {
+        let late = STILL_MAX + SECOND;
         let parts = [
-            ("the runtime", Seen { runtime_still: late, ..WELL }),
-            ("the thread of Raft", Seen { raft_still: Some(late), ..WELL }),
-            ("the thread of the write-ahead log", Seen { disk_still: Some(late), ..WELL }),
+            ("the runtime", Sample { runtime_stall: late, ..HEALTHY }),
+            ("the thread of Raft", Sample { raft_stall: Some(late), ..HEALTHY }),
+            ("the thread of the write-ahead log", Sample { disk_stall: Some(late), ..HEALTHY }),
         ];
-        for (part, seen) in parts {
-            assert_eq!(alive(&seen), Err(format!("{part} has made no progress for 61 s")));
+        for (part, sample) in parts {
+            assert_eq!(alive(&sample), Err(format!("{part} has not moved for 61 s")));
         }
-        let just = Seen {
-            runtime_still: STALL_TIMEOUT,
-            raft_still: Some(STALL_TIMEOUT),
-            disk_still: Some(STALL_TIMEOUT),
-            ..WELL
+        let at_limit = Sample {
+            runtime_stall: STILL_MAX,
+            raft_stall: Some(STILL_MAX),
+            disk_stall: Some(STILL_MAX),
+            ..HEALTHY
         };
-        assert_eq!(alive(&just), Ok(()));
-        assert_eq!(alive(&Seen { raft_still: None, disk_still: None, ..WELL }), Ok(()));
+        assert_eq!(alive(&at_limit), Ok(()));
+        assert_eq!(alive(&Sample { raft_stall: None, disk_stall: None, ..HEALTHY }), Ok(()));
     }
 
     #[test]
-    fn what_a_restart_cannot_mend_is_no_reason_for_one() {
-        assert_eq!(answers(UNLUCKY), [true, true, false]);
-        let replays = Seen { stage: Stage::Recovering, ..UNLUCKY };
-        assert_eq!(answers(replays), [true, true, false]);
+    fn missing_leader_does_not_fail_the_liveness_probe() {
+        assert_eq!(probes(LEADERLESS), [true, true, false]);
+        let replays = Sample { stage: Stage::Recovering, ..LEADERLESS };
+        assert_eq!(probes(replays), [true, true, false]);
     }
 
     #[test]
-    fn a_lost_leader_is_forgiven_for_ten_seconds() {
-        let lost = |leader_lost| ready(&Seen { leader_lost, ..WELL });
+    fn replica_stays_ready_for_ten_seconds_without_a_leader() {
+        let lost = |leader_lost| ready(&Sample { leader_lost, ..HEALTHY });
         assert_eq!(lost(Some(LEADER_LOSS_MAX)), Ok(()));
         let expected = Err("no leader is known for 11 s".to_owned());
         assert_eq!(lost(Some(LEADER_LOSS_MAX + SECOND)), expected);
@@ -328,9 +329,9 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_may_be_ten_thousand_entries_behind() {
-        let behind = |behind| ready(&Seen { behind, ..WELL });
-        assert_eq!(behind(10_000), Ok(()));
-        assert_eq!(behind(10_001), Err("it is 10001 entries behind".to_owned()));
+    fn apply_lag_above_ten_thousand_fails_readiness() {
+        let apply_lag = |apply_lag| ready(&Sample { apply_lag, ..HEALTHY });
+        assert_eq!(apply_lag(10_000), Ok(()));
+        assert_eq!(apply_lag(10_001), Err("it is 10001 entries behind".to_owned()));
     }
 }

@@ -96,10 +96,10 @@ impl File for ObservedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         let synced = self.file.sync();
         if let Some(syncs) = &self.syncs {
-            syncs.observe(began.elapsed());
+            syncs.observe(started.elapsed());
         }
         synced
     }
@@ -117,8 +117,14 @@ pub(crate) struct ObservedStore {
 }
 
 impl ObservedStore {
-    fn called<T>(&self, call: StoreCall, result: &Result<T, Error>, took: Duration) {
-        let result = match result {
+    async fn observe<T>(
+        &self,
+        call: StoreCall,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let started = Instant::now();
+        let response = request.await;
+        let result = match &response {
             Ok(_) => StoreResult::Ok,
             Err(Error::NotFound { .. }) => StoreResult::NotFound,
             Err(Error::ConditionFailed { .. }) => StoreResult::ConditionFailed,
@@ -128,7 +134,9 @@ impl ObservedStore {
             }
             Err(Error::Refused { .. }) => StoreResult::Refused,
         };
-        self.metrics.store_called(call, result, took);
+        self.metrics.store_calls.inc((call, result));
+        self.metrics.store_latency.observe(call, started.elapsed());
+        response
     }
 }
 
@@ -140,38 +148,24 @@ impl ObjectStore for ObservedStore {
         bytes: Bytes,
         condition: Condition,
     ) -> Result<Version, Error> {
-        let (began, len) = (Instant::now(), bytes.len());
-        let put = self.store.put(key, bytes, condition).await;
-        self.called(StoreCall::Put, &put, began.elapsed());
-        if put.is_ok() {
-            self.metrics.store_sent.inc_by(u64::try_from(len).unwrap_or(u64::MAX));
-        }
-        put
+        let len = bytes.len() as u64;
+        let version = self.observe(StoreCall::Put, self.store.put(key, bytes, condition)).await?;
+        self.metrics.store_sent.inc_by(len);
+        Ok(version)
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        let began = Instant::now();
-        let got = self.store.get(key, range).await;
-        self.called(StoreCall::Get, &got, began.elapsed());
-        if let Ok(object) = &got {
-            let len = u64::try_from(object.bytes.len()).unwrap_or(u64::MAX);
-            self.metrics.store_received.inc_by(len);
-        }
-        got
+        let object = self.observe(StoreCall::Get, self.store.get(key, range)).await?;
+        self.metrics.store_received.inc_by(object.bytes.len() as u64);
+        Ok(object)
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let began = Instant::now();
-        let listed = self.store.list(prefix, after).await;
-        self.called(StoreCall::List, &listed, began.elapsed());
-        listed
+        self.observe(StoreCall::List, self.store.list(prefix, after)).await
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        let began = Instant::now();
-        let deleted = self.store.delete(key).await;
-        self.called(StoreCall::Delete, &deleted, began.elapsed());
-        deleted
+        self.observe(StoreCall::Delete, self.store.delete(key)).await
     }
 
     async fn locate(
@@ -180,10 +174,7 @@ impl ObjectStore for ObservedStore {
         range: Range<u64>,
         life: Duration,
     ) -> Result<String, Error> {
-        let began = Instant::now();
-        let located = self.store.locate(key, range, life).await;
-        self.called(StoreCall::Locate, &located, began.elapsed());
-        located
+        self.observe(StoreCall::Locate, self.store.locate(key, range, life)).await
     }
 }
 
@@ -196,7 +187,7 @@ mod tests {
     use crate::log::disk::SimDisk;
 
     #[test]
-    fn syncs_are_timed_of_files_that_were_opened_and_reads_beat() {
+    fn opened_files_time_their_syncs_and_report_reads() {
         let (reads, syncs) = (Pulse::default(), Histogram::default());
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
         let disk = ObservedDisk { disk, reads: reads.clone(), syncs: syncs.clone() };
@@ -212,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_of_the_store_are_counted_by_what_became_of_them() {
+    async fn store_calls_are_counted_by_result() {
         let metrics = Arc::new(Metrics::default());
         let store =
             ObservedStore { store: Arc::new(MemoryStore::new()), metrics: Arc::clone(&metrics) };

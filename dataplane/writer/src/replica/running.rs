@@ -27,14 +27,14 @@ use crate::objects::shared_volume::SharedVolume;
 use crate::objects::shipper::bucket::{Bucket, Claimant};
 use crate::objects::shipper::{Shipper, ShipperHandle};
 use crate::objects::snapshot::Publisher;
-use crate::replica::{Error, Held, Parts, read_back, settings};
+use crate::replica::{Error, LoadedData, Parts, load, settings};
 use crate::state::view::View;
 
 /// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
 
 /// The wait for a new log, which cannot have been rolled back and whose bootstrap call is waiting.
-const BUCKET_WAIT_NEW: Duration = Duration::from_secs(1);
+const NEW_LOG_BUCKET_WAIT: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for the log to write its queued entries and votes.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ async fn start_raft(
     let entropy = Arc::clone(&parts.entropy);
     let starting = async move {
         let consensus = raft::start(identity.node_id, wal, view, timing, &*entropy).await?;
-        consensus.found(String::new(), identity.disk_id.to_vec().into()).await?;
+        consensus.bootstrap(String::new(), identity.disk_id.to_vec().into()).await?;
         Ok::<_, raft::StartError>(consensus)
     };
     thread.run(starting).await.map_err(|error| Error::Raft(error.to_string()))
@@ -80,7 +80,7 @@ fn chunks(parts: &Parts, identity: Identity, wal: &Wal) -> Result<Chunks, Error>
 /// Describes this process for claiming the bucket. The lock location is hashed because
 /// `cluster.json` is not encrypted.
 fn claimant(parts: &Parts, identity: Identity, opened_at: Option<u64>) -> Claimant {
-    let place = [identity.disk_id.as_slice(), parts.place.as_bytes()].concat();
+    let place = [identity.disk_id.as_slice(), parts.lock_location.as_bytes()].concat();
     let take_over = parts.config.take_over;
     Claimant { place: Sha256::digest(place).into(), take_over, opened_at }
 }
@@ -92,7 +92,7 @@ pub(super) struct Running {
     consensus: Consensus,
     wal: Wal,
     /// The task that runs the WAL driver, if it has no thread.
-    writing: JoinSet<()>,
+    wal_task: JoinSet<()>,
     raft_thread: RaftThread,
     appender: tokio::task::JoinHandle<()>,
     /// The checkpoint task, which is joined separately because it writes a final checkpoint after
@@ -109,8 +109,8 @@ impl Running {
     ) -> Result<Self, Error> {
         let Parts { config, wal, disk, clock, entropy, threads, metrics, vitals, .. } = parts;
         drop(threads.spawn_blocking(raft::prepare));
-        let Held { checkpoints, wal, opened, writing } =
-            read_back(Arc::clone(disk), *wal, identity, *threads).await?;
+        let LoadedData { checkpoints, wal, opened, wal_task } =
+            load(Arc::clone(disk), *wal, identity, *threads).await?;
         let chunks = chunks(parts, identity, &wal)?;
         let image = checkpoints.newest.map(|newest| newest.image).unwrap_or_default();
         let view = Arc::new(View::new(image));
@@ -119,7 +119,7 @@ impl Running {
             RaftThread::start(*threads).map_err(settings("start a thread for raft"))?;
         let consensus = start_raft(&raft_thread, parts, wal.clone(), &view, identity).await?;
         // The heartbeat task stops with the thread.
-        drop(raft_thread.spawn(vitals.raft_runs(consensus.clone()).keep_beating()));
+        drop(raft_thread.spawn(vitals.raft_started(consensus.clone()).keep_beating()));
         let (appender, handle) =
             Appender::new(consensus.clone(), Arc::clone(&view), Arc::clone(clock), wal.room());
         let appender = raft_thread.spawn(appender.run(shutdown.clone()));
@@ -157,13 +157,13 @@ impl Running {
             bucket: Arc::new(bucket),
             consensus,
             wal,
-            writing,
+            wal_task,
             raft_thread,
             appender,
             keeper: JoinSet::new(),
             tasks: JoinSet::new(),
         };
-        let bucket_wait = if opened.last.is_some() { BUCKET_WAIT } else { BUCKET_WAIT_NEW };
+        let bucket_wait = if opened.last.is_some() { BUCKET_WAIT } else { NEW_LOG_BUCKET_WAIT };
         let served = running.serve(identity.cluster_id, bucket_wait, shutdown).await;
         if let Err(error) = served.and_then(|()| running.check_keys(config)) {
             shutdown.cancel();
@@ -171,17 +171,17 @@ impl Running {
             drop(running.stop().await);
             return Err(error);
         }
-        running.begin_work(parts, checkpoints.kept, shutdown);
+        running.spawn_tasks(parts, checkpoints.kept, shutdown);
         Ok(running)
     }
 
     /// Spawns the background tasks.
-    fn begin_work(&mut self, parts: &Parts, kept: Vec<Kept>, shutdown: &CancellationToken) {
+    fn spawn_tasks(&mut self, parts: &Parts, kept: Vec<Kept>, shutdown: &CancellationToken) {
         let Parts { config, wal, keks, threads, .. } = parts;
         let member = Arc::clone(&self.member);
         let (keks, view) = (keks.clone(), Arc::clone(&member.view));
         self.tasks.spawn(keks.follow(view, *threads, shutdown.clone()));
-        self.tasks.spawn(Arc::clone(&member).follow_free_disk(*threads));
+        self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
         let (serving, leads) = (member.appender.serving(), self.consensus.clone());
         let attachments = member.attachments.clone();
         self.tasks.spawn(attachments.follow_terms(serving, leads, shutdown.clone()));
@@ -233,11 +233,11 @@ impl Running {
         shutdown: &CancellationToken,
     ) -> Result<(), Error> {
         let (member, bucket) = (Arc::clone(&self.member), Arc::clone(&self.bucket));
-        let founded = async {
+        let bootstrapped = async {
             loop {
                 serving(&member.appender).await;
-                let held = member.view.read(|state, _| state.cluster_id());
-                if held == Some(cluster_id) {
+                let stored = member.view.read(|state, _| state.cluster_id());
+                if stored == Some(cluster_id) {
                     bucket.claim_within(bucket_wait).await;
                     return Ok(());
                 }
@@ -251,7 +251,7 @@ impl Running {
             }
         };
         tokio::select! {
-            founded = founded => founded,
+            bootstrapped = bootstrapped => bootstrapped,
             error = failed(Some(self)) => Err(error),
             () = shutdown.cancelled() => Ok(()),
         }
@@ -287,7 +287,7 @@ impl Running {
             keeper.finish().await;
         }
         self.wal.stop();
-        while self.writing.join_next().await.is_some() {}
+        while self.wal_task.join_next().await.is_some() {}
         let (wal, threads) = (self.wal, self.member.chunks.threads);
         let closed = threads.spawn_blocking(move || wal.close()).await;
         // A blocking task is cancelled only when the process is exiting.

@@ -13,9 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::log::disk::{Disk, File, Lock, Volume};
@@ -99,18 +100,18 @@ impl SimDisk {
     /// Returns the number of operations so far.
     #[must_use]
     pub fn operations(&self) -> usize {
-        self.state().trace.len()
+        self.state.lock().trace.len()
     }
 
     /// Returns all operations, oldest first.
     #[must_use]
     pub fn trace(&self) -> Vec<Operation> {
-        self.state().trace.clone()
+        self.state.lock().trace.clone()
     }
 
     /// Schedules a crash: the operation with this index and all later calls fail.
     pub fn crash_at(&self, operation: usize) {
-        self.state().crash_at = Some(operation);
+        self.state.lock().crash_at = Some(operation);
     }
 
     /// Schedules a single failure of the operation with this index.
@@ -118,12 +119,12 @@ impl SimDisk {
     /// A failed sync drops the dirty data. Reads still return the data and the next sync succeeds,
     /// but a power cut reveals that it never reached the disk.
     pub fn fail_at(&self, operation: usize, kind: io::ErrorKind) {
-        self.state().failures.insert(operation, kind);
+        self.state.lock().failures.insert(operation, kind);
     }
 
     /// Cancels all scheduled faults that have not occurred yet.
     pub fn mend(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.crash_at = None;
         state.failures.clear();
     }
@@ -131,42 +132,42 @@ impl SimDisk {
     /// Returns the number of scheduled failures that have occurred.
     #[must_use]
     pub fn failures_hit(&self) -> u64 {
-        self.state().failures_hit
+        self.state.lock().failures_hit
     }
 
     /// Returns whether the scheduled crash has occurred.
     #[must_use]
     pub fn crashed(&self) -> bool {
-        self.state().crashed
+        self.state.lock().crashed
     }
 
     /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.state().capacity_bytes = bytes;
+        self.state.lock().capacity_bytes = bytes;
     }
 
     /// Simulates a copy-on-write file system: from now on, overwrites consume additional space
     /// until the file is removed.
     pub fn copy_on_write(&self) {
-        self.state().copies_on_write = true;
+        self.state.lock().copies_on_write = true;
     }
 
     /// Stalls or resumes a log that runs as a task, starting with its next write.
     pub fn set_stalled(&self, is_stalled: bool) {
-        self.state().is_stalled.send_replace(is_stalled);
+        self.state.lock().is_stalled.send_replace(is_stalled);
     }
 
     /// Returns the number of pending pieces.
     #[must_use]
     pub fn pending(&self) -> usize {
-        self.state().pieces().len()
+        self.state.lock().pieces().len()
     }
 
     /// Returns the disk after a power cut. `keep` selects the surviving pending pieces by index.
     /// Scheduled faults are cleared.
     #[must_use]
     pub fn after_power_cut(&self, mut keep: impl FnMut(usize) -> bool) -> Self {
-        let mut state = self.state().clone();
+        let mut state = self.state.lock().clone();
         let mut kept_names = BTreeSet::new();
         for (index, piece) in state.pieces().into_iter().enumerate() {
             if !keep(index) {
@@ -189,7 +190,7 @@ impl SimDisk {
                 change.apply(&mut state.durable_names);
             }
         }
-        state.forget_what_has_no_directory();
+        state.drop_orphans();
         state.names = state.durable_names.clone();
         for node in state.nodes.values_mut() {
             let node = Arc::make_mut(node);
@@ -204,14 +205,14 @@ impl SimDisk {
     /// cleared.
     #[must_use]
     pub fn after_kill(&self) -> Self {
-        self.state().clone().restart()
+        self.state.lock().clone().restart()
     }
 
     /// Returns a copy of the disk whose lock location is determined by `number`.
     #[must_use]
     pub fn copy(&self, number: u64) -> Self {
         let copy = self.after_kill();
-        copy.state().copy = number;
+        copy.state.lock().copy = number;
         copy
     }
 
@@ -221,7 +222,7 @@ impl SimDisk {
     ///
     /// Fails if the file does not exist.
     pub fn contents(&self, path: &str) -> io::Result<Vec<u8>> {
-        let state = self.state();
+        let state = self.state.lock();
         let node = state.file(path)?;
         Ok(state.nodes.get(&node).map(|node| node.live.clone()).unwrap_or_default())
     }
@@ -233,7 +234,7 @@ impl SimDisk {
     ///
     /// Fails if the file does not exist.
     pub fn damage(&self, path: &str, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let node = state.file(path)?;
         state.node_mut(node, |node| {
             change(&mut node.live);
@@ -250,15 +251,11 @@ impl SimDisk {
     ///
     /// Fails if the file does not exist.
     pub fn lose(&self, path: &str) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.file(path)?;
         state.names.remove(path);
         state.durable_names.remove(path);
         Ok(())
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -275,10 +272,10 @@ impl State {
     }
 
     /// Records an operation and returns its injected fault, if any.
-    fn begin(&mut self, kind: OperationKind, path: &str) -> io::Result<()> {
+    fn record(&mut self, kind: OperationKind, path: &str) -> io::Result<()> {
         let index = self.trace.len();
         self.crashed |= self.crash_at == Some(index);
-        self.alive()?;
+        self.check_alive()?;
         self.trace.push(Operation { kind, path: path.to_owned() });
         match self.failures.remove(&index) {
             Some(kind) => {
@@ -289,7 +286,7 @@ impl State {
         }
     }
 
-    fn alive(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         if self.crashed { Err(io::Error::other("the machine has crashed")) } else { Ok(()) }
     }
 
@@ -319,10 +316,10 @@ impl State {
     fn used_bytes(&self) -> u64 {
         let files = self.names.values().flatten();
         let nodes = files.filter_map(|node| self.nodes.get(node));
-        nodes.map(|node| len_of(&node.live) + node.copied_bytes).sum()
+        nodes.map(|node| node.live.len() as u64 + node.copied_bytes).sum()
     }
 
-    fn room_for(&self, more_bytes: u64) -> io::Result<()> {
+    fn check_capacity(&self, more_bytes: u64) -> io::Result<()> {
         match self.capacity_bytes {
             Some(capacity) if more_bytes > 0 && self.used_bytes() + more_bytes > capacity => {
                 Err(io::ErrorKind::StorageFull.into())
@@ -357,7 +354,7 @@ impl State {
         pieces
     }
 
-    fn forget_what_has_no_directory(&mut self) {
+    fn drop_orphans(&mut self) {
         let names = self.durable_names.clone();
         self.durable_names.retain(|path, _| {
             let parent = parent(path);
@@ -368,18 +365,18 @@ impl State {
 
 impl Disk for SimDisk {
     fn volume(&self) -> io::Result<Volume> {
-        let state = self.state();
-        state.alive()?;
+        let state = self.state.lock();
+        state.check_alive()?;
         let total_bytes = state.capacity_bytes.unwrap_or(u64::MAX);
         Ok(Volume { total_bytes, free_bytes: total_bytes.saturating_sub(state.used_bytes()) })
     }
 
     fn create(&self, path: &str) -> io::Result<Arc<dyn File>> {
-        let mut state = self.state();
-        state.begin(OperationKind::Create, path)?;
+        let mut state = self.state.lock();
+        state.record(OperationKind::Create, path)?;
         state.parent_exists(path)?;
         // A directory entry needs space too, so creating an empty file fails on a full disk.
-        state.room_for(1)?;
+        state.check_capacity(1)?;
         let node = state.next_node;
         state.next_node += 1;
         state.nodes.insert(node, Arc::default());
@@ -388,31 +385,31 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, path: &str) -> io::Result<Arc<dyn File>> {
-        let state = self.state();
-        state.alive()?;
+        let state = self.state.lock();
+        state.check_alive()?;
         let node = state.file(path)?;
         Ok(Arc::new(SimFile { disk: self.clone(), node, path: path.to_owned() }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin(OperationKind::Rename, to)?;
+        let mut state = self.state.lock();
+        state.record(OperationKind::Rename, to)?;
         let node = Some(state.file(from)?);
         state.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), node });
         Ok(())
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin(OperationKind::Remove, path)?;
+        let mut state = self.state.lock();
+        state.record(OperationKind::Remove, path)?;
         let node = Some(state.file(path)?);
         state.change_name(NameChange::Remove { path: path.to_owned(), node });
         Ok(())
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let state = self.state();
-        state.alive()?;
+        let state = self.state.lock();
+        state.check_alive()?;
         if !dir.is_empty() && state.names.get(dir) != Some(&None) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -421,8 +418,8 @@ impl Disk for SimDisk {
     }
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin(OperationKind::CreateDir, dir)?;
+        let mut state = self.state.lock();
+        state.record(OperationKind::CreateDir, dir)?;
         state.parent_exists(dir)?;
         if state.names.get(dir) != Some(&None) {
             state.change_name(NameChange::Put { path: dir.to_owned(), node: None });
@@ -431,8 +428,8 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin(OperationKind::SyncDir, dir)?;
+        let mut state = self.state.lock();
+        state.record(OperationKind::SyncDir, dir)?;
         let (synced, pending): (Vec<_>, Vec<_>) = std::mem::take(&mut state.pending_names)
             .into_iter()
             .partition(|change| change.dir() == dir);
@@ -444,8 +441,8 @@ impl Disk for SimDisk {
     }
 
     fn lock(&self) -> io::Result<Box<dyn Lock>> {
-        let mut state = self.state();
-        state.alive()?;
+        let mut state = self.state.lock();
+        state.check_alive()?;
         if std::mem::replace(&mut state.locked, true) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -453,7 +450,7 @@ impl Disk for SimDisk {
     }
 
     fn resumed(&self) -> BoxFuture<'_, ()> {
-        let mut is_stalled = self.state().is_stalled.subscribe();
+        let mut is_stalled = self.state.lock().is_stalled.subscribe();
         Box::pin(async move {
             // The sender lives as long as the disk.
             is_stalled.wait_for(|is_stalled| !is_stalled).await.ok();
@@ -470,15 +467,16 @@ struct SimFile {
 
 impl File for SimFile {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let mut state = self.disk.state();
-        state.begin(OperationKind::Write, &self.path)?;
+        let mut state = self.disk.state.lock();
+        state.record(OperationKind::Write, &self.path)?;
         let at = usize::try_from(at).map_err(io::Error::other)?;
-        let live = state.nodes.get(&self.node).map_or(0, |node| len_of(&node.live));
-        let more = len_of(bytes).saturating_add(u64::try_from(at).map_err(io::Error::other)?);
+        let live = state.nodes.get(&self.node).map_or(0, |node| node.live.len() as u64);
+        let more =
+            (bytes.len() as u64).saturating_add(u64::try_from(at).map_err(io::Error::other)?);
         let grown = more.saturating_sub(live);
         let is_copied = state.copies_on_write;
-        let copied = if is_copied { len_of(bytes).saturating_sub(grown) } else { 0 };
-        state.room_for(grown + copied)?;
+        let copied = if is_copied { (bytes.len() as u64).saturating_sub(grown) } else { 0 };
+        state.check_capacity(grown + copied)?;
         state.node_mut(self.node, |node| {
             node.copied_bytes += copied;
             node.write(bytes, at);
@@ -487,8 +485,8 @@ impl File for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        let state = self.disk.state();
-        state.alive()?;
+        let state = self.disk.state.lock();
+        state.check_alive()?;
         let at = usize::try_from(at).map_err(io::Error::other)?;
         let bytes = state.nodes.get(&self.node).and_then(|node| node.live.get(at..));
         let bytes = bytes.unwrap_or_default();
@@ -500,22 +498,22 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut state = self.disk.state();
-        let begun = state.begin(OperationKind::Sync, &self.path);
+        let mut state = self.disk.state.lock();
+        let result = state.record(OperationKind::Sync, &self.path);
         let crashed = state.crashed;
-        state.node_mut(self.node, |node| match &begun {
+        state.node_mut(self.node, |node| match &result {
             Ok(()) => node.sync(),
             // A crash leaves unsynced data pending.
             Err(_) if crashed => {}
             Err(_) => node.drop_dirty(),
         });
-        begun
+        result
     }
 
     fn len(&self) -> io::Result<u64> {
-        let state = self.disk.state();
-        state.alive()?;
-        Ok(state.nodes.get(&self.node).map_or(0, |node| len_of(&node.live)))
+        let state = self.disk.state.lock();
+        state.check_alive()?;
+        Ok(state.nodes.get(&self.node).map_or(0, |node| node.live.len() as u64))
     }
 }
 
@@ -524,16 +522,15 @@ struct SimLock(SimDisk);
 
 impl Lock for SimLock {
     fn place(&self) -> io::Result<String> {
-        Ok(format!("simulated disk {}", self.0.state().copy))
+        Ok(format!("simulated disk {}", self.0.state.lock().copy))
     }
 }
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.0.state().locked = false;
+        self.0.state.lock().locked = false;
     }
 }
-
 
 /// The cached and durable contents of a file.
 #[derive(Clone, Debug, Default)]
@@ -661,10 +658,6 @@ fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
-fn len_of(bytes: &[u8]) -> u64 {
-    u64::try_from(bytes.len()).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -686,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_keeps_any_subset_of_unsynced_sectors() {
+    fn power_cut_keeps_any_subset_of_unsynced_sectors() {
         let disk = disk_with_a_synced_file();
         disk.open("wal/a").unwrap().write_at(&[2; 2 * SECTOR_BYTES], 512).unwrap();
         assert_eq!(disk.pending(), 2);
@@ -701,7 +694,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_leaves_nothing_to_lose() {
+    fn synced_data_survives_a_power_cut() {
         let disk = disk_with_a_synced_file();
         let file = disk.open("wal/a").unwrap();
         file.write_at(&[2; 512], 0).unwrap();
@@ -711,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_durable_only_after_their_directory_was_synced() {
+    fn names_are_durable_only_after_a_directory_sync() {
         let disk = disk_with_a_synced_file();
         disk.rename("wal/a", "wal/b").unwrap();
         disk.create("wal/c").unwrap();
@@ -725,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_whose_name_is_lost_takes_its_files_along() {
+    fn unsynced_directory_is_lost_with_its_files() {
         let disk = SimDisk::new();
         disk.create_dir("wal").unwrap();
         disk.create("wal/a").unwrap();
@@ -736,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_drops_the_write_and_the_next_one_does_not_tell() {
+    fn failed_sync_drops_the_write_and_the_next_succeeds() {
         let disk = disk_with_a_synced_file();
         let file = disk.open("wal/a").unwrap();
         file.write_at(&[2; 512], 0).unwrap();
@@ -749,7 +742,7 @@ mod tests {
     }
 
     #[test]
-    fn after_the_crash_every_call_fails_until_the_restart() {
+    fn all_calls_fail_between_crash_and_restart() {
         let disk = disk_with_a_synced_file();
         let file = disk.open("wal/a").unwrap();
         disk.crash_at(disk.operations() + 1);
@@ -764,7 +757,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_growth_and_takes_overwrites() {
+    fn full_disk_rejects_growth_but_allows_overwrites() {
         let disk = disk_with_a_synced_file();
         disk.set_capacity(Some(4 * 512));
         let file = disk.open("wal/a").unwrap();
@@ -776,7 +769,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_copies_on_write_needs_room_for_overwrites_until_the_file_goes() {
+    fn copy_on_write_overwrites_consume_space() {
         let disk = disk_with_a_synced_file();
         disk.copy_on_write();
         disk.set_capacity(Some(5 * 512));
@@ -789,7 +782,7 @@ mod tests {
     }
 
     #[test]
-    fn one_process_at_a_time_holds_the_lock() {
+    fn lock_is_exclusive() {
         let disk = disk_with_a_synced_file();
         let lock = disk.lock().unwrap();
         assert_eq!(disk.lock().unwrap_err().kind(), io::ErrorKind::WouldBlock);
@@ -798,7 +791,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_at_rest_is_on_the_disk_at_once() {
+    fn damage_at_rest_is_durable_immediately() {
         let disk = disk_with_a_synced_file();
         disk.damage("wal/a", |bytes| bytes[512] ^= 4).unwrap();
         assert_eq!(sectors(&disk.after_power_cut(|_| false)), [1, 5, 1, 1]);

@@ -25,22 +25,22 @@ use crate::log::wal::{Config, Wal};
 type Meta = SnapshotMetaOf<TypeConfig>;
 
 #[derive(Clone, Default)]
-struct PlainMachine(Arc<Mutex<Plain>>);
+struct MemoryMachine(Arc<Mutex<MemoryState>>);
 
 #[derive(Clone, Default)]
-struct Plain {
+struct MemoryState {
     applied: Option<LogIdOf>,
     membership: StoredMembership,
     snapshot: Option<Meta>,
 }
 
-impl RaftStateMachine<TypeConfig> for PlainMachine {
+impl RaftStateMachine<TypeConfig> for MemoryMachine {
     type SnapshotData = ();
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf>, StoredMembership)> {
-        let plain = self.0.lock().unwrap();
-        Ok((plain.applied, plain.membership.clone()))
+        let state = self.0.lock().unwrap();
+        Ok((state.applied, state.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -48,10 +48,10 @@ impl RaftStateMachine<TypeConfig> for PlainMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, _)) = entries.try_next().await? {
-            let mut plain = self.0.lock().unwrap();
-            plain.applied = Some(entry.log_id);
+            let mut state = self.0.lock().unwrap();
+            state.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
-                plain.membership = StoredMembership::new(Some(entry.log_id), membership);
+                state.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
         }
         Ok(())
@@ -66,10 +66,10 @@ impl RaftStateMachine<TypeConfig> for PlainMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &Meta, (): ()) -> io::Result<()> {
-        let mut plain = self.0.lock().unwrap();
-        plain.applied = meta.last_log_id;
-        plain.membership = meta.last_membership.clone();
-        plain.snapshot = Some(meta.clone());
+        let mut state = self.0.lock().unwrap();
+        state.applied = meta.last_log_id;
+        state.membership = meta.last_membership.clone();
+        state.snapshot = Some(meta.clone());
         Ok(())
     }
 
@@ -79,13 +79,13 @@ impl RaftStateMachine<TypeConfig> for PlainMachine {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for PlainMachine {
+impl RaftSnapshotBuilder<TypeConfig> for MemoryMachine {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
-        let mut plain = self.0.lock().unwrap();
-        let meta = Meta { last_log_id: plain.applied, last_membership: plain.membership.clone() };
-        plain.snapshot = Some(meta.clone());
+        let mut state = self.0.lock().unwrap();
+        let meta = Meta { last_log_id: state.applied, last_membership: state.membership.clone() };
+        state.snapshot = Some(meta.clone());
         Ok(SnapshotOf::<TypeConfig, ()> { meta, snapshot: () })
     }
 }
@@ -96,7 +96,7 @@ struct Builder;
 struct Guard {
     wal: Wal,
     _data_dir: Mutex<DataDir>,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Drop for Guard {
@@ -105,8 +105,8 @@ impl Drop for Guard {
     }
 }
 
-impl StoreBuilder<TypeConfig, LogStore, PlainMachine, Guard> for Builder {
-    async fn build(&self) -> Result<(Guard, LogStore, PlainMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, Guard> for Builder {
+    async fn build(&self) -> Result<(Guard, LogStore, MemoryMachine), StorageError<TypeConfig>> {
         // Use small segments, because every test case zero-fills the files of a new log.
         let config = Config {
             segment_bytes: 1 << 20,
@@ -114,20 +114,20 @@ impl StoreBuilder<TypeConfig, LogStore, PlainMachine, Guard> for Builder {
             entry_bytes_max: 1 << 16,
             ..Config::new(64 << 20, 1 << 20)
         };
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(RealDisk::open(folder.path()).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let disk = Arc::new(RealDisk::open(directory.path()).unwrap());
         let mut data_dir = DataDir::open(disk).unwrap();
         let identity = data_dir.found([1; 16], 1, &SeededEntropy::new(1), &config).unwrap();
         let disk = Arc::clone(data_dir.disk());
         let (wal, _) = Wal::open(disk, config, &identity, None).unwrap();
         let (log, _) = LogStore::new(wal.clone(), 1);
-        let guard = Guard { wal, _data_dir: Mutex::new(data_dir), _folder: folder };
-        Ok((guard, log, PlainMachine::default()))
+        let guard = Guard { wal, _data_dir: Mutex::new(data_dir), _directory: directory };
+        Ok((guard, log, MemoryMachine::default()))
     }
 }
 
 #[test]
-fn openraft_accepts_the_write_ahead_log() {
+fn wal_passes_the_openraft_storage_suite() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let suite = DeterministicRng::<TokioRuntime>::scope(1, Suite::test_all(Builder));
     runtime.block_on(suite).unwrap();

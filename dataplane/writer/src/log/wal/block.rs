@@ -73,7 +73,7 @@ pub struct Header {
 
 /// A header with its checksum, which the next block repeats to form a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckedHeader {
     pub header: Header,
     pub header_crc: u32,
 }
@@ -139,14 +139,14 @@ impl Header {
     /// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was
     /// written for `lsn`.
     #[must_use]
-    pub fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<Checked> {
+    pub fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<CheckedHeader> {
         Self::decode_anywhere(bytes, seed).filter(|checked| checked.header.lsn == lsn)
     }
 
     /// Decodes the header at the start of `bytes` regardless of its LSN. A recycled file still
     /// contains the headers of its previous segment.
     #[must_use]
-    pub fn decode_anywhere(bytes: &[u8], seed: u32) -> Option<Checked> {
+    pub fn decode_anywhere(bytes: &[u8], seed: u32) -> Option<CheckedHeader> {
         let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
         let header_crc = fields.try_get_u32_le().ok()?;
         if crc32c::crc32c_append(seed, fields) != header_crc {
@@ -164,7 +164,7 @@ impl Header {
             flags: fields.try_get_u32_le().ok()?,
             frames_crc: fields.try_get_u32_le().ok()?,
         };
-        Some(Checked { header, header_crc })
+        Some(CheckedHeader { header, header_crc })
     }
 }
 
@@ -204,7 +204,7 @@ pub fn encode<'a>(
     seed: u32,
     frames: impl Iterator<Item = &'a Frame>,
     out: &mut Vec<u8>,
-) -> Checked {
+) -> CheckedHeader {
     out.clear();
     out.resize(HEADER_LEN, 0);
     let (mut frame_count, mut frames_crc, mut first_index) = (0, 0, None);
@@ -237,7 +237,7 @@ pub fn encode<'a>(
         head.copy_from_slice(&bytes);
     }
     out.resize(out.len().next_multiple_of(ALIGN), 0);
-    Checked { header, header_crc }
+    CheckedHeader { header, header_crc }
 }
 
 /// Decodes all frames of a block.
@@ -280,7 +280,7 @@ mod tests {
         }
     }
 
-    fn encoded(frames: &[Frame]) -> (Vec<u8>, Checked) {
+    fn encoded(frames: &[Frame]) -> (Vec<u8>, CheckedHeader) {
         let mut bytes = vec![9; 10_000];
         let checked = encode(place(8192), SEED, frames.iter(), &mut bytes);
         (bytes, checked)
@@ -293,7 +293,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(frames in prop::collection::vec(frames(), 0..20)) {
+        fn blocks_round_trip(frames in prop::collection::vec(frames(), 0..20)) {
             let (bytes, checked) = encoded(&frames);
             prop_assert_eq!(bytes.len() % ALIGN, 0);
             prop_assert_eq!(u64::try_from(bytes.len()).unwrap(), checked.header.block_len());
@@ -302,14 +302,14 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_of_the_header_is_noticed(bit in 0..HEADER_LEN * 8) {
+        fn flipped_header_bit_is_detected(bit in 0..HEADER_LEN * 8) {
             let (mut bytes, _) = encoded(&[Frame::Idle]);
             bytes[bit / 8] ^= 1 << (bit % 8);
             prop_assert_eq!(Header::decode(&bytes, SEED, 8192), None);
         }
 
         #[test]
-        fn frames_of_another_block_are_noticed(
+        fn frames_of_another_block_are_detected(
             frames in prop::collection::vec(frames(), 1..5),
             others in prop::collection::vec(frames(), 1..5),
         ) {
@@ -320,7 +320,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_body_is_noticed(frames in prop::collection::vec(frames(), 1..5), cut: Index) {
+        fn truncated_body_is_detected(frames in prop::collection::vec(frames(), 1..5), cut: Index) {
             let (bytes, checked) = encoded(&frames);
             let body = body(&bytes, &checked.header);
             let cut = body.slice(..cut.index(body.len()));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_counts_only_in_its_place_and_its_log() {
+    fn header_is_valid_only_at_its_lsn_and_in_its_log() {
         let (bytes, checked) = encoded(&[Frame::Idle]);
         assert_eq!(Header::decode(&bytes, SEED, 8192), Some(checked));
         assert_eq!(Header::decode(&bytes, SEED, 4096), None);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_grows_by_whole_pages() {
+    fn block_length_grows_by_whole_pages() {
         for (body_len, expected) in [(0, 4096), (4032, 4096), (4033, 8192), (8128, 8192)] {
             assert_eq!(block_len(body_len), expected, "body of {body_len}");
         }

@@ -11,9 +11,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::log::wal::block::{self, Checked, Place};
-use crate::log::wal::files::{FileWork, Files, SpareResult};
-use crate::log::wal::frame::{Frame, SegmentHead};
+use crate::log::wal::block::{self, CheckedHeader, Place};
+use crate::log::wal::files::{FileWork, FileWorkResult, Files};
+use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::Sample;
 use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Room, Vote};
 
@@ -40,16 +40,16 @@ pub enum Input {
     },
     /// The last write failed because the disk is full. It may be partially written, and is not
     /// durable.
-    Refused(Write),
+    DiskFull(Write),
     /// A file operation finished.
-    Spare {
+    FileWorkDone {
         /// The [`FileWork::number`] of the operation.
         number: u64,
-        result: SpareResult,
+        result: FileWorkResult,
     },
     /// Another file on the volume needs space, so a spare should be removed. See
     /// [`Core::has_released_space`].
-    GiveRoom,
+    ReleaseSpace,
     /// No more requests will be queued.
     Stop,
 }
@@ -107,13 +107,13 @@ impl Flushed {
 
 /// The state at the end of the log, from which writing continues.
 #[derive(Clone, Copy, Debug)]
-pub struct Start {
+pub struct LogTail {
     /// The LSN of the next block.
     pub position: u64,
     /// The LSN at which the last segment ends.
     pub end: u64,
     /// The last valid block that was found when the log was opened.
-    pub last_block: Checked,
+    pub last_block: CheckedHeader,
     /// The number of times that the log has been opened, including this time.
     pub open_count: u32,
     /// The last vote.
@@ -139,8 +139,8 @@ pub struct Core {
     queued_frames: usize,
     in_flight: Option<InFlight>,
     /// The retry time and the write, if the in-flight write found the disk full.
-    refused: Option<(Duration, Write)>,
-    at: Start,
+    retry: Option<(Duration, Write)>,
+    tail: LogTail,
     /// The LSN at which the last block ends. The next block may start after a gap.
     end_lsn: u64,
     prev_header_crc: u32,
@@ -174,7 +174,7 @@ struct Plan {
 impl Core {
     /// Creates the state machine for a log that was just opened.
     #[must_use]
-    pub fn new(config: Config, identity: Identity, start: Start, mut files: Files) -> Self {
+    pub fn new(config: Config, identity: Identity, start: LogTail, mut files: Files) -> Self {
         // The previous process may have exited before it freed the purged segments.
         if let Some(purged) = start.purged {
             files.free(purged.upto.index);
@@ -190,8 +190,8 @@ impl Core {
             queue: VecDeque::new(),
             queued_frames: 0,
             in_flight: None,
-            refused: None,
-            at: start,
+            retry: None,
+            tail: start,
             end_lsn: start.last_block.header.lsn + start.last_block.header.block_len(),
             head_is_due: true,
             idle_at,
@@ -209,10 +209,10 @@ impl Core {
     /// log thus comes under pressure, which triggers a purge, before appends run out of space.
     #[must_use]
     pub fn used_bytes(&self, needed_from: u64) -> u64 {
-        let needed = self.at.position.saturating_sub(needed_from.max(self.files.start_lsn()));
-        let left = self.files.left_for_appends(self.at.end - self.at.position, &self.config);
-        let gone = left.map(|left| self.config.append_bytes_max().saturating_sub(left));
-        needed.max(gone.unwrap_or_default())
+        let needed = self.tail.position.saturating_sub(needed_from.max(self.files.start_lsn()));
+        let left = self.files.left_for_appends(self.tail.end - self.tail.position, &self.config);
+        let unusable = left.map(|left| self.config.append_bytes_max().saturating_sub(left));
+        needed.max(unusable.unwrap_or_default())
     }
 
     /// Returns the LSN at which the last block ends.
@@ -224,29 +224,29 @@ impl Core {
     /// Returns whether the last spare or the last write found the disk full.
     #[must_use]
     pub fn is_short_of_room(&self) -> bool {
-        self.refused.is_some() || self.files.is_short_of_room()
+        self.retry.is_some() || self.files.is_short_of_room()
     }
 
     /// Returns whether the last [`Input::ReleaseSpace`] freed space, or `None` while it is in
     /// progress.
     #[must_use]
-    pub fn has_given_room(&self) -> Option<bool> {
-        self.files.has_given_room()
+    pub fn has_released_space(&self) -> Option<bool> {
+        self.files.has_released_space()
     }
 
     /// Returns the free space in the existing files.
     #[must_use]
     pub fn room(&self) -> Room {
-        self.files.room(self.at.end - self.at.position, &self.config)
+        self.files.room(self.tail.end - self.tail.position, &self.config)
     }
 
     /// Returns whether the current file operation is blocking other work, or soon will.
     #[must_use]
     pub fn waits_for_files(&self) -> bool {
-        let left = self.at.end - self.at.position;
-        let is_begun = left <= self.config.segment_bytes / 4 * 3;
-        let is_waited_for = self.files.has_given_room().is_none();
-        self.is_stopping || is_waited_for || (!self.files.has_spare() && is_begun)
+        let left = self.tail.end - self.tail.position;
+        let is_filling = left <= self.config.segment_bytes / 4 * 3;
+        let is_releasing = self.files.has_released_space().is_none();
+        self.is_stopping || is_releasing || (!self.files.has_spare() && is_filling)
     }
 
     /// Processes one event and returns the resulting actions. `now` is the time since the open.
@@ -268,9 +268,9 @@ impl Core {
                     (Err(fatal), _) => self.fatal = Some(fatal),
                 }
             }
-            Input::Refused(write) => self.refused = Some((self.files.write_refused(now), write)),
-            Input::Spare { number, result } => {
-                if let (SpareResult::Ready, Some((at, _))) = (&result, &mut self.refused) {
+            Input::DiskFull(write) => self.retry = Some((self.files.on_disk_full(now), write)),
+            Input::FileWorkDone { number, result } => {
+                if let (FileWorkResult::Ready, Some((at, _))) = (&result, &mut self.retry) {
                     // The operation may have freed space, so retry immediately.
                     *at = now;
                 }
@@ -278,41 +278,41 @@ impl Core {
                     self.fatal = Some(fatal);
                 }
             }
-            Input::GiveRoom => self.files.give_room(now),
+            Input::ReleaseSpace => self.files.give_room(now),
             Input::Stop => self.is_stopping = true,
         }
         if self.fatal.is_none() && self.in_flight.is_none() {
-            self.go_on(now, &mut output);
+            self.next_block(now, &mut output);
         }
         if self.fatal.is_some() {
             output.fatal.clone_from(&self.fatal);
             return output;
         }
-        if let Some((_, write)) = self.refused.take_if(|(at, _)| *at <= now) {
+        if let Some((_, write)) = self.retry.take_if(|(at, _)| *at <= now) {
             // The retried write takes precedence over new files.
             output.write = Some(write);
             return output;
         }
-        if self.refused.is_some() {
-            output.file_work = self.files.make_room(&self.config, now);
+        if self.retry.is_some() {
+            output.file_work = self.files.make_space(&self.config, now);
             output.stopped = self.is_stopping && !self.files.is_working();
         } else if !self.is_stopping || self.queued_frames > 0 {
             // During shutdown, do not create spares that only later appends would need.
             output.file_work = self.files.next_work(&self.config, now);
         }
         let idle_at = self.idle_at.filter(|_| self.in_flight.is_none());
-        let refused_at = self.refused.as_ref().map(|(at, _)| *at);
+        let retry_at = self.retry.as_ref().map(|(at, _)| *at);
         // Work that is overdue is waiting for an event, so it needs no timer.
-        let wakes = [idle_at, refused_at, self.files.retry_at()].into_iter().flatten();
+        let wakes = [idle_at, retry_at, self.files.retry_at()].into_iter().flatten();
         output.wake_at = wakes.filter(|at| *at > now).min();
         output
     }
 
     fn enqueue(&mut self, item: Item) {
-        let rides = is_rider(&item);
-        if !rides {
+        let is_mark = is_commit_mark(&item);
+        if !is_mark {
             self.queued_frames += usize::from(item.frame.is_some());
-        } else if self.queue.back().is_some_and(is_rider) {
+        } else if self.queue.back().is_some_and(is_commit_mark) {
             // The new commit mark supersedes the previous one.
             self.queue.pop_back();
         }
@@ -320,16 +320,16 @@ impl Core {
     }
 
     /// Builds the next block if there is something to write and space for it.
-    fn go_on(&mut self, now: Duration, output: &mut Output) {
+    fn next_block(&mut self, now: Duration, output: &mut Output) {
         if self.queued_frames == 0 {
             let waiting = self.queue.iter().filter_map(|item| item.completes).max();
             if let Some(sequence) = waiting {
-                self.queue.retain(is_rider);
+                self.queue.retain(is_commit_mark);
                 self.queue.iter_mut().for_each(|item| item.completes = None);
                 let before = output.flushed.map(|flushed| flushed.first_entry);
                 output.flushed = Some(Flushed {
                     sequence: Some(sequence),
-                    last: self.at.last,
+                    last: self.tail.last,
                     first_entry: before.flatten(),
                     end_lsn: self.end_lsn,
                 });
@@ -343,7 +343,7 @@ impl Core {
             output.stopped = self.is_stopping;
             return;
         };
-        match self.place(&plan) {
+        match self.advance(&plan) {
             Some(spare) => output.write = Some(self.build(&plan, spare)),
             // Do not delay shutdown for a spare, which may never be created on a full disk.
             None => output.stopped = self.is_stopping && !self.files.is_working(),
@@ -362,46 +362,46 @@ impl Core {
             }
             plan.items += 1;
             plan.body_len += len;
-            has_data |= item.frame.is_some() && !is_rider(item);
+            has_data |= item.frame.is_some() && !is_commit_mark(item);
         }
         plan
     }
 
     /// Plans an idle block. The queue contains only commit marks at this point.
     fn plan_idle(&self) -> Plan {
-        let riders = self.queue.iter().filter_map(|item| item.frame.as_ref());
-        let riders_len: usize = riders.map(Frame::encoded_len).sum();
+        let marks = self.queue.iter().filter_map(|item| item.frame.as_ref());
+        let marks_len: usize = marks.map(Frame::encoded_len).sum();
         Plan {
             items: self.queue.len(),
             is_idle: true,
-            body_len: Frame::Idle.encoded_len() + riders_len,
+            body_len: Frame::Idle.encoded_len() + marks_len,
         }
     }
 
     /// Advances to a position where the block fits. Returns `None` if a spare is needed and none is
     /// ready. Otherwise returns the spare that must become the next segment, if any, and whether it
     /// was recycled.
-    fn place(&mut self, plan: &Plan) -> Option<Option<(u64, bool)>> {
-        let head_len = SegmentHead::LEN + crate::log::wal::frame::HEADER_LEN;
+    fn advance(&mut self, plan: &Plan) -> Option<Option<(u64, bool)>> {
+        let head_len = SegmentHead::LEN + frame::HEADER_LEN;
         let has_head = self.head_is_due || self.is_at_start();
         let body_len = plan.body_len + if has_head { head_len } else { 0 };
         let body_len = u64::try_from(body_len).unwrap_or(u64::MAX);
-        if self.at.position + block::block_len(body_len) <= self.at.end {
+        if self.tail.position + block::block_len(body_len) <= self.tail.end {
             return Some(None);
         }
-        let Some(spare) = self.files.begin_segment(self.at.end) else {
+        let Some(spare) = self.files.start_segment(self.tail.end) else {
             // An idle block must neither exceed the budget nor stop the log.
             if !plan.is_idle {
                 self.files.wait_for_spare();
-                if self.files.are_used_up(&self.config) {
+                if self.files.is_exhausted(&self.config) {
                     let wal_bytes_max = self.config.wal_bytes_max;
                     self.fatal = Some(Fatal::BudgetUsedUp { wal_bytes_max });
                 }
             }
             return None;
         };
-        self.at.position = self.at.end;
-        self.at.end += self.config.segment_bytes;
+        self.tail.position = self.tail.end;
+        self.tail.end += self.config.segment_bytes;
         Some(Some(spare))
     }
 
@@ -416,19 +416,19 @@ impl Core {
         }
         let mut sequence = None;
         for item in self.queue.drain(..plan.items) {
-            self.queued_frames -= usize::from(item.frame.is_some() && !is_rider(&item));
+            self.queued_frames -= usize::from(item.frame.is_some() && !is_commit_mark(&item));
             sequence = item.completes.or(sequence);
             frames.extend(item.frame);
         }
         for frame in &frames {
-            self.at.note(frame);
+            self.tail.apply(frame);
         }
-        let lsn = self.at.position;
+        let lsn = self.tail.position;
         let place = Place {
             lsn,
             prev_header_crc: self.prev_header_crc,
-            open_count: self.at.open_count,
-            term: self.at.vote.map_or(0, |vote| vote.term),
+            open_count: self.tail.open_count,
+            term: self.tail.vote.map_or(0, |vote| vote.term),
             is_first,
             // An empty segment left by the previous process may be a recycled file.
             is_used: is_first && spare.is_none_or(|(_, is_used)| is_used),
@@ -438,23 +438,18 @@ impl Core {
         let checked = block::encode(place, self.seed, frames.iter(), &mut bytes);
         let first_entry = checked.header.first_index.map(|index| (index, lsn));
         if is_first {
-            self.files.began_with(checked.header.first_index);
+            self.files.set_first_index(checked.header.first_index);
         }
         self.prev_header_crc = checked.header_crc;
-        self.at.position += checked.header.block_len();
-        self.end_lsn = self.at.position;
-        let flushed = Flushed { sequence, last: self.at.last, first_entry, end_lsn: self.end_lsn };
-        let purged = frames.iter().rev().find_map(|frame| match frame {
-            Frame::Purged(purged) => Some(purged.upto.index),
-            Frame::Entry(_)
-            | Frame::Vote(_)
-            | Frame::Committed(_)
-            | Frame::TruncateAfter(_)
-            | Frame::SegmentHead(_)
-            | Frame::Idle => None,
+        self.tail.position += checked.header.block_len();
+        self.end_lsn = self.tail.position;
+        let flushed =
+            Flushed { sequence, last: self.tail.last, first_entry, end_lsn: self.end_lsn };
+        let purged = frames.iter().rev().find_map(|frame| {
+            if let Frame::Purged(purged) = frame { Some(purged.upto.index) } else { None }
         });
         self.in_flight = Some(InFlight { flushed, is_idle: plan.is_idle, purged });
-        let start_lsn = self.at.end - self.config.segment_bytes;
+        let start_lsn = self.tail.end - self.config.segment_bytes;
         let spare = spare.map(|(number, _)| number);
         Write { start_lsn, spare, at: lsn - start_lsn, block: bytes }
     }
@@ -462,35 +457,35 @@ impl Core {
     fn head(&self) -> SegmentHead {
         SegmentHead {
             identity: self.identity,
-            vote: self.at.vote,
-            committed: self.at.committed,
-            purged: self.at.purged,
-            opened_at: self.at.opened_at,
-            open_count: self.at.open_count,
+            vote: self.tail.vote,
+            committed: self.tail.committed,
+            purged: self.tail.purged,
+            opened_at: self.tail.opened_at,
+            open_count: self.tail.open_count,
         }
     }
 
     /// Returns whether the next block is the first of the current segment.
     fn is_at_start(&self) -> bool {
-        self.at.position + self.config.segment_bytes == self.at.end
+        self.tail.position + self.config.segment_bytes == self.tail.end
     }
 }
 
-impl Start {
+impl LogTail {
     /// Updates the state with a frame that is being written.
-    fn note(&mut self, frame: &Frame) {
+    fn apply(&mut self, frame: &Frame) {
         match frame {
             Frame::Entry(entry) => self.last = Some(entry.id),
             Frame::Vote(vote) => self.vote = Some(*vote),
             Frame::Committed(id) => self.committed = Some(*id),
             Frame::TruncateAfter(after) => {
                 let purged = self.purged.map(|purged| purged.upto);
-                let is_cut = match (self.last, after) {
+                let is_truncated = match (self.last, after) {
                     (Some(last), Some(after)) => after.index < last.index,
                     (Some(_), None) => true,
                     (None, _) => false,
                 };
-                if is_cut {
+                if is_truncated {
                     self.last = after.or(purged);
                 }
             }
@@ -506,7 +501,7 @@ impl Start {
     }
 }
 
-fn is_rider(item: &Item) -> bool {
+fn is_commit_mark(item: &Item) -> bool {
     matches!(item.frame, Some(Frame::Committed(_)))
 }
 
@@ -547,10 +542,10 @@ mod tests {
             flags: block::FLAG_IDLE,
             frames_crc: 0,
         };
-        let start = Start {
+        let start = LogTail {
             position,
             end: position.next_multiple_of(64 << 10),
-            last_block: Checked { header, header_crc: 99 },
+            last_block: CheckedHeader { header, header_crc: 99 },
             open_count: 2,
             vote: None,
             committed: None,
@@ -592,17 +587,22 @@ mod tests {
         frames
     }
 
+    /// Queues one entry as a request whose sequence number equals its index.
+    fn append(core: &mut Core, index: u64, len: usize) -> Output {
+        core.step(Input::Queue(vec![item(entry(index, len), index)]), MS)
+    }
+
     fn written() -> Input {
         Input::Written { result: Ok(()), buffer: Vec::new() }
     }
 
     #[test]
-    fn what_queues_during_a_flush_is_the_next_block() {
+    fn requests_during_a_flush_form_the_next_block() {
         let mut core = core_at(8192);
-        let first = core.step(Input::Queue(vec![item(entry(1, 10), 1)]), MS);
+        let first = append(&mut core, 1, 10);
         assert_eq!(data(&first), [entry(1, 10)]);
         for sequence in 2..=4 {
-            let output = core.step(Input::Queue(vec![item(entry(sequence, 10), sequence)]), MS);
+            let output = append(&mut core, sequence, 10);
             assert!(output.write.is_none() && output.flushed.is_none(), "one block in flight");
         }
         let second = core.step(written(), MS);
@@ -619,18 +619,18 @@ mod tests {
     }
 
     #[test]
-    fn the_first_block_after_an_open_repeats_the_head() {
+    fn first_block_after_open_repeats_the_head() {
         let mut core = core_at(8192);
-        let first = core.step(Input::Queue(vec![item(entry(1, 10), 1)]), MS);
+        let first = append(&mut core, 1, 10);
         assert!(matches!(frames(&first.write.unwrap())[0], Frame::SegmentHead(head)
         if head.open_count == 2 && head.identity == IDENTITY));
         core.step(written(), MS);
-        let second = core.step(Input::Queue(vec![item(entry(2, 10), 2)]), MS);
+        let second = append(&mut core, 2, 10);
         assert_eq!(frames(&second.write.unwrap()), [entry(2, 10)]);
     }
 
     #[test]
-    fn a_block_is_full_at_its_limit_and_a_larger_frame_goes_alone() {
+    fn oversized_frame_gets_its_own_block() {
         let mut core = core_at(8192);
         // Each frame takes 4,096 bytes, so two fill a block exactly.
         let full = [entry(1, 4064), entry(2, 4064)];
@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_durable_with_its_last_frame() {
+    fn request_is_durable_with_its_last_frame() {
         let mut core = core_at(8192);
         let request =
             vec![Item { frame: Some(entry(1, 7000)), completes: None }, item(entry(2, 7000), 1)];
@@ -657,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_mark_rides_in_its_order_and_makes_no_block() {
+    fn commit_marks_keep_order_and_trigger_no_write() {
         let mut core = core_at(8192);
         let output = core.step(Input::Queue(vec![committed(1), committed(2)]), 100 * MS);
         assert!(output.write.is_none() && output.wake_at.is_none());
@@ -668,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_above_the_limit_takes_the_mark_before_it_along() {
+    fn commit_mark_joins_an_oversized_frame() {
         let mut core = core_at(8192);
         let larger = entry(1, 20_000);
         let queue = vec![committed(0), item(larger.clone(), 1), committed(1), item(entry(2, 1), 2)];
@@ -679,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn one_idle_block_follows_the_last_data_block_and_takes_the_mark_along() {
+    fn idle_block_follows_data_and_carries_the_commit_mark() {
         let mut core = core_at(8192);
         core.step(Input::Queue(vec![item(entry(1, 1), 1)]), 10 * MS);
         assert_eq!(core.step(written(), 11 * MS).wake_at, Some(13 * MS));
@@ -692,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_request_waits_for_those_before_it_and_writes_nothing() {
+    fn empty_request_is_a_barrier_and_writes_nothing() {
         let mut core = core_at(8192);
         let empty = |sequence| Item { frame: None, completes: Some(sequence) };
         let output = core.step(Input::Queue(vec![empty(1)]), MS);
@@ -707,11 +707,11 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_does_not_fit_begins_the_next_segment() {
+    fn block_that_does_not_fit_starts_the_next_segment() {
         // 8 KiB remain. The first entry fits exactly, including the segment head and headers.
         for (len, spare, lsn) in [(7928, None, 57344), (7929, Some(4), 65536)] {
             let mut core = core_at(57344);
-            let output = core.step(Input::Queue(vec![item(entry(1, len), 1)]), MS);
+            let output = append(&mut core, 1, len);
             let write = output.write.unwrap();
             assert_eq!((write.spare, write.start_lsn + write.at), (spare, lsn), "{len} bytes");
             assert!(matches!(frames(&write)[0], Frame::SegmentHead(_)));
@@ -719,25 +719,26 @@ mod tests {
     }
 
     #[test]
-    fn without_a_spare_the_queue_waits() {
+    fn queue_waits_for_a_spare() {
         let mut core = core_at(65536);
-        core.step(Input::Queue(vec![item(entry(1, 30_000), 1)]), MS);
+        append(&mut core, 1, 30_000);
         core.step(written(), MS);
-        core.step(Input::Queue(vec![item(entry(2, 30_000), 2)]), MS);
+        append(&mut core, 2, 30_000);
         core.step(written(), MS);
-        let output = core.step(Input::Queue(vec![item(entry(3, 30_000), 3)]), MS);
+        let output = append(&mut core, 3, 30_000);
         assert_eq!(output.write.unwrap().spare, Some(5));
         core.step(written(), MS);
-        core.step(Input::Queue(vec![item(entry(4, 30_000), 4)]), MS);
+        append(&mut core, 4, 30_000);
         core.step(written(), MS);
-        let output = core.step(Input::Queue(vec![item(entry(5, 30_000), 5)]), MS);
+        let output = append(&mut core, 5, 30_000);
         assert!(output.write.is_none() && output.fatal.is_none());
-        let output = core.step(Input::Spare { number: 6, result: SpareResult::Ready }, MS);
+        let output =
+            core.step(Input::FileWorkDone { number: 6, result: FileWorkResult::Ready }, MS);
         assert_eq!(output.write.unwrap().spare, Some(6));
     }
 
     #[test]
-    fn nothing_is_done_after_an_error() {
+    fn nothing_is_written_after_a_fatal_error() {
         let mut core = core_at(8192);
         core.step(Input::Queue(vec![item(entry(1, 1), 1), item(entry(2, 9000), 2)]), MS);
         let fatal = Fatal::BudgetUsedUp { wal_bytes_max: 1 };
@@ -751,10 +752,10 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_writes_what_is_queued_and_the_idle_block() {
+    fn stop_drains_the_queue_and_writes_an_idle_block() {
         let mut core = core_at(8192);
-        core.step(Input::Queue(vec![item(entry(1, 1), 1)]), MS);
-        core.step(Input::Queue(vec![item(entry(2, 1), 2)]), MS);
+        append(&mut core, 1, 1);
+        append(&mut core, 2, 1);
         assert!(!core.step(Input::Stop, MS).stopped);
         assert_eq!(data(&core.step(written(), MS)), [entry(2, 1)]);
         assert_eq!(data(&core.step(written(), MS)), [Frame::Idle]);
@@ -762,29 +763,29 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_given_up_is_tried_again_before_those_behind_it() {
+    fn failed_recycle_is_retried_before_later_segments() {
         let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
             .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
         let mut files = Files::new(segments, &[4, 5]);
         files.free(10);
-        let mut given_up = Vec::new();
+        let mut retired = Vec::new();
         for (now, result) in [
-            (MS, SpareResult::NoRoom),
-            (2 * MS, SpareResult::Ready),
-            (101 * MS, SpareResult::Ready),
-            (101 * MS, SpareResult::Ready),
+            (MS, FileWorkResult::DiskFull),
+            (2 * MS, FileWorkResult::Ready),
+            (101 * MS, FileWorkResult::Ready),
+            (101 * MS, FileWorkResult::Ready),
         ] {
             let work = files.next_work(&config(), now);
-            given_up.push(work.and_then(|work| work.kind.segment()));
+            retired.push(work.and_then(|work| work.kind.segment()));
             if let Some(work) = work {
                 files.done(work.number, result, now).unwrap();
             }
         }
-        assert_eq!(given_up, [Some(0), None, Some(0), Some(64 << 10)]);
+        assert_eq!(retired, [Some(0), None, Some(0), Some(64 << 10)]);
     }
 
     #[test]
-    fn a_file_there_was_no_room_for_wakes_nobody_once_others_were_given_up() {
+    fn recycling_leaves_no_stale_retry_timer() {
         let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
             .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
         let mut core = core_at(136 << 10);
@@ -792,12 +793,14 @@ mod tests {
         let nothing = || Input::Queue(Vec::new());
         let FileWork { number, kind } = core.step(nothing(), MS).file_work.unwrap();
         assert_eq!(kind, FileWorkKind::Fill);
-        let output = core.step(Input::Spare { number, result: SpareResult::NoRoom }, MS);
+        let output =
+            core.step(Input::FileWorkDone { number, result: FileWorkResult::DiskFull }, MS);
         assert_eq!(output.wake_at, Some(101 * MS));
         core.files.free(10);
         let mut output = core.step(nothing(), 2 * MS);
         while let Some(FileWork { number, .. }) = output.file_work {
-            output = core.step(Input::Spare { number, result: SpareResult::Ready }, 2 * MS);
+            output =
+                core.step(Input::FileWorkDone { number, result: FileWorkResult::Ready }, 2 * MS);
         }
         assert_eq!(core.step(nothing(), 200 * MS).wake_at, None);
     }

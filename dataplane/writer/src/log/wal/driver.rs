@@ -6,28 +6,31 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use pyramid_telemetry::health::{HEARTBEAT_INTERVAL, Pulse};
+use parking_lot::{Condvar, Mutex, RwLock};
+use pyramid_telemetry::health::{BEAT_EVERY, Pulse};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::core::{Core, Flushed, Input, Item, Write};
-use crate::log::wal::files::{FileWork, FileWorkKind, SpareResult};
+use crate::log::wal::files::{FileWork, FileWorkKind, FileWorkResult};
 use crate::log::wal::log::Log;
-use crate::log::wal::{Callback, Config, Fatal, LogId, Room, segment};
+use crate::log::wal::segment::{self, failed};
+use crate::log::wal::{Callback, Config, Fatal, LogId, Room};
 
 /// The state that the handle and the driver share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) seed: u32,
-    inner: Mutex<Inner>,
+    pub(crate) inner: Mutex<Inner>,
     /// Wakes a driver that runs on a thread.
     wake: Condvar,
     /// Wakes a driver that runs as a task.
@@ -42,7 +45,7 @@ pub(crate) struct Shared {
     /// Notifies only when the space grows or its exhaustion changes.
     pub(crate) room: watch::Sender<Room>,
     /// Throttles the thread that fills spares.
-    pace: Pace,
+    throttle: Throttle,
     /// The heartbeat of the WAL thread, which also beats while idle.
     pub(crate) pulse: Pulse,
 }
@@ -57,13 +60,13 @@ pub(crate) struct Inner {
     pub(crate) callbacks: Vec<(u64, Callback)>,
     pub(crate) sequence: u64,
     /// The pending calls of [`Wal::release_space`](crate::log::wal::Wal::release_space).
-    pub(crate) room_requests: Vec<oneshot::Sender<bool>>,
-    spare: Option<(u64, SpareResult)>,
+    pub(crate) space_requests: Vec<oneshot::Sender<bool>>,
+    file_result: Option<(u64, FileWorkResult)>,
     pub(crate) is_stopping: bool,
     /// Whether [`Input::Stop`] has been passed to the core.
-    stop_was_told: bool,
+    stop_delivered: bool,
     /// The time, relative to the open, at which the WAL thread wakes up on its own.
-    looks_at: Duration,
+    wakes_at: Duration,
     /// Whether the driver has exited, so that requests must be rejected.
     pub(crate) is_closed: bool,
 }
@@ -90,11 +93,11 @@ impl Shared {
                 items: Vec::new(),
                 callbacks: Vec::new(),
                 sequence: 0,
-                room_requests: Vec::new(),
-                spare: None,
+                space_requests: Vec::new(),
+                file_result: None,
                 is_stopping: false,
-                stop_was_told: false,
-                looks_at: Duration::ZERO,
+                stop_delivered: false,
+                wakes_at: Duration::ZERO,
                 is_closed: false,
             }),
             wake: Condvar::new(),
@@ -106,13 +109,9 @@ impl Shared {
             used_bytes: AtomicU64::new(0),
             is_short_of_room: AtomicBool::new(false),
             room: watch::Sender::default(),
-            pace: Pace::default(),
+            throttle: Throttle::default(),
             pulse: Pulse::default(),
         }
-    }
-
-    pub(crate) fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn wake(&self) {
@@ -121,7 +120,7 @@ impl Shared {
     }
 
     pub(crate) fn file(&self, start_lsn: u64) -> Option<Arc<dyn File>> {
-        self.files.read().unwrap_or_else(PoisonError::into_inner).get(&start_lsn).cloned()
+        self.files.read().get(&start_lsn).cloned()
     }
 }
 
@@ -138,7 +137,7 @@ pub enum Turn {
 #[derive(Debug)]
 pub(crate) enum FileWorker {
     /// The driver runs them during its turn.
-    Here,
+    Inline,
     /// The driver sends them to a dedicated thread.
     Thread(SyncSender<FileWork>),
 }
@@ -152,7 +151,7 @@ pub struct Driver {
     file_worker: FileWorker,
     callbacks: Callbacks,
     /// The requests to release space that were passed to the core.
-    room_requests: Vec<oneshot::Sender<bool>>,
+    space_requests: Vec<oneshot::Sender<bool>>,
     opened_at: Instant,
 }
 
@@ -172,9 +171,9 @@ impl Driver {
             core,
             shared,
             disk,
-            file_worker: FileWorker::Here,
+            file_worker: FileWorker::Inline,
             callbacks: Callbacks::default(),
-            room_requests: Vec::new(),
+            space_requests: Vec::new(),
             opened_at: Instant::now(),
         }
     }
@@ -182,7 +181,7 @@ impl Driver {
     /// Writes until no work remains at `now`, the time since the open.
     pub fn turn(&mut self, now: Duration) -> Turn {
         self.shared.pulse.beat();
-        let mut input = self.queued();
+        let mut input = self.next_input();
         loop {
             let output = self.core.step(input, now);
             self.publish(output.flushed);
@@ -191,24 +190,24 @@ impl Driver {
                 return Turn::Stopped;
             }
             if let Some(work) = output.file_work {
-                self.begin_work(work);
+                self.start_file_work(work);
             }
             if let Some(write) = output.write {
                 let result = self.write(&write);
                 // Under sustained load, a turn never returns.
                 self.shared.pulse.beat();
                 // Queue the requests that arrived during the flush before the next block is built.
-                let queued = self.queued();
-                let taken = self.core.step(queued, now);
-                if let Some(fatal) = taken.fatal {
+                let queued = self.next_input();
+                let during_write = self.core.step(queued, now);
+                if let Some(fatal) = during_write.fatal {
                     self.fail(&fatal);
                     return Turn::Stopped;
                 }
-                if let Some(work) = taken.file_work {
-                    self.begin_work(work);
+                if let Some(work) = during_write.file_work {
+                    self.start_file_work(work);
                 }
-                input = if found_no_room(&result) {
-                    Input::Refused(write)
+                input = if is_disk_full(&result) {
+                    Input::DiskFull(write)
                 } else {
                     Input::Written { result, buffer: write.block }
                 };
@@ -216,7 +215,7 @@ impl Driver {
                 self.close();
                 return Turn::Stopped;
             } else {
-                input = self.queued();
+                input = self.next_input();
                 if matches!(&input, Input::Queue(items) if items.is_empty()) {
                     return Turn::Idle(output.wake_at);
                 }
@@ -233,19 +232,19 @@ impl Driver {
     /// # Cancel safety
     ///
     /// If the future is dropped between two turns, queued requests are not written.
-    pub async fn run(mut self, flush_takes: Duration) {
+    pub async fn run(mut self, flush_time: Duration) {
         loop {
-            if !flush_takes.is_zero() {
-                tokio::time::sleep(flush_takes).await;
+            if !flush_time.is_zero() {
+                tokio::time::sleep(flush_time).await;
             }
             self.disk.resumed().await;
-            let notified = Arc::clone(&self.shared);
+            let shared = Arc::clone(&self.shared);
             match self.turn(self.opened_at.elapsed()) {
                 Turn::Stopped => return,
-                Turn::Idle(None) => notified.notify.notified().await,
+                Turn::Idle(None) => shared.notify.notified().await,
                 Turn::Idle(Some(at)) => {
                     let wake =
-                        tokio::time::timeout_at(self.opened_at + at, notified.notify.notified());
+                        tokio::time::timeout_at(self.opened_at + at, shared.notify.notified());
                     // Either a request or the timeout starts the next turn.
                     wake.await.ok();
                 }
@@ -254,20 +253,20 @@ impl Driver {
     }
 
     /// Takes the next pending event.
-    fn queued(&mut self) -> Input {
-        let mut inner = self.shared.inner();
-        if let Some((number, result)) = inner.spare.take() {
-            return Input::Spare { number, result };
+    fn next_input(&mut self) -> Input {
+        let mut inner = self.shared.inner.lock();
+        if let Some((number, result)) = inner.file_result.take() {
+            return Input::FileWorkDone { number, result };
         }
-        if !inner.room_requests.is_empty() {
-            self.room_requests.append(&mut inner.room_requests);
-            return Input::GiveRoom;
+        if !inner.space_requests.is_empty() {
+            self.space_requests.append(&mut inner.space_requests);
+            return Input::ReleaseSpace;
         }
-        let callbacks = std::mem::take(&mut inner.callbacks);
+        let callbacks = mem::take(&mut inner.callbacks);
         self.callbacks.0.extend(callbacks);
-        let items = std::mem::take(&mut inner.items);
-        if items.is_empty() && inner.is_stopping && !inner.stop_was_told {
-            inner.stop_was_told = true;
+        let items = mem::take(&mut inner.items);
+        if items.is_empty() && inner.is_stopping && !inner.stop_delivered {
+            inner.stop_delivered = true;
             return Input::Stop;
         }
         Input::Queue(items)
@@ -275,22 +274,22 @@ impl Driver {
 
     fn publish(&mut self, flushed: Option<Flushed>) {
         self.shared.is_short_of_room.store(self.core.is_short_of_room(), Ordering::Relaxed);
-        self.shared.pace.hurry(self.core.waits_for_files());
+        self.shared.throttle.set_urgent(self.core.waits_for_files());
         self.shared.room.send_if_modified(|room| {
-            let before = std::mem::replace(room, self.core.room());
+            let before = mem::replace(room, self.core.room());
             room.bytes > before.bytes
                 || room.append_bytes > before.append_bytes
                 || room.is_last != before.is_last
         });
-        if let Some(has_given) = self.core.has_given_room() {
-            for request in self.room_requests.drain(..) {
+        if let Some(released) = self.core.has_released_space() {
+            for request in self.space_requests.drain(..) {
                 // The caller may have stopped waiting.
-                request.send(has_given).ok();
+                request.send(released).ok();
             }
         }
         let Some(flushed) = flushed else { return };
         {
-            let mut inner = self.shared.inner();
+            let mut inner = self.shared.inner.lock();
             match flushed.sample() {
                 Some(head) if head.lsn.is_multiple_of(self.shared.config.segment_bytes) => {
                     inner.log.sample_head(head);
@@ -305,30 +304,22 @@ impl Driver {
             self.shared.used_bytes.store(used_bytes, Ordering::Relaxed);
         }
         self.shared.flushed_lsn.store(flushed.end_lsn, Ordering::Release);
-        self.shared.flushed.send_if_modified(|last| {
-            let is_new = *last != flushed.last;
-            *last = flushed.last;
-            is_new
-        });
+        self.shared
+            .flushed
+            .send_if_modified(|last| mem::replace(last, flushed.last) != flushed.last);
         let Some(sequence) = flushed.sequence else { return };
-        while self.callbacks.0.front().is_some_and(|(waiting, _)| *waiting <= sequence) {
-            if let Some((_, callback)) = self.callbacks.0.pop_front() {
-                callback(Ok(()));
-            }
+        while let Some((_, callback)) = self.callbacks.0.pop_front_if(|(at, _)| *at <= sequence) {
+            callback(Ok(()));
         }
     }
 
     fn write(&self, write: &Write) -> Result<(), Fatal> {
         let path = segment::segment_path(write.start_lsn);
-        let failed = |action, path: &str| {
-            let path = path.to_owned();
-            move |source: io::Error| Fatal::Io { action, path, source: Arc::new(source) }
-        };
+
         if let Some(spare) = write.spare {
-            segment::begin(self.disk.as_ref(), spare, write.start_lsn)?;
+            segment::activate(self.disk.as_ref(), spare, write.start_lsn)?;
             let file = self.disk.open(&path).map_err(failed("open", &path))?;
-            let mut files = self.shared.files.write().unwrap_or_else(PoisonError::into_inner);
-            files.insert(write.start_lsn, file);
+            self.shared.files.write().insert(write.start_lsn, file);
         }
         let file = self
             .shared
@@ -338,20 +329,20 @@ impl Driver {
         file.sync().map_err(failed("sync", &path))
     }
 
-    fn begin_work(&self, work: FileWork) {
+    fn start_file_work(&self, work: FileWork) {
         if let Some(start_lsn) = work.kind.segment() {
             // Concurrent readers detect the reuse of the file from the block headers.
-            self.shared.files.write().unwrap_or_else(PoisonError::into_inner).remove(&start_lsn);
+            self.shared.files.write().remove(&start_lsn);
         }
         match &self.file_worker {
-            FileWorker::Here => {
+            FileWorker::Inline => {
                 let result = do_work(&self.disk, &self.shared.config, work, &mut || true);
-                self.shared.inner().spare = Some((work.number, result));
+                self.shared.inner.lock().file_result = Some((work.number, result));
             }
-            FileWorker::Thread(works) => {
+            FileWorker::Thread(sender) => {
                 // The core requests one operation at a time, so the channel has capacity. The
                 // thread exits early only by panicking, which terminates the process.
-                works.try_send(work).ok();
+                sender.try_send(work).ok();
             }
         }
     }
@@ -360,35 +351,35 @@ impl Driver {
     fn fail(&mut self, fatal: &Fatal) {
         self.close();
         self.shared.fatal.send_replace(Some(fatal.clone()));
-        for (_, callback) in std::mem::take(&mut self.callbacks.0) {
+        for (_, callback) in mem::take(&mut self.callbacks.0) {
             callback(Err(fatal.clone().into()));
         }
     }
 
     fn close(&mut self) {
         // Shutdown waits for the file thread, so stop throttling it.
-        self.shared.pace.hurry(true);
-        let mut inner = self.shared.inner();
+        self.shared.throttle.set_urgent(true);
+        let mut inner = self.shared.inner.lock();
         inner.is_closed = true;
         inner.items.clear();
-        inner.room_requests.clear();
-        let late = std::mem::take(&mut inner.callbacks);
+        inner.space_requests.clear();
+        let remaining = mem::take(&mut inner.callbacks);
         drop(inner);
-        self.callbacks.0.extend(late);
+        self.callbacks.0.extend(remaining);
     }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
         self.close();
-        for (_, callback) in std::mem::take(&mut self.callbacks.0) {
+        for (_, callback) in mem::take(&mut self.callbacks.0) {
             callback(Err(io::Error::other("the log has stopped")));
         }
     }
 }
 
 /// Returns whether a write failed on a full disk and may be retried.
-fn found_no_room(result: &Result<(), Fatal>) -> bool {
+fn is_disk_full(result: &Result<(), Fatal>) -> bool {
     let Err(Fatal::Io { action, path, source }) = result else { return false };
     let is_full = disk::is_full(source);
     if is_full {
@@ -401,27 +392,26 @@ pub(crate) fn do_work(
     disk: &Arc<dyn Disk>,
     config: &Config,
     work: FileWork,
-    rest: &mut dyn FnMut() -> bool,
-) -> SpareResult {
+    pause: &mut dyn FnMut() -> bool,
+) -> FileWorkResult {
     let FileWork { number, kind } = work;
     let done = match kind {
         FileWorkKind::Fill => {
-            segment::make_spare(disk.as_ref(), number, config.segment_bytes, rest)
+            segment::create_spare(disk.as_ref(), number, config.segment_bytes, pause)
         }
         FileWorkKind::Recycle(start_lsn) => segment::recycle(disk.as_ref(), start_lsn, number),
         FileWorkKind::Remove(start_lsn) => segment::remove(disk.as_ref(), start_lsn),
         FileWorkKind::Discard => segment::discard(disk.as_ref(), number),
     };
     match done {
-        Ok(()) => SpareResult::Ready,
+        Ok(()) => FileWorkResult::Ready,
         Err(Fatal::Io { action, path, source }) if disk::is_full(&source) => {
             tracing::warn!(action, path, "no room for the next segment; appends are refused");
-            SpareResult::NoRoom
+            FileWorkResult::DiskFull
         }
-        Err(fatal) => SpareResult::Failed(fatal),
+        Err(fatal) => FileWorkResult::Failed(fatal),
     }
 }
-
 
 /// A driver that the WAL thread shares with appending threads. The lock holder runs the driver, and
 /// removes it once the log has stopped or failed.
@@ -429,77 +419,74 @@ pub(crate) fn do_work(
 /// A small append is faster on the caller's thread, because the round trip to the WAL thread takes
 /// longer than the disk write.
 #[derive(Clone, Debug)]
-pub(crate) struct Seat(Arc<Mutex<Option<Driver>>>);
+pub(crate) struct SharedDriver(Arc<Mutex<Option<Driver>>>);
 
 /// Starts the WAL thread and the file thread. They exit when the log stops or fails.
-pub(crate) fn start(mut driver: Driver) -> io::Result<(Seat, Vec<JoinHandle<()>>)> {
-    let (works, wanted) = mpsc::sync_channel(1);
-    driver.file_worker = FileWorker::Thread(works);
+pub(crate) fn start(mut driver: Driver) -> io::Result<(SharedDriver, Vec<JoinHandle<()>>)> {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    driver.file_worker = FileWorker::Thread(sender);
     let (shared, disk) = (Arc::clone(&driver.shared), Arc::clone(&driver.disk));
     let files = std::thread::Builder::new().name("wal-files".to_owned()).spawn(move || {
-        while let Ok(work) = wanted.recv() {
-            let mut began = Instant::now();
+        while let Ok(work) = receiver.recv() {
+            let mut started = Instant::now();
             let result = do_work(&disk, &shared.config, work, &mut || {
-                let is_waited_for = shared.pace.rest(began.elapsed());
-                began = Instant::now();
-                is_waited_for
+                let is_urgent = shared.throttle.pause(started.elapsed());
+                started = Instant::now();
+                is_urgent
             });
-            shared.inner().spare = Some((work.number, result));
+            shared.inner.lock().file_result = Some((work.number, result));
             shared.wake();
         }
     })?;
     let (shared, opened_at) = (Arc::clone(&driver.shared), driver.opened_at);
-    let seat = Seat(Arc::new(Mutex::new(Some(driver))));
-    let own = seat.clone();
-    let run = move || own.run(&shared, opened_at);
+    let driver = SharedDriver(Arc::new(Mutex::new(Some(driver))));
+    let clone = driver.clone();
+    let run = move || clone.run(&shared, opened_at);
     let writer = std::thread::Builder::new().name("wal".to_owned()).spawn(run)?;
-    Ok((seat, vec![writer, files]))
+    Ok((driver, vec![writer, files]))
 }
 
-impl Seat {
+impl SharedDriver {
     fn run(&self, shared: &Shared, opened_at: Instant) {
         loop {
-            let mut driver = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let Turn::Idle(wake_at) = drive(&mut driver) else { return };
+            let mut driver = self.0.lock();
+            let turn = driver.as_mut().map(|driver| driver.turn(opened_at.elapsed()));
+            let Some(Turn::Idle(wake_at)) = turn else {
+                *driver = None;
+                return;
+            };
             // An idle thread still wakes up periodically for its heartbeat.
             let now = opened_at.elapsed();
-            let wait = wake_at
-                .map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
-            let mut inner = shared.inner();
-            inner.looks_at = now + wait;
+            let wait = wake_at.map_or(BEAT_EVERY, |at| at.saturating_sub(now).min(BEAT_EVERY));
+            let mut inner = shared.inner.lock();
+            inner.wakes_at = now + wait;
             // Unlock only now, so that the next lock holder can move the wake-up time forward.
             drop(driver);
             let is_quiet = |inner: &mut Inner| {
                 inner.items.is_empty()
-                    && inner.room_requests.is_empty()
-                    && inner.spare.is_none()
-                    && (!inner.is_stopping || inner.stop_was_told)
-                    && inner.looks_at == now + wait
+                    && inner.space_requests.is_empty()
+                    && inner.file_result.is_none()
+                    && (!inner.is_stopping || inner.stop_delivered)
+                    && inner.wakes_at == now + wait
                     && !inner.is_closed
             };
-            drop(
-                shared
-                    .wake
-                    .wait_timeout_while(inner, wait, is_quiet)
-                    .unwrap_or_else(PoisonError::into_inner),
-            );
+            shared.wake.wait_while_for(&mut inner, is_quiet, wait);
         }
     }
 
     /// Writes the queued requests on the calling thread. Returns `false` if another thread is
     /// writing or the log has stopped.
     pub(crate) fn turn(&self, shared: &Shared) -> bool {
-        let mut driver = match self.0.try_lock() {
-            Ok(driver) => driver,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return false,
-        };
-        match drive(&mut driver) {
-            Turn::Stopped => false,
+        let Some(mut driver) = self.0.try_lock() else { return false };
+        match driver.as_mut().map_or(Turn::Stopped, |it| it.turn(it.opened_at.elapsed())) {
+            Turn::Stopped => {
+                *driver = None;
+                false
+            }
             Turn::Idle(wake_at) => {
-                let mut inner = shared.inner();
-                if let Some(at) = wake_at.filter(|at| *at < inner.looks_at) {
-                    inner.looks_at = at;
+                let mut inner = shared.inner.lock();
+                if let Some(at) = wake_at.filter(|at| *at < inner.wakes_at) {
+                    inner.wakes_at = at;
                     drop(inner);
                     shared.wake();
                 }
@@ -509,42 +496,33 @@ impl Seat {
     }
 }
 
-fn drive(seat: &mut Option<Driver>) -> Turn {
-    let Some(driver) = seat else { return Turn::Stopped };
-    let now: Duration = driver.opened_at.elapsed();
-    let turn = driver.turn(now);
-    if turn == Turn::Stopped {
-        *seat = None;
-    }
-    turn
-}
-
-
 /// After each piece, the file thread pauses for this multiple of the time that the piece took.
-const REST: u32 = 16;
+const PAUSE_FACTOR: u32 = 16;
 
+/// Limits how fast spares are filled. Unthrottled filling saturates the disk, which made appends
+/// ten times slower in measurements.
 #[derive(Debug, Default)]
-struct Pace {
-    hurries: Mutex<bool>,
+struct Throttle {
+    is_urgent: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Pace {
+impl Throttle {
     /// Sets whether other work is waiting for the file that is being filled.
-    fn hurry(&self, hurries: bool) {
-        let mut now = self.hurries.lock().unwrap_or_else(PoisonError::into_inner);
-        if *now != hurries {
-            *now = hurries;
+    fn set_urgent(&self, is_urgent: bool) {
+        let mut current = self.is_urgent.lock();
+        if *current != is_urgent {
+            *current = is_urgent;
             self.changed.notify_all();
         }
     }
 
     /// Pauses after a piece that needed `took`, unless the file is urgent. Returns whether it is
     /// urgent.
-    fn rest(&self, took: Duration) -> bool {
-        let now = self.hurries.lock().unwrap_or_else(PoisonError::into_inner);
-        let rest = self.changed.wait_timeout_while(now, took * REST, |hurries| !*hurries);
-        *rest.unwrap_or_else(PoisonError::into_inner).0
+    fn pause(&self, took: Duration) -> bool {
+        let mut is_urgent = self.is_urgent.lock();
+        self.changed.wait_while_for(&mut is_urgent, |is_urgent| !*is_urgent, took * PAUSE_FACTOR);
+        *is_urgent
     }
 }
 
@@ -553,15 +531,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rest_ends_when_somebody_waits_for_the_file() {
-        let pace = Pace::default();
+    fn pause_ends_when_the_file_becomes_urgent() {
+        let throttle = Throttle::default();
         std::thread::scope(|scope| {
-            let resting = scope.spawn(|| pace.rest(Duration::from_secs(3600)));
-            pace.hurry(true);
-            assert!(resting.join().unwrap());
+            let paused = scope.spawn(|| throttle.pause(Duration::from_secs(3600)));
+            throttle.set_urgent(true);
+            assert!(paused.join().unwrap());
         });
-        assert!(pace.rest(Duration::from_secs(3600)));
-        pace.hurry(false);
-        assert!(!pace.rest(Duration::ZERO));
+        assert!(throttle.pause(Duration::from_secs(3600)));
+        throttle.set_urgent(false);
+        assert!(!throttle.pause(Duration::ZERO));
     }
 }

@@ -122,30 +122,20 @@ impl Frame {
     ///
     /// Panics if the payload is 4 GiB or larger.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let mut small = Vec::new();
-        let (kind, id, payload) = match self {
-            Self::Entry(entry) => (ENTRY, Some(entry.id), entry.payload.as_ref()),
-            Self::Vote(vote) => {
-                put_vote(&mut small, Some(*vote));
-                (VOTE, None, small.as_slice())
-            }
-            Self::Committed(id) => {
-                put_log_id(&mut small, Some(*id));
-                (COMMITTED, None, small.as_slice())
-            }
-            Self::TruncateAfter(id) => {
-                put_log_id(&mut small, *id);
-                (TRUNCATE_AFTER, None, small.as_slice())
-            }
-            Self::Purged(purged) => {
-                put_purged(&mut small, Some(*purged));
-                (PURGED, None, small.as_slice())
-            }
-            Self::SegmentHead(head) => {
-                head.encode(&mut small);
-                (SEGMENT_HEAD, None, small.as_slice())
-            }
-            Self::Idle => (IDLE, None, small.as_slice()),
+        let mut mark = Vec::new();
+        let (kind, ()) = match self {
+            Self::Entry(_) => (ENTRY, ()),
+            Self::Vote(vote) => (VOTE, put_vote(&mut mark, Some(*vote))),
+            Self::Committed(id) => (COMMITTED, put_log_id(&mut mark, Some(*id))),
+            Self::TruncateAfter(id) => (TRUNCATE_AFTER, put_log_id(&mut mark, *id)),
+            Self::Purged(purged) => (PURGED, put_purged(&mut mark, Some(*purged))),
+            Self::SegmentHead(head) => (SEGMENT_HEAD, head.encode(&mut mark)),
+            Self::Idle => (IDLE, ()),
+        };
+        let (id, payload) = if let Self::Entry(entry) = self {
+            (Some(entry.id), entry.payload.as_ref())
+        } else {
+            (None, mark.as_slice())
         };
         let mut header = Vec::with_capacity(HEADER_LEN);
         header.put_u8(kind);
@@ -354,7 +344,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(frame in frames(), rest: Vec<u8>) {
+        fn frames_round_trip(frame in frames(), rest: Vec<u8>) {
             let mut bytes = encoded(&frame);
             prop_assert_eq!(bytes.len(), frame.encoded_len());
             bytes.extend_from_slice(&rest);
@@ -364,14 +354,14 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn a_cut_is_noticed(frame in frames(), cut: Index) {
+        fn truncated_frame_is_detected(frame in frames(), cut: Index) {
             let bytes = encoded(&frame);
             let mut cut = Bytes::copy_from_slice(&bytes[..cut.index(bytes.len())]);
             prop_assert_eq!(Frame::decode(&mut cut), Err(Bad::Incomplete));
         }
 
         #[test]
-        fn a_flipped_bit_is_noticed(frame in frames(), bit: Index) {
+        fn flipped_bit_is_detected(frame in frames(), bit: Index) {
             let mut bytes = encoded(&frame);
             let bit = bit.index(checked_len(&bytes) * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -380,14 +370,14 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn any_bytes_are_decoded_without_a_panic(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             let decoded = Frame::decode(&mut bytes.into());
             prop_assert!(decoded.is_err());
         }
     }
 
     #[test]
-    fn an_unknown_type_or_flag_is_unknown_and_not_damaged() {
+    fn unknown_type_or_flag_is_not_reported_as_damage() {
         for (at, value) in [(0, 0), (0, 8), (1, 1), (2, 1), (3, 1)] {
             let mut bytes = encoded(&Frame::Idle);
             bytes[at] = value;
@@ -400,7 +390,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_first_entry_of_raft_is_not_none() {
+    fn log_id_zero_is_distinct_from_none() {
         let first = LogId { term: 0, index: 0 };
         for frame in [
             Frame::Entry(LogEntry { id: first, payload: Bytes::new() }),

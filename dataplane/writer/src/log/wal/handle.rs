@@ -3,23 +3,35 @@
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use pyramid_protocol::Threads;
 use pyramid_telemetry::health::Pulse;
 use tokio::sync::{oneshot, watch};
 
 use crate::log::disk::Disk;
-use crate::log::wal::core::{Core, Item, Start};
-use crate::log::wal::driver::{self, Driver, Inner, Seat, Shared};
+use crate::log::wal::core::{Core, Item, LogTail};
+use crate::log::wal::driver::{self, Driver, Inner, Shared, SharedDriver};
 use crate::log::wal::files::Files;
 use crate::log::wal::frame::{Frame, SegmentHead};
+use crate::log::wal::log::Log;
 use crate::log::wal::read::{self, Cursor};
 use crate::log::wal::{
     Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, OpenError, Opened, Purged,
     ReadError, Room, Usage, Vote, block, recovery,
 };
+
+/// The thread that writes a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteOn {
+    /// The WAL thread writes, and the call returns immediately.
+    WalThread,
+    /// The calling thread writes and blocks on the disk, unless the WAL thread is already writing.
+    /// This saves two wake-ups for a caller that would wait anyway.
+    Caller,
+}
 
 /// The current state of the log, including unflushed changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,12 +50,12 @@ pub struct LogState {
 
 /// A handle to the log. Clones share the log, but each has its own read cursor.
 pub struct Wal {
-    log: Arc<Running>,
+    log: Arc<OpenLog>,
     cursor: Mutex<Option<Cursor>>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct OpenLog {
     shared: Arc<Shared>,
     identity: Identity,
     open_count: u32,
@@ -51,12 +63,12 @@ struct Running {
     reads: Threads,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// The driver of the WAL thread. It is unset if the caller runs the driver.
-    seat: OnceLock<Seat>,
+    driver: OnceLock<SharedDriver>,
 }
 
-impl Drop for Running {
+impl Drop for OpenLog {
     fn drop(&mut self) {
-        self.shared.inner().is_stopping = true;
+        self.shared.inner.lock().is_stopping = true;
         self.shared.wake();
     }
 }
@@ -91,13 +103,13 @@ impl Wal {
         base: Option<&Base>,
     ) -> Result<(Self, Opened), OpenError> {
         let (wal, opened, driver) = Self::recover(disk, config, identity, base, Threads::Many)?;
-        let (seat, threads) = driver::start(driver).map_err(|source| OpenError::Io {
+        let (shared_driver, threads) = driver::start(driver).map_err(|source| OpenError::Io {
             action: "start a thread for",
             path: "wal".to_owned(),
             source,
         })?;
-        *wal.log.threads.lock().unwrap_or_else(PoisonError::into_inner) = threads;
-        wal.log.seat.get_or_init(|| seat);
+        *wal.log.threads.lock() = threads;
+        wal.log.driver.get_or_init(|| shared_driver);
         Ok((wal, opened))
     }
 
@@ -140,7 +152,7 @@ impl Wal {
             report: recovered.report,
         };
         let last_start = recovered.files.keys().next_back().copied().unwrap_or(0);
-        let start = Start {
+        let start = LogTail {
             position: recovered.position,
             end: last_start + config.segment_bytes,
             last_block: recovered.last_block,
@@ -161,9 +173,9 @@ impl Wal {
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
         let driver = Driver::new(core, Arc::clone(&shared), disk);
         let (identity, open_count) = (*identity, start.open_count);
-        let (threads, seat) = (Mutex::default(), OnceLock::new());
-        let log = Arc::new(Running { shared, identity, open_count, reads, threads, seat });
-        Ok((Self { log, cursor: Mutex::new(None) }, opened, driver))
+        let threads = Mutex::default();
+        let log = OpenLog { shared, identity, open_count, reads, threads, driver: OnceLock::new() };
+        Ok((Self { log: Arc::new(log), cursor: Mutex::new(None) }, opened, driver))
     }
 
     /// Appends entries and wakes the WAL thread. The entries are readable immediately. Callbacks
@@ -173,9 +185,7 @@ impl Wal {
     ///
     /// Returns [`Error::Gap`], [`Error::TooLarge`] or [`Error::Stopped`], and drops `on_flushed`.
     pub fn append(&self, entries: Vec<LogEntry>, on_flushed: Callback) -> Result<(), Error> {
-        self.push(entries, on_flushed)?;
-        self.log.shared.wake();
-        Ok(())
+        self.append_on(WriteOn::WalThread, entries, on_flushed)
     }
 
     /// Appends entries like [`Wal::append`], with a choice of the writing thread.
@@ -183,24 +193,20 @@ impl Wal {
     /// # Errors
     ///
     /// Fails like [`Wal::append`].
-    pub fn append_here(&self, entries: Vec<LogEntry>, on_flushed: Callback) -> Result<(), Error> {
-        self.push(entries, on_flushed)?;
-        let shared = &self.log.shared;
-        if !self.log.seat.get().is_some_and(|seat| seat.turn(shared)) {
-            shared.wake();
-        }
-        Ok(())
-    }
-
-    fn push(&self, entries: Vec<LogEntry>, on_flushed: Callback) -> Result<(), Error> {
+    pub fn append_on(
+        &self,
+        write_on: WriteOn,
+        entries: Vec<LogEntry>,
+        on_flushed: Callback,
+    ) -> Result<(), Error> {
         let len_bytes_max = self.log.shared.config.entry_bytes_max;
         for entry in &entries {
-            let len_bytes = u64::try_from(entry.payload.len()).unwrap_or(u64::MAX);
+            let len_bytes = entry.payload_bytes();
             if len_bytes > len_bytes_max {
                 return Err(Error::TooLarge { index: entry.id.index, len_bytes, len_bytes_max });
             }
         }
-        self.enqueue(Some(on_flushed), |inner, sequence| {
+        self.enqueue(Some((write_on, on_flushed)), |inner, sequence| {
             inner.log.check_append(&entries)?;
             for entry in entries {
                 inner.log.push(entry.clone(), sequence);
@@ -216,7 +222,7 @@ impl Wal {
     ///
     /// Returns [`Error::VoteWentBack`] or [`Error::Stopped`].
     pub fn save_vote(&self, vote: Vote, on_flushed: Callback) -> Result<(), Error> {
-        self.queue(Some(on_flushed), |inner, _| {
+        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             if let Some(last) = inner.log.vote.filter(|last| last.term > vote.term) {
                 return Err(Error::VoteWentBack { term: vote.term, last_term: last.term });
             }
@@ -251,7 +257,7 @@ impl Wal {
     ///
     /// Returns [`Error::CutsCommitted`] or [`Error::Stopped`].
     pub fn truncate_after(&self, after: Option<LogId>, on_flushed: Callback) -> Result<(), Error> {
-        self.queue(Some(on_flushed), |inner, _| {
+        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             inner.log.check_truncate(after)?;
             inner.log.truncate_after(after);
             let frame = Some(Frame::TruncateAfter(after));
@@ -266,7 +272,7 @@ impl Wal {
     ///
     /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn purge(&self, purged: Purged, on_flushed: Callback) -> Result<(), Error> {
-        self.queue(Some(on_flushed), |inner, _| {
+        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             let last = inner.log.purged;
             if last.is_none_or(|last| last.upto.index < purged.upto.index) {
                 inner.log.purge(purged);
@@ -285,7 +291,7 @@ impl Wal {
     /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn compared(&self, on_flushed: Callback) -> Result<(), Error> {
         let (identity, open_count) = (self.log.identity, self.log.open_count);
-        self.queue(Some(on_flushed), |inner, _| {
+        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             let log = &mut inner.log;
             if log.opened_at.take().is_some() {
                 let head = SegmentHead {
@@ -331,26 +337,26 @@ impl Wal {
     /// Returns the entry at `index` if it is cached.
     #[must_use]
     pub fn cached(&self, index: u64) -> Option<LogEntry> {
-        self.log.shared.inner().log.cached(index).cloned()
+        self.log.shared.inner.lock().log.cached(index).cloned()
     }
 
     /// Returns the id of the entry at `index`, if the log contains it.
     #[must_use]
     pub fn log_id(&self, index: u64) -> Option<LogId> {
-        self.log.shared.inner().log.id_at(index)
+        self.log.shared.inner.lock().log.id_at(index)
     }
 
     /// Returns the last entry of each term in `range`, in ascending order. The log must contain the
     /// whole range.
     #[must_use]
     pub fn last_of_terms(&self, range: RangeInclusive<u64>) -> Vec<LogId> {
-        self.log.shared.inner().log.last_of_terms(range)
+        self.log.shared.inner.lock().log.last_of_terms(range)
     }
 
     /// Returns the current state of the log, including unflushed changes.
     #[must_use]
     pub fn log_state(&self) -> LogState {
-        state_of(&self.log.shared.inner().log)
+        state_of(&self.log.shared.inner.lock().log)
     }
 
     /// Watches the last locally durable entry. It moves backwards when the log is truncated.
@@ -364,7 +370,7 @@ impl Wal {
     #[must_use]
     pub fn base(&self, covers: LogId) -> Base {
         let flushed_lsn = self.flushed_lsn();
-        let inner = self.log.shared.inner();
+        let inner = self.log.shared.inner.lock();
         let terms = inner.log.terms().take_while(|run| run.index <= covers.index).collect();
         Base { covers, flushed_lsn, terms }
     }
@@ -395,17 +401,17 @@ impl Wal {
     /// Removes a spare because another file on the volume needs space. For several seconds, no new
     /// spare is created and appends are refused. Returns whether space may have been freed.
     pub async fn give_room(&self) -> bool {
-        let (answer, given) = oneshot::channel();
+        let (reply, released) = oneshot::channel();
         {
-            let mut inner = self.log.shared.inner();
+            let mut inner = self.log.shared.inner.lock();
             if inner.is_closed {
                 return false;
             }
-            inner.room_requests.push(answer);
+            inner.space_requests.push(reply);
         }
         self.log.shared.wake();
         // The log may stop before it replies.
-        given.await.unwrap_or(false)
+        released.await.unwrap_or(false)
     }
 
     /// Returns the heartbeat of the WAL thread, which also beats while idle.
@@ -433,7 +439,7 @@ impl Wal {
 
     /// Rejects further requests. Requests that are already queued are still written.
     pub fn stop(&self) {
-        self.log.shared.inner().is_stopping = true;
+        self.log.shared.inner.lock().is_stopping = true;
         self.log.shared.wake();
     }
 
@@ -444,7 +450,7 @@ impl Wal {
     /// Returns the error that stopped the log, now or earlier.
     pub fn close(&self) -> Result<(), Fatal> {
         self.stop();
-        let mut threads = self.log.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = self.log.threads.lock();
         for thread in threads.drain(..) {
             if let Err(panic) = thread.join() {
                 std::panic::resume_unwind(panic);
@@ -454,23 +460,14 @@ impl Wal {
         self.log.shared.fatal.borrow().clone().map_or(Ok(()), Err)
     }
 
-    fn queue(
-        &self,
-        callback: Option<Callback>,
-        request: impl FnOnce(&mut Inner, u64) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        self.enqueue(callback, request)?;
-        self.log.shared.wake();
-        Ok(())
-    }
-
-    /// Queues a request, and has it written by `write_on`, or with the next block for `None`.
+    /// Queues a request. Without `flush`, it triggers no write and waits for the next block.
     fn enqueue(
         &self,
-        callback: Option<Callback>,
+        flush: Option<(WriteOn, Callback)>,
         request: impl FnOnce(&mut Inner, u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut inner = self.log.shared.inner();
+        let shared = &self.log.shared;
+        let mut inner = shared.inner.lock();
         if inner.is_closed || inner.is_stopping {
             return Err(Error::Stopped);
         }
@@ -478,20 +475,24 @@ impl Wal {
         let queued = inner.items.len();
         request(&mut inner, sequence)?;
         inner.sequence = sequence;
-        if let Some(callback) = callback {
-            inner.callbacks.push((sequence, callback));
-            if inner.items.len() == queued {
-                inner.items.push(Item { frame: None, completes: None });
-            }
-            if let Some(last) = inner.items.last_mut() {
-                last.completes = Some(sequence);
-            }
+        let Some((write_on, callback)) = flush else { return Ok(()) };
+        inner.callbacks.push((sequence, callback));
+        if inner.items.len() == queued {
+            inner.items.push(Item { frame: None, completes: None });
+        }
+        if let Some(last) = inner.items.last_mut() {
+            last.completes = Some(sequence);
+        }
+        drop(inner);
+        let driver = self.log.driver.get().filter(|_| write_on == WriteOn::Caller);
+        if !driver.is_some_and(|driver| driver.turn(shared)) {
+            shared.wake();
         }
         Ok(())
     }
 }
 
-fn state_of(log: &crate::log::wal::log::Log) -> LogState {
+fn state_of(log: &Log) -> LogState {
     let indexes = log.indexes();
     LogState {
         vote: log.vote,

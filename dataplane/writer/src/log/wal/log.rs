@@ -31,14 +31,14 @@ pub(crate) struct Log {
     /// The first entry of each term, in ascending order.
     terms: VecDeque<LogId>,
     /// A contiguous suffix of the log.
-    cache: VecDeque<Cached>,
+    cache: VecDeque<CachedEntry>,
     cache_bytes: u64,
     cache_bytes_max: u64,
     samples: VecDeque<Sample>,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedEntry {
     entry: LogEntry,
     /// The request that appended the entry. The entry may be evicted once that request is flushed.
     sequence: u64,
@@ -55,7 +55,7 @@ pub(crate) struct Sample {
 
 /// A summary of the segments that recovery skips.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Before {
+pub(crate) struct SkippedSegments {
     /// The first readable entry, or `None` if the skipped segments contain none.
     pub(crate) first: Option<u64>,
     /// The first entry of each term, in ascending order.
@@ -87,7 +87,12 @@ impl Log {
 
     /// Initializes the log for a replay that starts at a later segment. `head` is that segment's
     /// head, and `next` is the first entry in the same block, if any.
-    pub(crate) fn begin(&mut self, head: &SegmentHead, next: Option<u64>, before: &Before) {
+    pub(crate) fn start_at(
+        &mut self,
+        head: &SegmentHead,
+        next: Option<u64>,
+        before: &SkippedSegments,
+    ) {
         self.vote = head.vote;
         self.committed = head.committed;
         self.purged = head.purged;
@@ -98,7 +103,7 @@ impl Log {
         let earlier = before.terms.iter().filter(|run| next.is_some_and(|next| run.index < next));
         self.terms = earlier.copied().collect();
         self.samples = before.samples.iter().copied().collect();
-        self.forget_before_first();
+        self.prune_indexes();
     }
 
     /// Returns the range of readable indexes.
@@ -127,13 +132,13 @@ impl Log {
     pub(crate) fn check_append(&self, entries: &[LogEntry]) -> Result<(), Error> {
         let mut expected = self.next;
         for entry in entries {
-            let got = entry.id.index;
-            let wanted = expected.unwrap_or(got);
+            let actual = entry.id.index;
+            let wanted = expected.unwrap_or(actual);
             // `u64::MAX` is reserved to encode "none" on disk.
-            if got != wanted || got == u64::MAX {
-                return Err(Error::Gap { expected: wanted, got });
+            if actual != wanted || actual == u64::MAX {
+                return Err(Error::Gap { expected: wanted, actual });
             }
-            expected = Some(got + 1);
+            expected = Some(actual + 1);
         }
         Ok(())
     }
@@ -149,8 +154,8 @@ impl Log {
             self.terms.push_back(entry.id);
         }
         self.next = Some(index + 1);
-        self.cache_bytes += len_of(&entry);
-        self.cache.push_back(Cached { entry, sequence });
+        self.cache_bytes += entry.payload_bytes();
+        self.cache.push_back(CachedEntry { entry, sequence });
     }
 
     /// Records that all requests up to `sequence` are flushed, and evicts entries over the cache
@@ -159,13 +164,13 @@ impl Log {
         while self.cache_bytes > self.cache_bytes_max
             && self.cache.front().is_some_and(|cached| cached.sequence <= sequence)
         {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some(cached) = self.cache.pop_front() {
-            self.cache_bytes -= len_of(&cached.entry);
+            self.cache_bytes -= cached.entry.payload_bytes();
         }
     }
 
@@ -201,10 +206,8 @@ impl Log {
         // New entries are written after the removed sample. Keep its LSN, because the previous
         // sample may be in a segment that gets deleted.
         self.samples.extend(cut.map(|cut| Sample { index: end, ..cut }));
-        while self.cache.back().is_some_and(|cached| cached.entry.id.index >= end) {
-            if let Some(cached) = self.cache.pop_back() {
-                self.cache_bytes -= len_of(&cached.entry);
-            }
+        while let Some(cached) = self.cache.pop_back_if(|cached| cached.entry.id.index >= end) {
+            self.cache_bytes -= cached.entry.payload_bytes();
         }
     }
 
@@ -218,13 +221,13 @@ impl Log {
         let first = purged.upto.index.saturating_add(1);
         self.first = first.max(indexes.start);
         self.next = Some(self.next.unwrap_or(first).max(first));
-        self.forget_before_first();
+        self.prune_indexes();
         while self.cache.front().is_some_and(|cached| cached.entry.id.index < first) {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
-    fn forget_before_first(&mut self) {
+    fn prune_indexes(&mut self) {
         let first = self.first;
         while self.terms.get(1).is_some_and(|run| run.index <= first) {
             self.terms.pop_front();
@@ -326,10 +329,6 @@ impl Log {
     }
 }
 
-fn len_of(entry: &LogEntry) -> u64 {
-    u64::try_from(entry.payload.len()).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -359,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_log_takes_any_first_index_and_then_no_gap() {
+    fn new_log_accepts_any_first_index_and_then_no_gaps() {
         let log = Log::new(50);
         for index in [0, 1, 7, u64::MAX - 1] {
             assert!(accepts(&log, index), "index {index}");
@@ -371,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_purged_id_counts_as_the_last_one_of_an_empty_log() {
+    fn empty_log_reports_the_purged_id_as_last() {
         let mut log = log_with(3, 4);
         log.purge(Purged { upto: id(1, 9), complete_at: 0 });
         assert_eq!((log.last(), log.indexes()), (Some(id(1, 9)), 10..10));
@@ -383,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_log_goes_on_where_it_was_cut() {
+    fn truncated_log_continues_at_the_truncation_point() {
         let mut log = log_with(3, 9);
         log.truncate_after(Some(id(1, 6)));
         assert_eq!((log.last(), log.indexes()), (Some(id(1, 6)), 3..7));
@@ -398,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_below_the_commit_mark_is_refused() {
+    fn truncation_below_the_commit_mark_is_refused() {
         let mut log = log_with(3, 9);
         log.commit(id(1, 6));
         log.commit(id(1, 5));
@@ -413,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_flushed_leaves_the_cache() {
+    fn only_flushed_entries_are_evicted() {
         let mut log = log_with(1, 9);
         log.flushed(2);
         assert_eq!(
@@ -427,7 +426,7 @@ mod tests {
 
     /// The flush of a truncated entry must not evict the entry that replaced it.
     #[test]
-    fn an_entry_that_was_written_again_stays_in_the_cache() {
+    fn rewritten_entry_stays_cached() {
         let mut log = log_with(1, 9);
         log.truncate_after(Some(id(1, 4)));
         for index in 5..=9 {
@@ -439,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_sparse_and_lead_to_what_is_written_behind_them() {
+    fn samples_are_sparse_and_follow_truncation() {
         let mut log = log_with(1, 99);
         for index in 1..=90 {
             log.sample(Sample { index, lsn: index * 4096 });
@@ -460,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_entries_of_terms_are_those_before_the_next_one_begins() {
+    fn last_of_terms_returns_the_end_of_each_term() {
         let mut log = log_with(1, 4);
         (5..=7).for_each(|index| log.push(entry(3, index), index));
         log.push(entry(4, 8), 8);
@@ -470,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_is_read_from_its_middle_may_be_cut_before_it() {
+    fn partial_replay_can_be_truncated_before_its_start() {
         let mut log = log_with(7, 9);
         log.truncate_after(Some(id(1, 4)));
         assert_eq!(log.indexes(), 5..5);

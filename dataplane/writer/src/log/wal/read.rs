@@ -2,13 +2,13 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use crate::log::wal::block::{self, Checked, HEADER_LEN, Header};
+use crate::log::wal::block::{self, CheckedHeader, HEADER_LEN, Header};
 use crate::log::wal::driver::Shared;
-use crate::log::wal::frame::{self, Frame};
+use crate::log::wal::frame::Frame;
 use crate::log::wal::log::Log;
 use crate::log::wal::{LogEntry, LogId, segment};
 
@@ -20,22 +20,15 @@ const LIMITED_ENTRIES_MAX: usize = 4096;
 pub enum ReadError {
     /// The entry was truncated or purged during the read. The caller may retry.
     #[error("entry {index} is not in the log any more")]
-    Moved {
-        index: u64,
-    },
+    Moved { index: u64 },
 
     /// The block that contains the entry is damaged. The replica must be replaced.
     #[error("the block at byte {lsn} of the log is damaged")]
-    Damaged {
-        lsn: u64,
-    },
+    Damaged { lsn: u64 },
 
     /// A disk read failed.
     #[error("read {path}")]
-    Io {
-        path: String,
-        source: io::Error,
-    },
+    Io { path: String, source: io::Error },
 }
 
 impl From<ReadError> for io::Error {
@@ -73,22 +66,22 @@ pub(crate) fn entries(
     range: Range<u64>,
     max_bytes: Option<u64>,
 ) -> Result<Vec<LogEntry>, ReadError> {
-    let at = *cursor.lock().unwrap_or_else(PoisonError::into_inner);
-    let plan = plan(&shared.inner().log, at, range, max_bytes);
+    let at = *cursor.lock();
+    let plan = plan(&shared.inner.lock().log, at, range, max_bytes);
     let max_bytes = max_bytes.unwrap_or(u64::MAX);
-    let mut walk = Walk { shared, lsn: plan.start_lsn, max_bytes, read_bytes: 0 };
-    let mut entries = walk.entries(&plan.stored)?;
+    let mut scan = BlockScan { shared, lsn: plan.start_lsn, max_bytes, read_bytes: 0 };
+    let mut entries = scan.entries(&plan.stored)?;
     if entries.len() < plan.stored.len() {
         // The size limit was reached.
-        keep(cursor, &entries, walk.lsn);
+        save_cursor(cursor, &entries, scan.lsn);
         return Ok(entries);
     }
     if !entries.is_empty() {
-        keep(cursor, &entries, walk.lsn);
+        save_cursor(cursor, &entries, scan.lsn);
     }
     for entry in plan.cached {
-        walk.read_bytes = walk.read_bytes.saturating_add(len_of(&entry));
-        if walk.read_bytes > max_bytes && !entries.is_empty() {
+        scan.read_bytes = scan.read_bytes.saturating_add(entry.payload_bytes());
+        if scan.read_bytes > max_bytes && !entries.is_empty() {
             break;
         }
         entries.push(entry);
@@ -96,16 +89,16 @@ pub(crate) fn entries(
     Ok(entries)
 }
 
-fn keep(cursor: &Mutex<Option<Cursor>>, entries: &[LogEntry], lsn: u64) {
+fn save_cursor(cursor: &Mutex<Option<Cursor>>, entries: &[LogEntry], lsn: u64) {
     if let Some(last) = entries.last() {
         let next = Cursor { index: last.id.index + 1, lsn };
-        *cursor.lock().unwrap_or_else(PoisonError::into_inner) = Some(next);
+        *cursor.lock() = Some(next);
     }
 }
 
 fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<u64>) -> Plan {
-    let held = log.indexes();
-    let range = range.start.max(held.start)..range.end.min(held.end);
+    let available = log.indexes();
+    let range = range.start.max(available.start)..range.end.min(available.end);
     let mut plan = Plan { stored: Vec::new(), start_lsn: 0, cached: Vec::new() };
     let mut bytes = 0u64;
     for index in range.clone() {
@@ -119,7 +112,7 @@ fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<
         if max_bytes.is_some_and(|max| bytes > max) {
             break;
         }
-        bytes = bytes.saturating_add(len_of(entry));
+        bytes = bytes.saturating_add(entry.payload_bytes());
         plan.cached.push(entry.clone());
     }
     let sample = log.sample_before(range.start).map_or(0, |sample| sample.lsn);
@@ -129,7 +122,7 @@ fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<
 }
 
 /// Scans the segments block by block.
-struct Walk<'a> {
+struct BlockScan<'a> {
     shared: &'a Shared,
     /// The LSN of the last block read.
     lsn: u64,
@@ -137,7 +130,7 @@ struct Walk<'a> {
     read_bytes: u64,
 }
 
-impl Walk<'_> {
+impl BlockScan<'_> {
     /// Reads the wanted entries, or a prefix of them that fits the size limit.
     fn entries(&mut self, wanted: &[LogId]) -> Result<Vec<LogEntry>, ReadError> {
         let mut found = Vec::with_capacity(wanted.len());
@@ -145,7 +138,7 @@ impl Walk<'_> {
         while let Some(missing) = wanted.get(found.len()) {
             let moved = ReadError::Moved { index: missing.index };
             let checked = self.header_at(at)?;
-            if self.is_gone(at) {
+            if self.is_purged(at) {
                 return Err(moved);
             }
             let Some(checked) = checked else {
@@ -156,7 +149,7 @@ impl Walk<'_> {
             let next = at + checked.header.block_len();
             if checked.header.first_index.is_some() && !self.starts_by(next, missing.index)? {
                 let frames = match self.frames(&checked) {
-                    Err(_) if self.is_gone(at) => return Err(moved),
+                    Err(_) if self.is_purged(at) => return Err(moved),
                     frames => frames?,
                 };
                 for frame in frames {
@@ -164,7 +157,7 @@ impl Walk<'_> {
                     if wanted.get(found.len()) != Some(&entry.id) {
                         continue;
                     }
-                    self.read_bytes = self.read_bytes.saturating_add(len_of(&entry));
+                    self.read_bytes = self.read_bytes.saturating_add(entry.payload_bytes());
                     if self.read_bytes > self.max_bytes && !found.is_empty() {
                         return Ok(found);
                     }
@@ -191,7 +184,7 @@ impl Walk<'_> {
     }
 
     /// Returns whether the segment was purged, in which case its file may have been recycled.
-    fn is_gone(&self, lsn: u64) -> bool {
+    fn is_purged(&self, lsn: u64) -> bool {
         self.shared.file(self.segment_start(lsn)).is_none()
     }
 
@@ -199,21 +192,17 @@ impl Walk<'_> {
         lsn - lsn % self.shared.config.segment_bytes
     }
 
-    fn header_at(&self, at: u64) -> Result<Option<Checked>, ReadError> {
+    fn header_at(&self, at: u64) -> Result<Option<CheckedHeader>, ReadError> {
         let bytes = self.read(at, HEADER_LEN)?;
         Ok(Header::decode(&bytes, self.shared.seed, at))
     }
 
-    fn frames(&self, checked: &Checked) -> Result<Vec<Frame>, ReadError> {
+    fn frames(&self, checked: &CheckedHeader) -> Result<Vec<Frame>, ReadError> {
         let lsn = checked.header.lsn;
         let body_len = usize::try_from(checked.header.body_len).unwrap_or(usize::MAX);
         let mut bytes = self.read(lsn, HEADER_LEN + body_len)?;
         let body = bytes.split_off(HEADER_LEN.min(bytes.len()));
-        block::decode_body(&checked.header, body).map_err(|bad| match bad {
-            frame::Bad::Incomplete | frame::Bad::Damaged | frame::Bad::Unknown { .. } => {
-                ReadError::Damaged { lsn }
-            }
-        })
+        block::decode_body(&checked.header, body).map_err(|_| ReadError::Damaged { lsn })
     }
 
     /// Reads `len` bytes, or fewer at the end of the file.
@@ -231,16 +220,12 @@ impl Walk<'_> {
     }
 }
 
-fn len_of(entry: &LogEntry) -> u64 {
-    u64::try_from(entry.payload.len()).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_read_starts_where_an_earlier_one_ended() {
+    fn read_continues_from_the_cursor() {
         let mut log = Log::new(0);
         for index in 1..=9 {
             let id = LogId { term: 1, index };

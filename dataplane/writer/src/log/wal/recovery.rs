@@ -30,26 +30,22 @@ use bytes::Bytes;
 use pyramid_protocol::Canary;
 
 use crate::log::disk::{self, Disk, File};
-use crate::log::wal::block::{self, Checked, Header};
+use crate::log::wal::block::{self, CheckedHeader, Header};
 use crate::log::wal::files::Segment;
 use crate::log::wal::frame::{self, Frame, SegmentHead};
-use crate::log::wal::log::{Before, Log, Sample};
+use crate::log::wal::log::{Log, Sample, SkippedSegments};
 use crate::log::wal::segment::{self, Name};
 use crate::log::wal::{Base, Config, Identity};
 
 /// The size of one read during the scan.
-const LOOK_BYTES: u64 = 1 << 20;
+const READ_BYTES: u64 = 1 << 20;
 
 /// The reason why a log cannot be opened. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
-    Io {
-        action: &'static str,
-        path: String,
-        source: io::Error,
-    },
+    Io { action: &'static str, path: String, source: io::Error },
 
     /// Acknowledged data is damaged. The replica must not join its cluster, and its files are left
     /// untouched.
@@ -69,22 +65,15 @@ pub enum OpenError {
         "each file of the log has {found} bytes, but the settings say {asked}; set --segment-bytes \
          back to {found}"
     )]
-    SegmentBytes {
-        found: u64,
-        asked: u64,
-    },
+    SegmentBytes { found: u64, asked: u64 },
 
     /// The log belongs to another replica, so the wrong volume is mounted.
     #[error("{path} belongs to another replica; mount the volume that belongs to this one")]
-    Foreign {
-        path: String,
-    },
+    Foreign { path: String },
 
     /// The log was written by a newer version.
     #[error("byte {at_lsn} of the log was written by a newer version; start that version again")]
-    Unsupported {
-        at_lsn: u64,
-    },
+    Unsupported { at_lsn: u64 },
 }
 
 /// Statistics of a recovery scan.
@@ -119,7 +108,7 @@ pub(crate) struct Recovered {
     pub(crate) spares: Vec<u64>,
     /// The LSN of the next block.
     pub(crate) position: u64,
-    pub(crate) last_block: Checked,
+    pub(crate) last_block: CheckedHeader,
     /// The number of times that the log has been opened, including this time.
     pub(crate) open_count: u32,
     pub(crate) report: Report,
@@ -134,8 +123,8 @@ pub(crate) fn recover(
 ) -> Result<Recovered, OpenError> {
     let mut scan = Scan::start(disk, config, identity)?;
     scan.check_files()?;
-    let from = scan.begin(base)?;
-    let position = scan.walk(from)?;
+    let from = scan.find_start(base)?;
+    let position = scan.replay_blocks(from)?;
     let Some(last) = scan.last.take() else {
         return Err(quarantined(from, "the first block is not valid"));
     };
@@ -147,13 +136,13 @@ pub(crate) fn recover(
             format!("a checkpoint says that the log was flushed up to byte {flushed_lsn}"),
         ));
     }
-    let cut_end = scan.look_behind(position)?;
-    let torn = cut_end.map(|end| Torn { at_lsn: position, cut_bytes: end - position });
-    mend(&mut scan, position, &last, torn)?;
+    let torn_end = scan.inspect_tail(position)?;
+    let torn = torn_end.map(|end| Torn { at_lsn: position, cut_bytes: end - position });
+    scan.repair(position, &last, torn)?;
     let in_use = scan.segments(position);
     let mut log = scan.log;
     log.opened_at = log.opened_at.or(log.last().map(|last| last.index));
-    let segments = u64::try_from(scan.files.len()).unwrap_or(u64::MAX);
+    let segments = scan.files.len() as u64;
     Ok(Recovered {
         log,
         segments: in_use,
@@ -169,7 +158,7 @@ pub(crate) fn recover(
 /// A valid block.
 #[derive(Debug)]
 struct Block {
-    checked: Checked,
+    checked: CheckedHeader,
     /// The raw bytes of the block, without padding.
     bytes: Bytes,
 }
@@ -182,10 +171,10 @@ struct Scan<'a> {
     files: BTreeMap<u64, Arc<dyn File>>,
     /// The first header of each segment, if it is valid.
     heads: BTreeMap<u64, Option<Header>>,
-    before: Before,
+    before: SkippedSegments,
     spares: Vec<u64>,
     /// The segments that contain a valid header, at its own LSN, after X.
-    written_behind: BTreeSet<u64>,
+    written_after_end: BTreeSet<u64>,
     unfinished: Vec<String>,
     log: Log,
     last: Option<Block>,
@@ -212,9 +201,9 @@ impl<'a> Scan<'a> {
             seed: block::seed(&identity.wal_id),
             files: BTreeMap::new(),
             heads: BTreeMap::new(),
-            before: Before::default(),
+            before: SkippedSegments::default(),
             spares: Vec::new(),
-            written_behind: BTreeSet::new(),
+            written_after_end: BTreeSet::new(),
             unfinished: Vec::new(),
             log: Log::new(config.cache_bytes_max),
             last: None,
@@ -289,25 +278,25 @@ impl<'a> Scan<'a> {
     /// Returns whether a segment starts with a valid block that carries a different identity.
     fn is_foreign(&self, start: u64) -> Result<bool, OpenError> {
         let head_len = block::HEADER_LEN + frame::HEADER_LEN + SegmentHead::LEN;
-        let bytes = self.read(start, u64::try_from(head_len).unwrap_or(u64::MAX))?;
+        let bytes = self.read(start, head_len as u64)?;
         let Some(mut head) = bytes.get(block::HEADER_LEN..).map(Bytes::copy_from_slice) else {
             return Ok(false);
         };
         let Ok(Frame::SegmentHead(head)) = Frame::decode(&mut head) else {
             return Ok(false);
         };
-        let its_seed = block::seed(&head.identity.wal_id);
-        let is_whole = Header::decode(&bytes, its_seed, start).is_some();
-        Ok(is_whole && head.identity != *self.identity)
+        let own_seed = block::seed(&head.identity.wal_id);
+        let is_valid = Header::decode(&bytes, own_seed, start).is_some();
+        Ok(is_valid && head.identity != *self.identity)
     }
 
     /// Replays all valid blocks, and returns the first position without one.
-    fn walk(&mut self, from: u64) -> Result<u64, OpenError> {
+    fn replay_blocks(&mut self, from: u64) -> Result<u64, OpenError> {
         let mut at = from;
         loop {
             if let Some((block, frames)) = self.block_at(at)? {
                 at += block.checked.header.block_len();
-                self.take(block, frames)?;
+                self.replay_block(block, frames)?;
                 continue;
             }
             let next = self.segment_start(at) + self.config.segment_bytes;
@@ -326,7 +315,7 @@ impl<'a> Scan<'a> {
         Ok(self.header_at(start)?.is_some_and(|checked| self.continues(&checked)))
     }
 
-    fn continues(&self, checked: &Checked) -> bool {
+    fn continues(&self, checked: &CheckedHeader) -> bool {
         let header = &checked.header;
         let follows = match &self.last {
             Some(Block { checked: last, .. }) => {
@@ -343,8 +332,8 @@ impl<'a> Scan<'a> {
             && header.lsn + header.block_len() <= start + self.config.segment_bytes
     }
 
-    fn header_at(&self, at: u64) -> Result<Option<Checked>, OpenError> {
-        let bytes = self.read(at, u64::try_from(block::HEADER_LEN).unwrap_or(u64::MAX))?;
+    fn header_at(&self, at: u64) -> Result<Option<CheckedHeader>, OpenError> {
+        let bytes = self.read(at, block::HEADER_LEN as u64)?;
         Ok(Header::decode(&bytes, self.seed, at))
     }
 
@@ -359,8 +348,7 @@ impl<'a> Scan<'a> {
         if checked.header.has_unknown_flags() {
             return Err(OpenError::Unsupported { at_lsn: at });
         }
-        let len = u64::try_from(block::HEADER_LEN).unwrap_or(u64::MAX)
-            + u64::from(checked.header.body_len);
+        let len = block::HEADER_LEN as u64 + u64::from(checked.header.body_len);
         let bytes = self.read(at, len)?;
         let body = bytes.slice(block::HEADER_LEN.min(bytes.len())..);
         match block::decode_body(&checked.header, body) {
@@ -370,13 +358,13 @@ impl<'a> Scan<'a> {
         }
     }
 
-    fn take(&mut self, block: Block, frames: Vec<Frame>) -> Result<(), OpenError> {
+    fn replay_block(&mut self, block: Block, frames: Vec<Frame>) -> Result<(), OpenError> {
         let header = block.checked.header;
-        let begins_with_head = matches!(frames.first(), Some(Frame::SegmentHead(_)));
-        if header.is_first() && !begins_with_head {
+        let starts_with_head = matches!(frames.first(), Some(Frame::SegmentHead(_)));
+        if header.is_first() && !starts_with_head {
             return Err(quarantined(header.lsn, "a segment begins without its head"));
         }
-        for (place, frame) in frames.into_iter().enumerate() {
+        for (position, frame) in frames.into_iter().enumerate() {
             if let Frame::SegmentHead(head) = &frame
                 && head.identity != *self.identity
             {
@@ -385,11 +373,11 @@ impl<'a> Scan<'a> {
             }
             // Only a leading head counts, because `mark_verified` can add another to any block.
             if let Frame::SegmentHead(head) = &frame
-                && place == 0
+                && position == 0
                 && self.last.is_none()
                 && header.lsn != 0
             {
-                self.log.begin(head, header.first_index, &self.before);
+                self.log.start_at(head, header.first_index, &self.before);
             }
             self.report.entries += u64::from(matches!(frame, Frame::Entry(_)));
             self.log
@@ -426,7 +414,7 @@ impl<'a> Scan<'a> {
         let start = self.segment_start(at);
         let file = self.file(start)?;
         let path = segment::segment_path(start);
-        let ahead = LOOK_BYTES.min(start + self.config.segment_bytes - at).max(len);
+        let ahead = READ_BYTES.min(start + self.config.segment_bytes - at).max(len);
         let mut bytes = vec![0; usize::try_from(ahead).unwrap_or(usize::MAX)];
         let read = file.read_at(&mut bytes, at - start).map_err(failed("read", &path))?;
         bytes.truncate(read);
@@ -434,34 +422,7 @@ impl<'a> Scan<'a> {
         let len = usize::try_from(len).unwrap_or(usize::MAX).min(window.bytes.len());
         Ok(window.bytes.slice(..len))
     }
-}
 
-/// A read-ahead buffer, which avoids one system call for each of many small blocks.
-#[derive(Debug, Default)]
-struct Window {
-    at: u64,
-    bytes: Bytes,
-}
-
-impl Window {
-    fn slice(&self, at: u64, len: u64) -> Option<Bytes> {
-        let from = usize::try_from(at.checked_sub(self.at)?).ok()?;
-        let to = from.checked_add(usize::try_from(len).ok()?)?;
-        (to <= self.bytes.len()).then(|| self.bytes.slice(from..to))
-    }
-}
-
-fn quarantined(at_lsn: u64, what: impl Into<String>) -> OpenError {
-    OpenError::Quarantined { at_lsn, what: what.into() }
-}
-
-fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
-    let path = path.to_owned();
-    move |source| OpenError::Io { action, path, source }
-}
-
-
-impl Scan<'_> {
     /// Returns the LSN at which the scan starts.
     ///
     /// Without a checkpoint, this is the oldest segment. With one, it is the last segment that
@@ -470,7 +431,7 @@ impl Scan<'_> {
     /// an entry is never written before a segment that starts with the same or an earlier index. A
     /// segment with an incomplete first block may be the torn tail, so the scan starts one segment
     /// earlier.
-    fn begin(&mut self, base: Option<&Base>) -> Result<u64, OpenError> {
+    fn find_start(&mut self, base: Option<&Base>) -> Result<u64, OpenError> {
         self.heads = self.first_headers()?;
         let Some((&oldest, _)) = self.heads.first_key_value() else {
             return Err(quarantined(0, "the first segment is missing"));
@@ -485,19 +446,19 @@ impl Scan<'_> {
             }
         }
         if from != oldest {
-            self.before = self.look_before(oldest, from, base)?;
+            self.before = self.summarize_skipped(oldest, from, base)?;
         }
         Ok(from)
     }
 
     /// Summarizes the segments that the scan skips.
-    fn look_before(
+    fn summarize_skipped(
         &self,
         oldest: u64,
         from: u64,
         base: Option<&Base>,
-    ) -> Result<Before, OpenError> {
-        let mut before = Before::default();
+    ) -> Result<SkippedSegments, OpenError> {
+        let mut before = SkippedSegments::default();
         let mut start = oldest;
         while start < from {
             let head = self.heads.get(&start).copied().flatten();
@@ -550,33 +511,30 @@ impl Scan<'_> {
             })
             .collect()
     }
-}
 
-
-impl Scan<'_> {
     /// Inspects everything after X. Returns the end of a torn tail if there is one, and fails if
     /// acknowledged data is damaged.
-    fn look_behind(&mut self, x: u64) -> Result<Option<u64>, OpenError> {
+    fn inspect_tail(&mut self, x: u64) -> Result<Option<u64>, OpenError> {
         let mut end = None;
         let starts: Vec<u64> = self.files.keys().copied().collect();
         for start in starts {
             let segment_end = start + self.config.segment_bytes;
-            let was_used = self.was_used(start)?;
+            let is_recycled = self.is_recycled(start)?;
             let mut at = start.max(x);
             while at < segment_end {
-                let bytes = self.read(at, LOOK_BYTES.min(segment_end - at))?;
-                let headers_end = self.look_for_later_blocks(&bytes, at, x)?;
+                let bytes = self.read(at, READ_BYTES.min(segment_end - at))?;
+                let headers_end = self.find_later_blocks(&bytes, at, x)?;
                 if headers_end.is_some() {
-                    self.written_behind.insert(start);
+                    self.written_after_end.insert(start);
                 }
                 // A recycled file contains stale data, so only valid headers are evidence.
-                let written_end = if was_used {
+                let written_end = if is_recycled {
                     headers_end
                 } else {
                     len_without_zeros(&bytes).map(|len| at + len)
                 };
                 end = written_end.or(end);
-                at += LOOK_BYTES;
+                at += READ_BYTES;
             }
         }
         Ok(end)
@@ -584,27 +542,22 @@ impl Scan<'_> {
 
     /// Returns whether the file was recycled. Its first header records this. If the crash preceded
     /// the first block, the file still starts with a header of the old segment.
-    fn was_used(&self, start: u64) -> Result<bool, OpenError> {
+    fn is_recycled(&self, start: u64) -> Result<bool, OpenError> {
         if let Some(head) = self.heads.get(&start).copied().flatten() {
             return Ok(head.is_used());
         }
-        let bytes = self.read(start, u64::try_from(block::HEADER_LEN).unwrap_or(u64::MAX))?;
+        let bytes = self.read(start, block::HEADER_LEN as u64)?;
         Ok(Header::decode_anywhere(&bytes, self.seed).is_some())
     }
 
     /// Returns the end of the last page in `bytes` that starts with a header for its own LSN.
-    fn look_for_later_blocks(
-        &self,
-        bytes: &Bytes,
-        at: u64,
-        x: u64,
-    ) -> Result<Option<u64>, OpenError> {
+    fn find_later_blocks(&self, bytes: &Bytes, at: u64, x: u64) -> Result<Option<u64>, OpenError> {
+        // This is a deliberate bug for `make canaries`: it treats damaged data as a torn tail.
+        let hides_damage = Canary::CutsDamagedData.is_planted();
         let (mut lsn, mut end) = (at, None);
         for head in bytes.chunks(block::ALIGN) {
             match Header::decode(head, self.seed, lsn) {
-                Some(later)
-                    if later.header.durable_lsn > x && !Canary::CutsDamagedData.is_planted() =>
-                {
+                Some(later) if later.header.durable_lsn > x && !hides_damage => {
                     return Err(quarantined(
                         x,
                         format!("a block at byte {lsn} says that it was flushed"),
@@ -616,6 +569,79 @@ impl Scan<'_> {
             lsn += block::ALIGN_LSN;
         }
         Ok(end)
+    }
+
+    /// Prepares the log for writing at `position`. The changes are durable on return.
+    fn repair(&mut self, position: u64, last: &Block, torn: Option<Torn>) -> Result<(), OpenError> {
+        // This comes first because it can yield spares, which the loop may need to remove for space.
+        self.remove_leftovers(position)?;
+        loop {
+            let torn_end = torn.map_or(position, |torn| position + torn.cut_bytes);
+            let written = self.zero_range(position, torn_end).and_then(|()| self.rewrite(last));
+            // Overwrites need free space on copy-on-write file systems.
+            let is_full =
+                matches!(&written, Err(OpenError::Io { source, .. }) if disk::is_full(source));
+            let Some(number) = self.spares.pop_if(|_| is_full) else { return written };
+            let path = segment::spare_path(number);
+            self.disk.remove(&path).map_err(failed("remove", &path))?;
+        }
+    }
+
+    /// Makes the last valid block durable.
+    fn rewrite(&self, last: &Block) -> Result<(), OpenError> {
+        let start = self.segment_start(last.checked.header.lsn);
+        let path = segment::segment_path(start);
+        let file = self.file(start)?;
+        file.write_at(&last.bytes, last.checked.header.lsn - start)
+            .map_err(failed("write", &path))?;
+        file.sync().map_err(failed("sync", &path))
+    }
+
+    /// Zeroes the torn tail within its segment, so that its headers become invalid and the next startup
+    /// finds a clean end.
+    fn zero_range(&self, from: u64, to: u64) -> Result<(), OpenError> {
+        if from == to {
+            return Ok(());
+        }
+        let start = self.segment_start(from);
+        // A position at the very end of the last segment has no file yet.
+        let Some(file) = self.files.get(&start) else {
+            return Ok(());
+        };
+        let path = segment::segment_path(start);
+        let end = to.min(start + self.config.segment_bytes);
+        let mut at = from;
+        while at < end {
+            let len = usize::try_from(READ_BYTES.min(end - at)).unwrap_or(0);
+            file.write_at(&vec![0; len], at - start).map_err(failed("write", &path))?;
+            at += READ_BYTES;
+        }
+        file.sync().map_err(failed("sync", &path))
+    }
+
+    /// Removes unfinished files, and segments after `position` that contain part of a block.
+    ///
+    /// An empty segment becomes a spare again, because a full disk might have no space for a new one.
+    /// For the same reason, a segment that starts exactly at `position` is kept if it contains a block.
+    fn remove_leftovers(&mut self, position: u64) -> Result<(), OpenError> {
+        let has_block = self.written_after_end.contains(&position);
+        let later = self.files.split_off(&(position + u64::from(has_block)));
+        for start in later.into_keys() {
+            let path = segment::segment_path(start);
+            if self.written_after_end.contains(&start) {
+                self.unfinished.push(path);
+                continue;
+            }
+            let number = self.spares.last().map_or(0, |last| last + 1);
+            let spare = segment::spare_path(number);
+            self.disk.rename(&path, &spare).map_err(failed("rename", &path))?;
+            self.spares.push(number);
+        }
+        for path in std::mem::take(&mut self.unfinished) {
+            self.disk.remove(&path).map_err(failed("remove", &path))?;
+        }
+        // This also syncs directory changes that the previous process left pending.
+        self.disk.sync_dir(segment::DIR).map_err(failed("sync", segment::DIR))
     }
 }
 
@@ -632,80 +658,26 @@ fn len_without_zeros(bytes: &[u8]) -> Option<u64> {
     u64::try_from(last + within + 1).ok()
 }
 
+/// A read-ahead buffer, which avoids one system call for each of many small blocks.
+#[derive(Debug, Default)]
+struct Window {
+    at: u64,
+    bytes: Bytes,
+}
 
-/// Prepares the log for writing at `position`. The changes are durable on return.
-fn mend(
-    scan: &mut Scan<'_>,
-    position: u64,
-    last: &Block,
-    torn: Option<Torn>,
-) -> Result<(), OpenError> {
-    // This comes first because it can yield spares, which the loop may need to remove for space.
-    remove_the_rest(scan, position)?;
-    loop {
-        let torn_end = torn.map_or(position, |torn| position + torn.cut_bytes);
-        let written = zero(scan, position, torn_end).and_then(|()| write_again(scan, last));
-        // Overwrites need free space on copy-on-write file systems.
-        let is_full =
-            matches!(&written, Err(OpenError::Io { source, .. }) if disk::is_full(source));
-        let Some(number) = scan.spares.pop_if(|_| is_full) else { return written };
-        let path = segment::spare_path(number);
-        scan.disk.remove(&path).map_err(failed("remove", &path))?;
+impl Window {
+    fn slice(&self, at: u64, len: u64) -> Option<Bytes> {
+        let from = usize::try_from(at.checked_sub(self.at)?).ok()?;
+        let to = from.checked_add(usize::try_from(len).ok()?)?;
+        (to <= self.bytes.len()).then(|| self.bytes.slice(from..to))
     }
 }
 
-/// Makes the last valid block durable.
-fn write_again(scan: &Scan<'_>, last: &Block) -> Result<(), OpenError> {
-    let start = scan.segment_start(last.checked.header.lsn);
-    let path = segment::segment_path(start);
-    let file = scan.file(start)?;
-    file.write_at(&last.bytes, last.checked.header.lsn - start).map_err(failed("write", &path))?;
-    file.sync().map_err(failed("sync", &path))
+fn quarantined(at_lsn: u64, what: impl Into<String>) -> OpenError {
+    OpenError::Quarantined { at_lsn, what: what.into() }
 }
 
-/// Zeroes the torn tail within its segment, so that its headers become invalid and the next startup
-/// finds a clean end.
-fn zero(scan: &Scan<'_>, from: u64, to: u64) -> Result<(), OpenError> {
-    if from == to {
-        return Ok(());
-    }
-    let start = scan.segment_start(from);
-    // A position at the very end of the last segment has no file yet.
-    let Some(file) = scan.files.get(&start) else {
-        return Ok(());
-    };
-    let path = segment::segment_path(start);
-    let end = to.min(start + scan.config.segment_bytes);
-    let mut at = from;
-    while at < end {
-        let len = usize::try_from(LOOK_BYTES.min(end - at)).unwrap_or(0);
-        file.write_at(&vec![0; len], at - start).map_err(failed("write", &path))?;
-        at += LOOK_BYTES;
-    }
-    file.sync().map_err(failed("sync", &path))
-}
-
-/// Removes unfinished files, and segments after `position` that contain part of a block.
-///
-/// An empty segment becomes a spare again, because a full disk might have no space for a new one.
-/// For the same reason, a segment that starts exactly at `position` is kept if it contains a block.
-fn remove_the_rest(scan: &mut Scan<'_>, position: u64) -> Result<(), OpenError> {
-    let is_begun = scan.written_behind.contains(&position);
-    let behind = scan.files.split_off(&(position + u64::from(is_begun)));
-    for start in behind.into_keys() {
-        let path = segment::segment_path(start);
-        if scan.written_behind.contains(&start) {
-            scan.unfinished.push(path);
-            continue;
-        }
-        let number = scan.spares.last().map_or(0, |last| last + 1);
-        let spare = segment::spare_path(number);
-        scan.disk.rename(&path, &spare).map_err(failed("rename", &path))?;
-        scan.spares.push(number);
-    }
-    for path in std::mem::take(&mut scan.unfinished) {
-        scan.disk.remove(&path).map_err(failed("remove", &path))?;
-    }
-    // This also syncs directory changes that the previous process left pending.
-    scan.disk.sync_dir(segment::DIR).map_err(failed("sync", segment::DIR))
+fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
+    let path = path.to_owned();
+    move |source| OpenError::Io { action, path, source }
 }

@@ -17,7 +17,7 @@ pub const DIR: &str = "wal";
 const FILL_BYTES: u64 = 128 << 10;
 
 /// The piece size while the file is urgently needed, which reduces the number of slow syncs.
-const HASTY_FILL_BYTES: u64 = 1 << 20;
+const URGENT_FILL_BYTES: u64 = 1 << 20;
 
 /// The kind of a file in the log directory, as parsed from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,11 +138,11 @@ fn create_with(
 ///
 /// If the disk is full, the partial file is removed where possible. `pause` is called before each
 /// piece, and returns whether the file is urgently needed.
-pub(crate) fn make_spare(
+pub(crate) fn create_spare(
     disk: &dyn Disk,
     number: u64,
     bytes: u64,
-    rest: &mut dyn FnMut() -> bool,
+    pause: &mut dyn FnMut() -> bool,
 ) -> Result<(), Fatal> {
     let unfinished = format!("{DIR}/spare-{number}.tmp");
     let path = spare_path(number);
@@ -155,13 +155,13 @@ pub(crate) fn make_spare(
         }
         Fatal::Io { action, path: path.to_owned(), source: Arc::new(source) }
     };
-    fill(disk, &unfinished, bytes, rest).map_err(|error| failed("fill", &unfinished, error))?;
+    fill(disk, &unfinished, bytes, pause).map_err(|error| failed("fill", &unfinished, error))?;
     disk.rename(&unfinished, &path).map_err(|error| failed("rename", &path, error))?;
     disk.sync_dir(DIR).map_err(|error| failed("sync", DIR, error))
 }
 
 /// Turns a spare into a segment.
-pub(crate) fn begin(disk: &dyn Disk, number: u64, start_lsn: u64) -> Result<(), Fatal> {
+pub(crate) fn activate(disk: &dyn Disk, number: u64, start_lsn: u64) -> Result<(), Fatal> {
     rename(disk, &spare_path(number), &segment_path(start_lsn))
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), Fatal> {
     disk.sync_dir(DIR).map_err(failed("sync", DIR))
 }
 
-fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Fatal {
+pub(crate) fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Fatal + use<> {
     let path = path.to_owned();
     move |source| Fatal::Io { action, path, source: Arc::new(source) }
 }
@@ -207,13 +207,13 @@ fn fill(
     disk: &dyn Disk,
     path: &str,
     bytes: u64,
-    rest: &mut dyn FnMut() -> bool,
+    pause: &mut dyn FnMut() -> bool,
 ) -> io::Result<Arc<dyn File>> {
     let file = disk.create(path)?;
-    let zeros = vec![0; usize::try_from(HASTY_FILL_BYTES.min(bytes)).map_err(io::Error::other)?];
+    let zeros = vec![0; usize::try_from(URGENT_FILL_BYTES.min(bytes)).map_err(io::Error::other)?];
     let mut at = 0;
     while at < bytes {
-        let piece = if rest() { HASTY_FILL_BYTES } else { FILL_BYTES }.min(bytes - at);
+        let piece = if pause() { URGENT_FILL_BYTES } else { FILL_BYTES }.min(bytes - at);
         let len = usize::try_from(piece).map_err(io::Error::other)?;
         file.write_at(zeros.get(..len).unwrap_or_default(), at)?;
         file.sync()?;
