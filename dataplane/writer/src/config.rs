@@ -149,8 +149,8 @@ fn object_prefix(text: &str) -> Result<String, &'static str> {
     // The validity of a prefix does not depend on the cluster id.
     let names = ObjectNames::new(prefix, ClusterId::new([0; ClusterId::LEN]));
     names.map(|_| prefix.to_owned()).map_err(|_| {
-        "give up to 512 letters, digits, '.', '_' and '-', with single slashes between parts; a part \
-         does not start with a dot"
+        "use up to 512 letters, digits, '.', '_' and '-', with single slashes between parts; a \
+         part must not start with a dot"
     })
 }
 
@@ -266,21 +266,21 @@ pub enum Error {
     ObjectStore(#[from] SettingsError),
     /// Objects could be deleted while readers still hold valid URLs for them.
     #[error(
-        "--delete-wait-seconds {wait_seconds}: give at least twice --url-life-seconds, which is \
-         {url_life_seconds}"
+        "--delete-wait-seconds {wait_seconds}: must be at least twice --url-life-seconds, which \
+         is {url_life_seconds}"
     )]
     DeleteWait { wait_seconds: u64, url_life_seconds: u64 },
     /// The memory limit given by the flag is too small.
-    #[error("--memory-bytes-max {bytes}: give at least {bytes_min}")]
+    #[error("--memory-bytes-max {bytes}: must be at least {bytes_min}")]
     MemoryFlag { bytes: u64, bytes_min: u64 },
     /// The memory limit of the cgroup, or the machine's memory, is too small.
     #[error(
-        "this process may take {bytes} bytes of memory and needs at least {bytes_min}: raise the memory \
-         limit of its container or cgroup, or use a larger machine"
+        "this process is limited to {bytes} bytes of memory but needs at least {bytes_min}; raise \
+         the memory limit of its container or cgroup, or use a larger machine"
     )]
     MemoryLimit { bytes: u64, bytes_min: u64 },
     /// The segment size is not a multiple of the block alignment.
-    #[error("--segment-bytes {bytes}: give a multiple of 4096")]
+    #[error("--segment-bytes {bytes}: must be a multiple of 4096")]
     SegmentBytes { bytes: u64 },
 }
 
@@ -386,7 +386,7 @@ mod tests {
         assert_eq!(waits(&[]), Ok((300, 600)));
         assert_eq!(waits(&["--url-life-seconds=3"]), Ok((3, 6)));
         assert_eq!(waits(&["--url-life-seconds=3", "--delete-wait-seconds=6"]), Ok((3, 6)));
-        let text = "--delete-wait-seconds 5: give at least twice --url-life-seconds, which is 3";
+        let text = "--delete-wait-seconds 5: must be at least twice --url-life-seconds, which is 3";
         let short = waits(&["--url-life-seconds=3", "--delete-wait-seconds=5"]);
         assert_eq!(short, Err(text.to_owned()));
     }
@@ -402,7 +402,7 @@ mod tests {
         for given in ["/pre", "a//b", "../a", "a b"] {
             let error = prefix(given).unwrap_err();
             let expected =
-                format!("'{given}' for '--object-prefix <PREFIX>': give up to 512 letters");
+                format!("'{given}' for '--object-prefix <PREFIX>': use up to 512 letters");
             assert!(error.contains(&expected), "{error}");
         }
     }
@@ -421,16 +421,16 @@ mod tests {
         assert_eq!(largest_mib(32, 8), 8);
         assert_eq!(largest_mib(60, 8), 10);
         assert_eq!(largest_mib(1 << 20, 8), 64);
-        assert_eq!(largest_mib(30, 64), 10, "smaller than the setting");
+        assert_eq!(largest_mib(30, 64), 10, "the memory must cap the configured size");
     }
 
     #[test]
     fn too_small_memory_limit_reports_the_minimum() {
         let limits = |bytes: u64| parse(&[&format!("--memory-bytes-max={bytes}")]).unwrap().limits;
         let error = limits(128 << 20).memory().unwrap_err();
-        assert_eq!(error.to_string(), "--memory-bytes-max 134217728: give at least 201326592");
+        assert_eq!(error.to_string(), "--memory-bytes-max 134217728: must be at least 201326592");
         assert!(limits(MEMORY_BYTES_MIN).memory().is_ok());
         let shared = LimitArgs { other_memory_bytes: 1 << 20, ..limits(MEMORY_BYTES_MIN) };
-        assert!(shared.memory().is_err(), "another part of the process needs some of it");
+        assert!(shared.memory().is_err(), "the memory of other components must be subtracted");
     }
 }

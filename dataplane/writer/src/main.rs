@@ -66,7 +66,7 @@ async fn run(args: Args) -> Result<(), Failure> {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    tracing::info!("stops");
+    tracing::info!("shutting down");
     shutdown.cancel();
     running.await.map_err(failed)
 }

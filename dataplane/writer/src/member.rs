@@ -153,7 +153,7 @@ impl Member {
             return Err(wal_full(usage));
         }
         let (_, applied) = self.appender.command(command).await.map_err(failure)?;
-        Ok(applied.control.clone().expect("a CONTROL entry has an outcome"))
+        Ok(applied.control.clone().expect("a CONTROL entry always has an outcome"))
     }
 }
 

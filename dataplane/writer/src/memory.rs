@@ -229,8 +229,8 @@ pub struct Reservation {
 /// A memory share is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{share} use {used_bytes} bytes of the Writer's memory, which has no room for more; retry, end calls \
-     that are not needed, or give the Writer more memory"
+    "the Writer's memory for {share} is exhausted at {used_bytes} bytes; retry, close unneeded \
+     calls, or give the Writer more memory"
 )]
 pub struct MemoryExhausted {
     /// The exhausted share.
@@ -251,7 +251,7 @@ impl fmt::Display for Share {
         f.write_str(match self {
             Self::Calls => "calls",
             Self::Reads => "reads",
-            Self::Responses => "answers",
+            Self::Responses => "responses",
         })
     }
 }
@@ -331,7 +331,7 @@ impl Account {
     /// Fails if the port did not attach an account, which is a bug.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Refusal> {
         request.extensions().get().cloned().ok_or_else(|| {
-            Refusal::new(Reason::Internal, "the port does not count the memory of this call")
+            Refusal::new(Reason::Internal, "the call has no memory account attached")
         })
     }
 
@@ -531,8 +531,8 @@ impl Ledger {
             tracing::warn!(
                 client = address,
                 bytes = connection.used.of(share),
-                "the connection was closed because the memory for {share} was used up and it held most; \
-                 logged once a minute"
+                "closed the connection that used the most memory for {share}, which was exhausted \
+                 (logged once a minute)"
             );
         }
     }
@@ -629,9 +629,12 @@ mod tests {
         other.mark_authorized();
         let _second = other.reserve(Share::Calls, 70).unwrap();
         assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [true; 3]);
-        assert!(flood[0].reserve(Share::Reads, 1).is_err(), "its connection is closed");
+        assert!(
+            flood[0].reserve(Share::Reads, 1).is_err(),
+            "an evicted connection must be refused"
+        );
         drop(reservation);
-        assert_eq!(used(&memory), [100, 0, 0], "it was given back before");
+        assert_eq!(used(&memory), [100, 0, 0], "evicted memory must be released only once");
     }
 
     #[test]
@@ -675,7 +678,10 @@ mod tests {
         let kept = account.track(Share::Calls, 1);
         assert_eq!(used(&memory), [101, 0, 0]);
         drop(reservation);
-        assert!(account.reserve(Share::Calls, 100).is_err(), "what is kept counts");
+        assert!(
+            account.reserve(Share::Calls, 100).is_err(),
+            "tracked memory must count against the limit"
+        );
         drop(kept);
         assert_eq!(used(&memory), [0; 3]);
         assert!(memory.state.lock().clients.is_empty());

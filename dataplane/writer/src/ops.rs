@@ -105,16 +105,11 @@ impl Collector for Handshakes {
             || (0, Reason::ALL.map(|reason| (reason, 0)).to_vec()),
             |status| (status.handshakes, status.refused),
         );
-        scrape.counter(
-            "handshakes",
-            None,
-            "Connections whose TLS handshake was completed",
-            done,
-        )?;
+        scrape.counter("handshakes", None, "Number of completed TLS handshakes", done)?;
         scrape.counters(
             "handshakes_refused",
             None,
-            "Connections that were refused in their TLS handshake, by reason",
+            "Number of refused TLS handshakes, by reason",
             refused.into_iter().map(|(reason, count)| ([("reason", reason.as_str())], count)),
         )
     }

@@ -76,8 +76,8 @@ pub enum Error {
     OpenLog(#[source] wal::OpenError),
     /// The log failed while running. No unflushed data was acknowledged.
     #[error(
-        "the write-ahead log stopped; nothing that was not flushed was acknowledged, mend the \
-         cause and start again"
+        "the write-ahead log stopped; no unflushed data was acknowledged; fix the cause and \
+         restart"
     )]
     Log(#[source] wal::Fatal),
     /// The objects belong to another Writer, or are newer than the volume.
@@ -253,7 +253,7 @@ async fn start(
 /// the next startup has to wait for a response from this process.
 fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
     directory.place().unwrap_or_else(|error| {
-        tracing::warn!(%error, "this machine cannot be identified; a start after a crash takes longer");
+        tracing::warn!(%error, "cannot identify this machine; startup after a crash will take longer");
         entropy.u64().to_string()
     })
 }
@@ -276,7 +276,7 @@ fn watch_certificate(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<
 async fn drain_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
     let drained = async { while servers.join_next().await.is_some() {} };
     if timeout(STOP_TIMEOUT, drained).await.is_err() {
-        tracing::info!("some connections did not end in time");
+        tracing::info!("some connections did not close in time");
         servers.shutdown().await;
     }
 }
@@ -395,8 +395,8 @@ async fn bind(
 ) -> Result<(Box<dyn Accept>, SocketAddr), Error> {
     if tls.is_none() && !address.ip().is_loopback() {
         return Err(settings(format!("{flag} {address}"))(
-            "without TLS only a loopback address is served; give --tls with the directory of key, \
-             certificate and trust bundle",
+            "without TLS only a loopback address can be served; set --tls to the directory with \
+             the key, certificate and trust bundle",
         ));
     }
     let (accept, address) = listen(flag, address).await?;
@@ -453,7 +453,7 @@ fn bootstrap(
         Ok(identity) => Ok(Ok(identity.node_id)),
         Err(data_dir::Error::Foreign { .. }) => Ok(Err(Refusal::new(
             Reason::Foreign,
-            "this replica belongs to another cluster; give it an empty data directory",
+            "this replica belongs to another cluster; use an empty data directory",
         ))),
         // After a failed sync the state of the files is unknown, so a new process must retry.
         Err(error) => Err(Error::DataDir(error)),
@@ -492,7 +492,7 @@ async fn load(
         .map_err(Error::OpenLog)?;
         let purged = opened.purged.map(|purged| purged.upto.index);
         if covers < purged {
-            let what = "no checkpoint is whole that holds what was purged".to_owned();
+            let what = "no intact checkpoint covers the purged entries".to_owned();
             return Err(Error::OpenLog(wal::OpenError::Quarantined { at_lsn: 0, what }));
         }
         Ok((checkpoints, wal, opened, driver))
@@ -548,7 +548,7 @@ async fn recover(
         };
         let causes = error_chain(&error);
         if !error.is_of_store() {
-            tracing::error!(error = causes, "the recovery failed; remove the cause and restart");
+            tracing::error!(error = causes, "the recovery failed; fix the cause and restart");
             return pb::Recovery { error: causes, ..pb::Recovery::default() };
         }
         tracing::warn!(error = causes, "the recovery failed, retrying");
@@ -594,7 +594,7 @@ async fn try_recover(
 fn summary(report: &Report) -> pb::Recovery {
     let lost = report.lost_streams.iter().map(|lost| pb::RecoveredStream {
         name: lost.name.clone().unwrap_or_else(|| lost.stream_id.to_string()),
-        loss: "all of it: no key opens it, or it was deleted".to_owned(),
+        loss: "all records: no key can decrypt the stream, or it was deleted".to_owned(),
         ..pb::RecoveredStream::default()
     });
     let streams = report.streams.iter().map(|stream| pb::RecoveredStream {

@@ -77,7 +77,7 @@ impl AdminService {
         let cluster_id: [u8; 16] =
             cluster_id.try_into().map_err(|_| invalid("the cluster id must be 16 bytes long"))?;
         let (reply, result) = oneshot::channel();
-        let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer stops");
+        let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer is shutting down");
         let call = BootstrapCall { cluster_id, recovery, reply };
         self.bootstrapper.requests.send(call).await.map_err(|_| stopped())?;
         result.await.map_err(|_| stopped())?
@@ -207,7 +207,7 @@ impl Admin for AdminService {
             state.subscription(&name).and_then(|subscription| subscription.object.clone())
         });
         if declared.is_some_and(|declared| declared.uid != deleted.uid) {
-            return Err(invalid("another object has declared this subscription since").into());
+            return Err(invalid("the subscription is now declared by another object").into());
         }
         let command = Command::DeleteSubscription(stored::DeleteSubscription { name });
         member.command(command).await?;
@@ -267,7 +267,7 @@ impl Admin for AdminService {
 }
 
 fn single_replica_only() -> Refusal {
-    Refusal::new(Reason::Unimplemented, "this version of the Writer has one replica")
+    Refusal::new(Reason::Unimplemented, "this version of the Writer supports only one replica")
 }
 
 /// Checks that `name` still refers to `stream_id`. Streams are deleted and closed by name and id,
@@ -286,7 +286,7 @@ fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), 
 /// repeat the request to poll the progress of the deletion.
 async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u64, Refusal> {
     let id = StreamId::new(stream_id)
-        .ok_or_else(|| invalid("stream_id: give the id of the stream that is to be deleted"))?;
+        .ok_or_else(|| invalid("stream_id: the id of the stream to delete is required"))?;
     // The read must be linearizable: a stale replica could report that no objects remain.
     ensure_leader(member).await?;
     if member.view.read(|state, _| state.stream(id).is_some()) {
@@ -318,7 +318,7 @@ fn no_stream(name: &StreamName) -> Refusal {
 
 fn check_identities(field: &str, identities: &[String]) -> Result<(), Refusal> {
     if identities.len() > IDENTITIES_MAX {
-        return Err(invalid(format!("{field}: a list has at most {IDENTITIES_MAX} identities")));
+        return Err(invalid(format!("{field}: at most {IDENTITIES_MAX} identities are allowed")));
     }
     for identity in identities {
         let parsed: Result<Grantee, _> = identity.parse();
@@ -335,7 +335,7 @@ fn check_whitespace(name: &str) -> Result<(), Refusal> {
     if name.trim() == name {
         return Ok(());
     }
-    Err(invalid(format!("the name {name:?} starts or ends with a space; leave the space out")))
+    Err(invalid(format!("the name {name:?} starts or ends with a space; remove it")))
 }
 
 async fn put_stream(
@@ -347,7 +347,7 @@ async fn put_stream(
     check_whitespace(name.as_str())?;
     let (settings, rights) = (settings.unwrap_or_default(), rights.unwrap_or_default());
     if settings.chunk_bytes > CHUNK_BYTES_MAX {
-        return Err(invalid(format!("settings: chunk_bytes is at most {CHUNK_BYTES_MAX}")));
+        return Err(invalid(format!("settings: chunk_bytes must be at most {CHUNK_BYTES_MAX}")));
     }
     check_identities("appenders", &rights.appenders)?;
     check_identities("readers", &rights.readers)?;
@@ -359,7 +359,7 @@ async fn put_stream(
         let existing = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id));
         let outcome = match existing {
             Some(_) if expected.as_ref().is_some_and(|expected| expected.uid.is_empty()) => {
-                let message = format!("a stream {name} exists already");
+                let message = format!("stream {name} already exists");
                 return Err(Refusal::new(Reason::AlreadyExists, message));
             }
             Some(id) => {
@@ -389,8 +389,9 @@ async fn put_stream(
                 state.stream_by_name(&name).map(|stream| stream_info(state, live, stream))
             });
             // A concurrent request may have deleted the stream.
-            let info = info
-                .ok_or_else(|| Refusal::new(Reason::NotFound, "the stream was deleted just now"))?;
+            let info = info.ok_or_else(|| {
+                Refusal::new(Reason::NotFound, "the stream was deleted concurrently")
+            })?;
             return Ok((info, created));
         }
         let ControlOutcome::Refused(refused) = &outcome else { return Err(unexpected(&outcome)) };
@@ -407,7 +408,7 @@ async fn put_stream(
             return Err(control_refusal(refused));
         }
     }
-    Err(Refusal::new(Reason::Unavailable, "the stream keeps changing; retry"))
+    Err(Refusal::new(Reason::Unavailable, "the stream is being modified concurrently; retry"))
 }
 
 async fn create(
@@ -449,7 +450,9 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
         pb::DeliveryMode::Exclusive => stored::StoredDeliveryMode::Exclusive,
     };
     if put.name.is_empty() || put.name.len() > NAME_BYTES_MAX {
-        return Err(invalid(format!("a subscription's name has 1 to {NAME_BYTES_MAX} bytes")));
+        return Err(invalid(format!(
+            "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
+        )));
     }
     check_whitespace(&put.name)?;
     let mut streams = put.streams;
@@ -457,7 +460,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     streams.dedup();
     if streams.is_empty() || streams.len() > SUBSCRIPTION_STREAMS_MAX {
         return Err(invalid(format!(
-            "a subscription names 1 to {SUBSCRIPTION_STREAMS_MAX} streams"
+            "a subscription must list 1 to {SUBSCRIPTION_STREAMS_MAX} streams"
         )));
     }
     for stream in &streams {
@@ -696,8 +699,7 @@ mod tests {
             let list = ["spiffe://td/ns/a/sa/*".to_owned(), text.to_owned()];
             let refusal = check_identities("readers", &list).unwrap_err();
             assert_eq!(refusal.reason(), Reason::Invalid);
-            let start =
-                format!("readers: {text:?} is none: an identity must have the form spiffe://");
+            let start = format!("readers: invalid identity {text:?}: an identity must");
             assert!(refusal.message.starts_with(&start), "{}", refusal.message);
             assert_eq!(check_identities("readers", &list[..1]), Ok(()));
         }

@@ -177,12 +177,12 @@ impl AttachCall {
             (Some(attach_request::Message::Hello(hello)), None) => {
                 if hello.subscription.is_empty() || hello.subscription.len() > NAME_BYTES_MAX {
                     return Err(refusals::invalid(format!(
-                        "a subscription's name has 1 to {NAME_BYTES_MAX} bytes"
+                        "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
                     )));
                 }
                 if !is_sha256(&hello.trust_bundle_sha256) {
                     return Err(refusals::invalid(
-                        "trust_bundle_sha256 has 64 hexadecimal digits, or none without TLS",
+                        "trust_bundle_sha256 must be 64 hexadecimal digits, or empty without TLS",
                     ));
                 }
                 // Authorize first, so that the operator never sees an unauthorized pusher as
@@ -209,10 +209,10 @@ impl AttachCall {
                 Ok(())
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
-                Err(refusals::invalid("a pusher says hello once"))
+                Err(refusals::invalid("hello may only be sent once"))
             }
             (Some(attach_request::Message::Report(_)), None) | (None, _) => {
-                Err(refusals::invalid("a pusher says hello first"))
+                Err(refusals::invalid("the first message must be a hello"))
             }
         }
     }

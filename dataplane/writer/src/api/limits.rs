@@ -338,7 +338,7 @@ impl RequestReader {
         let text = if flag != 0 {
             "requests must not be compressed".to_owned()
         } else if len > len_max {
-            format!("the request has {len} bytes; at most {len_max} are read")
+            format!("the request has {len} bytes; the limit is {len_max}")
         } else {
             return Ok(());
         };
@@ -368,7 +368,7 @@ impl RequestReader {
 fn timed_out() -> Refusal {
     Refusal::new(
         Reason::ResourceExhausted,
-        format!("the request did not arrive completely within {REQUEST_TIMEOUT:?}; send it again"),
+        format!("the request was not received completely within {REQUEST_TIMEOUT:?}; retry"),
     )
 }
 
@@ -417,7 +417,7 @@ impl Messages<RawRequest> {
     /// Fails if the call did not pass through [`Limited`], which is a bug.
     pub(crate) fn of<T>(request: &mut tonic::Request<T>) -> Result<Self, Refusal> {
         request.extensions_mut().remove().ok_or_else(|| {
-            Refusal::new(Reason::Internal, "the port does not hand over the requests of this call")
+            Refusal::new(Reason::Internal, "the call has no request stream attached")
         })
     }
 
@@ -462,7 +462,7 @@ fn with_prefix(message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(PREFIX_LEN + len);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
-    message.encode(&mut bytes).expect("a vector has room for each message");
+    message.encode(&mut bytes).expect("encoding into a vector cannot fail");
     bytes
 }
 
@@ -532,7 +532,7 @@ mod tests {
         let session = SMALL_REQUEST_BYTES + RECEIVE_WINDOW_BYTES;
         assert_eq!(used_bytes(&memory), [session + PREFIX_LEN + 500_000 - SMALL_REQUEST_BYTES, 0]);
         drop(request);
-        assert_eq!(used_bytes(&memory), [session, 0], "nothing of the request stays");
+        assert_eq!(used_bytes(&memory), [session, 0], "the request must be released");
     }
 
     #[tokio::test(start_paused = true)]
@@ -543,7 +543,7 @@ mod tests {
             let refusal = refusal(&memory, is_session, &framed(300)[..100]).await;
             assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
             assert_eq!(started.elapsed().as_secs(), REQUEST_TIMEOUT.as_secs());
-            assert_eq!(used_bytes(&memory), [0, 0], "it is free again");
+            assert_eq!(used_bytes(&memory), [0, 0], "the memory must be released");
         }
     }
 
@@ -560,7 +560,7 @@ mod tests {
         let large = framed(MESSAGE_BYTES_MAX);
         let refused = refusal(&memory, true, &large[..1 << 20]).await;
         assert_eq!(refused.reason(), Reason::ResourceExhausted);
-        assert_eq!(started.elapsed(), Duration::ZERO, "all are refused at once");
+        assert_eq!(started.elapsed(), Duration::ZERO, "all must be refused immediately");
     }
 
     #[tokio::test]
@@ -578,7 +578,7 @@ mod tests {
         }
         assert_eq!(sent.iter().map(Bytes::len).sum::<usize>(), 100_005);
         assert_eq!(sent.iter().map(Bytes::len).max(), Some(PART_BYTES));
-        assert!(parts.next().await.is_none(), "the status was the end");
+        assert!(parts.next().await.is_none(), "the trailers must be the last frame");
         // The parts are still referenced, as they would be by the connection.
         assert_eq!(used_bytes(&memory), [CALL_BYTES, 100_005]);
         drop(sent);

@@ -197,7 +197,7 @@ async fn start_read(
 fn trimmed(stream: &StreamState, offset: Offset) -> Refusal {
     Refusal::new(
         Reason::Trimmed,
-        format!("offset {offset} is trimmed; the first kept record is {}", stream.first),
+        format!("offset {offset} is trimmed; the first retained offset is {}", stream.first),
     )
     .with_detail(Detail::FirstOffset(stream.first.get()))
 }
@@ -214,9 +214,12 @@ fn open(
         tracing::error!(
             stream = %stream.id,
             error = error_chain(&error),
-            "a chunk cannot be opened"
+            "failed to open a chunk"
         );
-        Refusal::new(Reason::Unavailable, "the stream's key cannot be opened; see the Writer's log")
+        Refusal::new(
+            Reason::Unavailable,
+            "the stream key cannot be unwrapped; see the Writer's log",
+        )
     })?;
     Ok(OpenChunk { reader, _reservation: reservation })
 }
@@ -224,10 +227,10 @@ fn open(
 fn chunk_refusal(error: &ReadError) -> Refusal {
     match error {
         ReadError::Damaged(damaged) => {
-            tracing::error!(%damaged, "a stored chunk does not verify");
+            tracing::error!(%damaged, "a stored chunk failed verification");
             Refusal::new(
                 Reason::Damaged,
-                format!("{damaged}; the rest of it is not returned, restore the object"),
+                format!("{damaged}; the rest of the chunk is not returned; restore the object"),
             )
         }
         // The state references this chunk, so the object has been lost.
@@ -239,8 +242,8 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
             )
         }
         ReadError::Store(store) => {
-            tracing::warn!(error = error_chain(store), "a chunk cannot be read now");
-            Refusal::new(Reason::Unavailable, "the object store does not deliver; retry")
+            tracing::warn!(error = error_chain(store), "failed to read a chunk");
+            Refusal::new(Reason::Unavailable, "the object store is unavailable; retry")
         }
     }
 }
@@ -328,9 +331,12 @@ impl Reader {
             tracing::error!(
                 stream = %stream.id,
                 error = error_chain(&error),
-                "a chunk cannot be located"
+                "failed to locate a chunk"
             );
-            Refusal::new(Reason::Unavailable, "the chunk cannot be located now; retry")
+            Refusal::new(
+                Reason::Unavailable,
+                "the chunk location is temporarily unavailable; retry",
+            )
         })?;
         self.locations_sent += 1;
         self.member.metrics.locations.inc();
@@ -348,7 +354,7 @@ impl Reader {
             Ok(batches) => batches,
             // Retry once: the bytes may have been corrupted in transit rather than at rest.
             Err(ReadError::Damaged(damaged)) if self.damaged_at != Some(self.position) => {
-                tracing::warn!(%damaged, "a chunk did not verify and is read once more");
+                tracing::warn!(%damaged, "a chunk failed verification, retrying once");
                 self.damaged_at = Some(self.position);
                 None
             }
@@ -381,11 +387,11 @@ impl Reader {
                 tracing::error!(
                     stream = %self.stream_id,
                     error = error_chain(&error),
-                    "live records cannot be read"
+                    "failed to read live records"
                 );
                 Err(Refusal::new(
                     Reason::Unavailable,
-                    "the log cannot be read; see its Writer's log",
+                    "the write-ahead log cannot be read; see the Writer's log",
                 ))
             }
         }
@@ -432,7 +438,10 @@ impl Reader {
             "the record is neither in a chunk nor in the log"
         );
         let offset = self.position;
-        Refusal::new(Reason::Internal, format!("the Writer does not find the record {offset}"))
+        Refusal::new(
+            Reason::Internal,
+            format!("the Writer cannot find the record at offset {offset}"),
+        )
     }
 
     fn damaged(&self, error: &pyramid_protocol::batch::Error) -> Refusal {
@@ -510,7 +519,8 @@ fn check_epoch(
         Some(safe) if offset > safe => Err(Refusal::new(
             Reason::EpochChanged,
             format!(
-                "the Writer was recovered; offsets of epoch {position_epoch} are good up to {safe}"
+                "the Writer was recovered; offsets of epoch {position_epoch} are valid up to \
+                 {safe}"
             ),
         )
         .with_detail(Detail::SafeOffset(safe.get()))),
@@ -525,7 +535,7 @@ fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
     if offset > stream.next {
         return Err(Refusal::new(
             Reason::BeyondNext,
-            format!("the stream ends at {}, below offset {offset}", stream.next),
+            format!("offset {offset} is beyond the end of the stream at {}", stream.next),
         )
         .with_detail(Detail::NextOffset(stream.next.get())));
     }

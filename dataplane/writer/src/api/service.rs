@@ -322,14 +322,15 @@ impl Session {
         let refusal = if refusal.reason() == Reason::Invalid {
             let text = refusal.message;
             refusals::invalid(format!(
-                "{text}; an append has at most {APPEND_BYTES_MAX} bytes of records"
+                "{text}; an append may contain at most {APPEND_BYTES_MAX} bytes of records"
             ))
         } else {
             refusal
         };
         self.member.metrics.refused(Call::Append, &refusal);
         self.responses.push_back(Some(refusals::append_response(Err(refusal))));
-        let text = "the session ended at an append that could not be read; send later ones in a new session";
+        let text = "the session was closed because an append could not be read; send later appends in a \
+             new session";
         self.close(Refusal::new(Reason::SessionBroken, text));
     }
 
@@ -389,8 +390,8 @@ impl Session {
                 self.set_response(number, bytes, Err(refusal));
                 if self.broken.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
                     let text = format!(
-                        "the session ended after appends to {SESSION_REFUSED_STREAMS_MAX} streams were \
-                         refused; send later ones in a new session"
+                        "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} \
+                         streams were refused; send later appends in a new session"
                     );
                     self.close(Refusal::new(Reason::SessionBroken, text));
                 }
@@ -427,7 +428,8 @@ impl Session {
         let (member, caller, config_version) = (&*self.member, &self.caller, self.config_version);
         if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
             return Err(refusals::invalid(format!(
-                "a session appends to at most {SESSION_STREAMS_MAX} streams; begin another"
+                "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
+                 session"
             )));
         }
         let state = match self.streams.entry(stream.clone()) {
@@ -575,7 +577,7 @@ fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Recor
     let records = Records::check(records).map_err(|error| refusals::invalid(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
         return Err(refusals::invalid(
-            "the records do not match records_crc32c; they were damaged on their way, send them again",
+            "the records do not match records_crc32c and were damaged in transit; send them again",
         ));
     }
     Ok(records)
@@ -589,7 +591,7 @@ fn parse_expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
     let pb::Producer { id, epoch, sequence } = producer;
     Producer::new(id, epoch, sequence)
-        .ok_or_else(|| refusals::invalid("a producer's id is 1 to 2^53 - 1"))
+        .ok_or_else(|| refusals::invalid("the producer id must be between 1 and 2^53 - 1"))
 }
 
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
@@ -656,7 +658,7 @@ mod tests {
         state.record_queued(false, of(1, 0), 2);
         state.complete(&Ok(Outcome::Duplicate(None)));
         state.record_queued(false, of(1, 2), 2);
-        assert!(state.is_uncertain, "the append after a duplicate");
+        assert!(state.is_uncertain, "the append after a duplicate must be uncertain");
         assert_eq!(state.in_flight, 12);
     }
 }

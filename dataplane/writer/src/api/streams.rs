@@ -121,7 +121,7 @@ pub(super) async fn wait_for(
     timeout(CATCH_UP_TIMEOUT, reached).await.map_err(|_| {
         Refusal::new(
             Reason::Unavailable,
-            format!("the stream has not reached offset {min_next} here; retry"),
+            format!("the stream has not reached offset {min_next} on this replica; retry"),
         )
     })
 }
@@ -194,7 +194,7 @@ pub(super) async fn init_producer(
     let stream = resolve(member, caller, Permission::Append, &name, None)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
         return Err(refusals::invalid(format!(
-            "a producer's name has 1 to {NAME_BYTES_MAX} bytes"
+            "a producer name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
     for _ in 0..ID_ATTEMPTS_MAX {
@@ -255,5 +255,5 @@ pub(super) async fn seal(
 }
 
 pub(crate) fn unexpected(outcome: &ControlOutcome) -> Refusal {
-    Refusal::new(Reason::Internal, format!("the command was answered with {outcome:?}"))
+    Refusal::new(Reason::Internal, format!("the command had the unexpected outcome {outcome:?}"))
 }

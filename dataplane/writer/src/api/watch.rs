@@ -50,7 +50,7 @@ pub(super) fn responses(
 ) -> Result<impl Stream<Item = Result<pb::WatchResponse, Status>> + use<>, Refusal> {
     if request.streams.len() > WATCH_STREAMS_MAX {
         return Err(refusals::invalid(format!(
-            "a call watches at most {WATCH_STREAMS_MAX} streams"
+            "a call may watch at most {WATCH_STREAMS_MAX} streams"
         )));
     }
     let names: BTreeSet<StreamName> =

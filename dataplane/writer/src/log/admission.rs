@@ -42,17 +42,17 @@ struct InFlight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exhausted {
     /// The process budget is exhausted. All producers should slow down.
-    #[error("the Writer has {used_bytes} bytes of appends in flight and takes no more; retry")]
+    #[error("the Writer is at its limit with {used_bytes} bytes of appends in flight; retry")]
     Process { used_bytes: usize },
     /// The process budget is reduced and exhausted: the log is filling up because records arrive
     /// faster than chunks are shipped.
     #[error(
-        "the write-ahead log fills up, so the Writer takes fewer appends at once and has \
-         {used_bytes} bytes in flight; retry, and check the object store"
+        "appends are throttled at {used_bytes} bytes in flight because the write-ahead log is \
+         filling up; retry, and check the object store"
     )]
     Throttled { used_bytes: usize },
     /// The stream's budget is exhausted. Its producers should slow down.
-    #[error("the stream has {used_bytes} bytes of appends in flight and takes no more; retry")]
+    #[error("the stream is at its limit with {used_bytes} bytes of appends in flight; retry")]
     Stream { used_bytes: usize },
 }
 
@@ -179,7 +179,7 @@ mod tests {
         );
         assert!(admission.admit(stream(3), 1_000, 1_000).is_ok());
         drop((first, second));
-        assert!(admission.admit(stream(3), 1_000, 0).is_ok(), "one alone always passes");
+        assert!(admission.admit(stream(3), 1_000, 0).is_ok(), "a lone append must be admitted");
     }
 
     #[test]

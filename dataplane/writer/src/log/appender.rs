@@ -77,20 +77,21 @@ pub type AppendResult = Result<Outcome, Failure>;
 pub enum Failure {
     /// An earlier append of the same session and stream failed. The client must start a new
     /// session.
-    #[error("an append before this one in the session was not written; begin a new session")]
+    #[error("an earlier append in this session was not written; start a new session")]
     SessionBroken,
     /// The entry was dropped before it was written. The client may retry in a new session.
-    #[error("the entry was dropped before it was written; begin a new session and retry")]
+    #[error("the entry was dropped before it was written; start a new session and retry")]
     Dropped,
     /// This replica is not the leader. The client should try another replica.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
     /// The entry may or may not have been written.
-    #[error("leadership was lost while the append was on its way; it may have been written")]
+    #[error("leadership was lost while the append was in flight; it may have been written")]
     Unknown,
     /// The log has no space for the entry.
     #[error(
-        "the write-ahead log has no room for another segment, and none left for this: free space on the volume of --data-dir, or raise --wal-bytes-max and start again"
+        "the write-ahead log is full and has no space for another segment; free space on the \
+         volume of --data-dir, or raise --wal-bytes-max and restart"
     )]
     LogFull,
 }
@@ -128,7 +129,7 @@ pub struct AppenderHandle {
 
 /// The appender's queue is full. The caller should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{QUEUE_LEN_MAX} appends are waiting; retry")]
+#[error("the append queue is full with {QUEUE_LEN_MAX} entries; retry")]
 pub struct QueueFull;
 
 impl AppenderHandle {
@@ -340,8 +341,8 @@ impl Appender {
             self.time.send_replace(None);
         }
         match self.term {
-            Some(term) => tracing::info!(term = term.term, "this replica leads"),
-            None => tracing::info!("this replica does not lead"),
+            Some(term) => tracing::info!(term = term.term, "this replica became the leader"),
+            None => tracing::info!("this replica is not the leader"),
         }
     }
 
@@ -544,7 +545,7 @@ impl PendingAppend {
         drop(self.permit);
         if self.reply.send(result).is_err() {
             // The session has closed. This does not affect the append.
-            tracing::trace!("nobody waits for the answer to an append");
+            tracing::trace!("the session closed before its append completed");
         }
     }
 }

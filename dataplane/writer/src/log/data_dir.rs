@@ -57,8 +57,8 @@ pub enum Contents {
 pub enum Error {
     /// Another process holds the lock.
     #[error(
-        "the data directory is in use by another process; stop that one first, or give this one a \
-         directory of its own"
+        "the data directory is in use by another process; stop that process, or use a different \
+         directory"
     )]
     Locked,
 
@@ -68,8 +68,8 @@ pub enum Error {
 
     /// The volume is too small for a new log. No files are left on it.
     #[error(
-        "no room: the log needs {} MiB, {} are free; free space on the volume of --data-dir, or give a \
-         directory on another one",
+        "not enough space: the log needs {} MiB, but {} MiB are free; free space on the volume of \
+         --data-dir, or use a directory on another volume",
         needed_bytes.div_ceil(1 << 20),
         free_bytes >> 20
     )]
@@ -78,20 +78,20 @@ pub enum Error {
     /// The identity is unreadable, or is missing although a log exists. The replica must not join
     /// its cluster, and its files are left untouched.
     #[error(
-        "the identity of the data directory is {what}; replace this replica, or restore the volume if it \
-         is the only one"
+        "the identity of the data directory is {what}; replace this replica, or restore the \
+         volume if it is the only one"
     )]
     Quarantined { what: &'static str },
 
     /// The directory was written by an incompatible version.
     #[error(
-        "the data directory has format {version}, and this program reads format {VERSION}; start the \
-         version that wrote it; only a new cluster can begin with an empty directory"
+        "the data directory has format {version}, but this version reads format {VERSION}; run \
+         the version that wrote it, or start a new cluster with an empty directory"
     )]
     Unsupported { version: u32 },
 
     /// The directory already belongs to another node or cluster.
-    #[error("the data directory already belongs to node {node_id}, maybe of another cluster")]
+    #[error("the data directory already belongs to node {node_id}, possibly of another cluster")]
     Foreign { node_id: u64 },
 }
 
@@ -360,7 +360,7 @@ mod tests {
         assert_ne!(identity.disk_id, identity.wal_id);
         let disk = disk.after_power_cut(|_| false);
         assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
-        assert_eq!(found(&disk).unwrap(), identity, "founding it again changes nothing");
+        assert_eq!(found(&disk).unwrap(), identity, "bootstrap must be idempotent");
         wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
     }
 
@@ -481,7 +481,10 @@ mod tests {
         assert_eq!(format!("{refused:?}"), format!("{expected:?}"), "{expected:?}");
         assert_eq!(disk.list("wal").unwrap(), Vec::<String>::new());
         let error = Error::NoRoom { needed_bytes: 64 << 20, free_bytes: 60 << 20 }.to_string();
-        assert!(error.starts_with("no room: the log needs 64 MiB, 60 are free;"), "{error}");
+        assert!(
+            error.starts_with("not enough space: the log needs 64 MiB, but 60 MiB are free;"),
+            "{error}"
+        );
         disk.set_capacity(Some(32 << 10));
         found(&disk).unwrap();
     }

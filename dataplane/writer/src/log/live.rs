@@ -18,13 +18,13 @@ const FIELD_LEN_MAX: usize = 6;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The batches were shipped or the stream was deleted. The caller should reread the state.
-    #[error("the records are not live any more")]
+    #[error("the records are no longer live")]
     Moved,
     /// The local log cannot be read.
     #[error("read log index {index}")]
     Log { index: u64, source: wal::ReadError },
     /// The entry does not match the live index, so one of them is corrupt.
-    #[error("log index {index} does not hold the batch at offset {offset}")]
+    #[error("log index {index} does not contain the batch at offset {offset}")]
     Entry { index: u64, offset: Offset, source: entry::Error },
 }
 
@@ -264,10 +264,10 @@ mod tests {
         let payload = appends.finish(Stamp::default()).unwrap();
         let location = stream_of(100).next().unwrap();
         let small = compact_batch(&payload, location).unwrap();
-        assert!(payload.is_unique(), "the batch has its own records");
+        assert!(payload.is_unique(), "a small batch must be copied");
         assert_eq!(small.records.len(), usize::try_from(location.len_bytes).unwrap());
         let large = compact_batch(&payload, LiveBatch { op: 1, ..location }).unwrap();
-        assert!(!payload.is_unique(), "the records of a large batch are not copied");
+        assert!(!payload.is_unique(), "a large batch must not be copied");
         drop(large);
     }
 

@@ -35,7 +35,7 @@ impl LogTime {
     pub fn start(log_ms: u64, running_ms: u64, wall_ms: u64, now: Instant) -> Self {
         // The wall clock is always ahead after downtime, so this is not a warning.
         if log_ms > 0 && is_far_ahead(wall_ms, log_ms) {
-            tracing::info!(wall_ms, log_ms, "log time moves forward to the wall clock");
+            tracing::info!(wall_ms, log_ms, "advancing log time to the wall clock");
         }
         warn_if_ahead(log_ms, wall_ms);
         Self { set_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
@@ -63,7 +63,7 @@ impl LogTime {
         }
         let (log_ms, wall_ms) = (self.log_ms(now), wall_ms());
         if is_far_ahead(wall_ms, log_ms) {
-            tracing::warn!(wall_ms, log_ms, "the wall clock jumped forward; log time follows");
+            tracing::warn!(wall_ms, log_ms, "the wall clock jumped forward; advancing log time");
         }
         warn_if_ahead(log_ms, wall_ms);
         let running_ms = self.running_ms(now);
@@ -80,8 +80,8 @@ fn warn_if_ahead(log_ms: u64, wall_ms: u64) {
         tracing::warn!(
             log_ms,
             wall_ms,
-            "log time is ahead of the wall clock, which was ahead before or is behind now; records \
-             get times in the future until the wall clock has caught up"
+            "log time is ahead of the wall clock, which was fast earlier or is slow now; records \
+             get future timestamps until the wall clock catches up"
         );
     }
 }
@@ -133,7 +133,7 @@ mod tests {
         let start = Instant::now();
         let time = LogTime::start(0, 0, 1_000, start);
         let early = start + RESYNC_EVERY - Duration::from_millis(1);
-        assert_eq!(time.resync(early, || panic!("read too early")), time);
+        assert_eq!(time.resync(early, || panic!("the wall clock was read too early")), time);
         let due = start + RESYNC_EVERY;
         assert_eq!(time.resync(due, || 0).log_ms(due), 601_000);
         assert_eq!(time.resync(due, || 700_000).log_ms(due), 700_000);

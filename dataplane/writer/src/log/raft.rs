@@ -80,10 +80,10 @@ pub struct StartError(String);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The entry is not in any log and never will be.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotProposed,
     /// The entry was in the log, and may or may not be applied.
-    #[error("leadership was lost while the entry was on its way")]
+    #[error("leadership was lost while the entry was in flight")]
     Unknown,
 }
 
@@ -277,7 +277,7 @@ impl Consensus {
             trigger.snapshot().await
         };
         if let Err(error) = triggered {
-            tracing::debug!(%error, "raft has stopped; nothing is purged");
+            tracing::debug!(%error, "skipping the purge because raft has stopped");
         }
     }
 
@@ -376,9 +376,7 @@ fn from_wal(stored: wal::LogEntry) -> io::Result<EntryOf> {
                     EntryPayload::Membership(membership(stored).map_err(io::Error::other)?)
                 }
                 Entry::Batch { .. } | Entry::Control { .. } | Entry::Blank => {
-                    return Err(io::Error::other(
-                        "an entry of kind MEMBERSHIP holds something else",
-                    ));
+                    return Err(io::Error::other("a MEMBERSHIP entry has a different payload"));
                 }
             }
         }
@@ -611,7 +609,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _snapshot: SnapshotRef,
     ) -> io::Result<()> {
         // A replica that starts from a snapshot loads it as a checkpoint before Raft starts.
-        Err(io::Error::other(format!("a snapshot up to {:?} came too late", meta.last_log_id)))
+        Err(io::Error::other(format!(
+            "cannot install the snapshot up to {:?} after startup",
+            meta.last_log_id
+        )))
     }
 
     async fn get_current_snapshot(
@@ -752,7 +753,7 @@ impl RaftThread {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.spawn(task).await.expect("the task neither panics nor is it cancelled")
+        self.spawn(task).await.expect("the task must not panic or be cancelled")
     }
 
     /// Aborts the remaining tasks and joins the thread.

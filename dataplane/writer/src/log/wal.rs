@@ -163,7 +163,7 @@ impl Config {
         let segment_bytes = self.segment_bytes;
         assert!(
             largest <= segment_bytes && segment_bytes.is_multiple_of(block::ALIGN_LSN),
-            "a block of {largest} bytes in a segment of {segment_bytes}"
+            "a block of {largest} bytes must fit in an aligned segment of {segment_bytes} bytes"
         );
     }
 
@@ -243,21 +243,21 @@ pub struct Opened {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The entries are not contiguous with the log, which is a bug in the caller.
-    #[error("entry {actual} does not follow, the log continues at {expected}")]
+    #[error("entry {actual} is not contiguous; expected index {expected}")]
     Gap { expected: u64, actual: u64 },
 
     /// The entry exceeds the maximum payload size.
-    #[error("entry {index} has {len_bytes} bytes, at most {len_bytes_max} fit")]
+    #[error("entry {index} has {len_bytes} bytes; the limit is {len_bytes_max}")]
     TooLarge { index: u64, len_bytes: u64, len_bytes_max: u64 },
 
     /// The truncation would remove committed entries. This violates a Raft invariant, and the
     /// replica must stop.
-    #[error("cutting the log after {after:?} would remove committed entries up to {committed}")]
+    #[error("truncating the log after {after:?} would remove committed entries up to {committed}")]
     CutsCommitted { after: Option<LogId>, committed: LogId },
 
     /// The vote is older than the last one. This violates a Raft invariant, and the replica must
     /// stop.
-    #[error("vote of term {term} after one of term {last_term}")]
+    #[error("the vote for term {term} is older than the last vote, for term {last_term}")]
     VoteWentBack { term: u64, last_term: u64 },
 
     /// The log has stopped. See [`Wal::fatal`].
@@ -282,7 +282,7 @@ pub enum Fatal {
     /// Both the budget and its reserve are exhausted.
     #[error(
         "the log needs another segment, but its budget of {wal_bytes_max} bytes and the reserve \
-         are used up; raise the WAL budget"
+         are exhausted; raise the WAL budget"
     )]
     BudgetUsedUp { wal_bytes_max: u64 },
 }

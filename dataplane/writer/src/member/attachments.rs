@@ -32,7 +32,8 @@ const PUSHERS_PER_SUBSCRIPTION_MAX: usize = 1_024;
 /// The subscription has reached its pusher limit. The pusher should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{PUSHERS_PER_SUBSCRIPTION_MAX} pushers are attached to this subscription, which is the most; attach again when one has gone"
+    "the subscription has reached its limit of {PUSHERS_PER_SUBSCRIPTION_MAX} attached pushers; \
+     retry after one has detached"
 )]
 pub struct TooManyPushers;
 
@@ -458,7 +459,11 @@ mod tests {
         assert_eq!(attach("s").map(drop), Err(TooManyPushers));
         drop(all);
         let registry = attachments.0.lock();
-        assert_eq!((registry.pushers.len(), registry.subscriptions.len()), (0, 0), "nothing stays");
+        assert_eq!(
+            (registry.pushers.len(), registry.subscriptions.len()),
+            (0, 0),
+            "no state may remain"
+        );
     }
 
     fn exclusive(attachments: &Attachments, pod: &str) -> Attached {
@@ -521,7 +526,7 @@ mod tests {
         changes.mark_unchanged();
         heartbeat(&[&one]);
         assert_eq!(leased([&one, &other]), [[true, false], [false, true]]);
-        assert!(!changes.has_changed().unwrap(), "a renewed lease is no news");
+        assert!(!changes.has_changed().unwrap(), "a renewal must not signal a change");
         one.leave();
         assert!(changes.has_changed().unwrap());
         assert_eq!(leased([&other]), [[true; 2]]);
@@ -567,7 +572,7 @@ mod tests {
         let other = exclusive(&attachments, "2");
         assert_eq!(leased([&other]), [[false; 2]]);
         one.clear_leases();
-        assert_eq!(leased([&other]), [[false, true]], "they are spread anew");
+        assert_eq!(leased([&other]), [[false, true]], "the streams must be reassigned");
     }
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -616,7 +621,11 @@ mod tests {
         assert_eq!(update(&mut leases, start + LEASE, "a", &all), (true, "a2 ".into()));
         let all = candidates(start, &[(1, 4), (2, 4)]);
         let later = start + SECOND * 5;
-        assert_eq!(update(&mut leases, later, "a", &all), (false, "a2 ".into()), "it stays");
+        assert_eq!(
+            update(&mut leases, later, "a", &all),
+            (false, "a2 ".into()),
+            "the lease must not move back"
+        );
     }
 
     #[test]
@@ -647,7 +656,7 @@ mod tests {
         let all = candidates(start, &[(2, 0), (3, 0), (4, 0), (5, 0)]);
         assert!(!update(&mut leases, start, "abcdef", &all).0);
         let result = update(&mut leases, start, "bf", &all);
-        assert_eq!(result, (true, "b2 f4 ".into()), "streams that left the subscription");
+        assert_eq!(result, (true, "b2 f4 ".into()), "removed streams must lose their leases");
     }
 
     #[test]

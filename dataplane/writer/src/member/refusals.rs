@@ -50,50 +50,60 @@ pub(crate) fn refusal(refused: Refused) -> Refusal {
     match refused {
         Refused::Voided => failure(Failure::Dropped),
         Refused::NoStream => {
-            Refusal::new(Reason::NotFound, "the stream was deleted while the append was on its way")
+            Refusal::new(Reason::NotFound, "the stream was deleted while the append was in flight")
         }
         Refused::StaleRevision { .. } => Refusal::new(
             Reason::StaleRevision,
-            "the stream was closed or opened since this session began; begin a new session",
+            "the stream was closed or reopened during this session; start a new session",
         ),
         Refused::Closed => closed(),
         Refused::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
-            "no such producer is held; read the stream's end, then call InitProducer",
+            "unknown producer; read the end of the stream, then call InitProducer",
         ),
         Refused::Fenced { epoch } => Refusal::new(
             Reason::Fenced,
-            format!("a newer instance of this producer took over with epoch {epoch}; stop"),
+            format!(
+                "a newer instance of this producer took over with epoch {epoch}; stop this \
+                 instance"
+            ),
         ),
         Refused::OutOfOrder { expected } => Refusal::new(
             Reason::OutOfOrder,
-            format!("the next sequence of this producer is {expected}; send from there"),
+            format!("the next sequence of this producer is {expected}; resend from there"),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
         Refused::OtherRecords { expected } => Refusal::new(
             Reason::OutOfOrder,
             format!(
-                "this producer has written other records with this sequence; its next sequence is {expected}"
+                "this producer has written other records with this sequence; its next sequence is \
+                 {expected}"
             ),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
         Refused::EpochAhead { epoch } => Refusal::new(
             Reason::Unavailable,
-            format!("this replica is at epoch {epoch} and has not seen the expected one yet; retry"),
+            format!(
+                "this replica is at epoch {epoch} and has not seen the expected one yet; retry"
+            ),
         ),
         Refused::EpochChanged { safe } => Refusal::new(
             Reason::EpochChanged,
             format!(
-                "the Writer was recovered; offsets of the older epoch are good up to {safe}; read the stream's end"
+                "the Writer was recovered; offsets of the older epoch are valid up to {safe}; \
+                 read the end of the stream"
             ),
         )
         .with_detail(Detail::SafeOffset(safe.get())),
         Refused::WrongOffset { next } => Refusal::new(
             Reason::WrongOffset,
-            format!("the stream ends at {next}, not at the expected offset; read and decide again"),
+            format!(
+                "the stream ends at {next}, not at the expected offset; read the new records \
+                 before retrying"
+            ),
         )
         .with_detail(Detail::NextOffset(next.get())),
-        Refused::UsedUp => Refusal::new(Reason::Invalid, "the stream's offsets are used up"),
+        Refused::UsedUp => Refusal::new(Reason::Invalid, "the stream has run out of offsets"),
     }
 }
 
@@ -124,7 +134,8 @@ pub(crate) fn queue_full(full: QueueFull) -> Refusal {
 pub(crate) fn closed() -> Refusal {
     Refusal::new(
         Reason::Closed,
-        "the stream is closed for appends, mostly because its Stream object is gone: create that again, or append to another stream",
+        "the stream is closed for appends, usually because its Stream object was deleted; \
+         recreate the object, or append to another stream",
     )
 }
 
@@ -142,25 +153,29 @@ const WAL_RETRY_AFTER_MS: u32 = 1_000;
 pub(crate) fn wal_full(usage: Usage) -> Refusal {
     let Usage { used_bytes, max_bytes, is_short_of_room } = usage;
     let message = if is_short_of_room {
-        "the disk of the write-ahead log has no room for another segment; appends and new objects are refused until there is: free space on the volume of --data-dir".to_owned()
+        "the disk of the write-ahead log has no space for another segment, so appends and new \
+         objects are refused; free space on the volume of --data-dir"
+            .to_owned()
     } else {
         format!(
-            "the write-ahead log uses {used_bytes} of {max_bytes} bytes; appends and new objects are refused until more of it is in the object store: the Writer's log says why it is not, or raise --wal-bytes-max and start again"
+            "the write-ahead log uses {used_bytes} of {max_bytes} bytes, so appends and new \
+             objects are refused until more records are shipped; check the Writer's log for \
+             upload errors, or raise --wal-bytes-max and restart"
         )
     };
     Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
 }
 
 pub(crate) fn shutting_down() -> Refusal {
-    Refusal::new(Reason::Unavailable, "the Writer stops; ask again")
+    Refusal::new(Reason::Unavailable, "the Writer is shutting down; retry")
 }
 
 pub(crate) fn recreated(name: &str, id: u64) -> Refusal {
     Refusal::new(
         Reason::StreamRecreated,
         format!(
-            "stream {name:?} was created anew and has id {id} now; read that one from its begin, or \
-             append without the old id"
+            "stream {name:?} was recreated and now has id {id}; read it from the start, or append \
+             without the old id"
         ),
     )
     .with_detail(Detail::NewStreamId(id))
@@ -176,51 +191,59 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
         ControlRefused::Voided => failure(Failure::Dropped),
         ControlRefused::Invalid { what } => invalid(*what),
         ControlRefused::NotFounded => {
-            Refusal::new(Reason::Unavailable, "the cluster is not founded yet; retry")
+            Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
         }
         ControlRefused::Foreign => {
             Refusal::new(Reason::Foreign, "this replica belongs to another cluster")
         }
         ControlRefused::NotFound => {
-            Refusal::new(Reason::NotFound, "no stream or subscription of this name or id")
+            Refusal::new(Reason::NotFound, "no stream or subscription has this name or id")
         }
         ControlRefused::NameTaken { stream_id } => Refusal::new(
             Reason::AlreadyExists,
-            format!("a stream of this name exists, with id {stream_id}"),
+            format!("a stream with this name already exists, with id {stream_id}"),
         ),
         // Ids have 53 random bits, so a collision indicates a broken generator.
-        ControlRefused::IdUsed => Refusal::new(Reason::Dropped, "the drawn id is in use; retry"),
+        ControlRefused::IdUsed => {
+            Refusal::new(Reason::Dropped, "the generated id is already in use; retry")
+        }
         ControlRefused::OtherKek => {
             Refusal::new(Reason::Dropped, "the key-encryption key has just changed; retry")
         }
         ControlRefused::OlderGeneration { generation } => Refusal::new(
             Reason::AlreadyExists,
-            format!("generation {generation} of this object was put before; put a newer one"),
+            format!(
+                "generation {generation} of this object is already stored; send a newer \
+                 generation"
+            ),
         ),
         ControlRefused::DeclaredSince => Refusal::new(
             Reason::AlreadyExists,
-            "somebody else has declared the stream since it was read; read it again",
+            "another client has declared the stream since it was read; read it again",
         ),
         ControlRefused::BeyondNext { next } => Refusal::new(
             Reason::BeyondNext,
-            format!("the stream ends at {next}; give an offset up to there"),
+            format!("the stream ends at {next}; the offset must not be greater"),
         )
         .with_detail(Detail::NextOffset(next.get())),
         ControlRefused::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
-            "this producer's state has expired or was lost; read the stream's end to learn what was written, then call InitProducer without resume_sequence",
+            "this producer's state has expired or was lost; read the end of the stream to see \
+             what was written, then call InitProducer without resume_sequence",
         ),
         ControlRefused::TooManyProducers => Refusal::new(
             Reason::TooManyProducers,
             format!(
-                "the stream has {PRODUCERS_PER_STREAM_MAX} producers, which is the most, and none is idle for a day; use their names again, or append without a producer"
+                "the stream has reached its limit of {PRODUCERS_PER_STREAM_MAX} producers, and \
+                 none has been idle for a day; reuse a producer name, or append without a \
+                 producer"
             ),
         ),
         ControlRefused::LowerLevel { level } => Refusal::new(
             Reason::Invalid,
-            format!("the feature level is {level} already and never goes down"),
+            format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefused::UsedUp => invalid("a counter of the stream is used up"),
+        ControlRefused::UsedUp => invalid("a counter of the stream is exhausted"),
         // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefused::NotContiguous { .. }
         | ControlRefused::KeyNotStored

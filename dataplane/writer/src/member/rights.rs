@@ -78,7 +78,7 @@ impl Caller {
                 Ok(Self::Authenticated { identity, namespace_uid })
             }
             Some(Peer { identity: None, .. }) => Ok(Self::Local),
-            None => Err(Refusal::new(Reason::Internal, "the connection does not say who calls")),
+            None => Err(Refusal::new(Reason::Internal, "the connection has no peer information")),
         }
     }
 
@@ -93,7 +93,7 @@ impl Caller {
 
     /// Checks one permission on a stream.
     #[must_use]
-    pub fn attaches(&self, permission: Permission, stream: &Stream, state: &State) -> Access {
+    pub fn access(&self, permission: Permission, stream: &Stream, state: &State) -> Access {
         if self.has_permission(permission, stream, state) {
             Access::Allowed
         } else if self.can_see(stream, state) {
@@ -174,7 +174,8 @@ impl Caller {
         let message = match self {
             Self::Local => format!("there is no stream {name:?}"),
             Self::Authenticated { identity, .. } => format!(
-                "there is no stream {name:?} that {identity} may use; if it should exist, ask whoever manages it for a right"
+                "there is no stream {name:?} that {identity} may use; if it exists, its manager \
+                 must grant a permission"
             ),
         };
         Refusal::new(Reason::NotFound, message)
@@ -186,7 +187,8 @@ impl Caller {
         let message = match self {
             Self::Local => format!("there is no subscription {name:?}; declare it first"),
             Self::Authenticated { identity, .. } => format!(
-                "there is no subscription {name:?} that {identity} may attach to; declare it with this identity in its service accounts"
+                "there is no subscription {name:?} that {identity} may attach to; declare it with \
+                 this identity in its service accounts"
             ),
         };
         Refusal::new(Reason::NotFound, message)
@@ -208,7 +210,8 @@ impl Caller {
             Access::Denied => {
                 let (identity, name) = (self.identity(), stream.name.as_str());
                 let message = format!(
-                    "{identity} lacks the {permission} permission on stream {name:?}; its manager can grant it"
+                    "{identity} lacks the {permission} permission on stream {name:?}; its manager \
+                     can grant it"
                 );
                 Err(Refusal::new(Reason::Denied, message))
             }
@@ -234,7 +237,7 @@ pub(crate) fn operator_only(request: Request<()>) -> Result<Request<()>, Status>
         Caller::Authenticated { identity, .. } if identity.is_operator() => Ok(request),
         Caller::Authenticated { identity, .. } => Err(Refusal::new(
             Reason::Denied,
-            format!("{identity} may not call Admin, which only the operator may; call with the operator's certificate"),
+            format!("{identity} may not call Admin; use the operator's certificate"),
         )
         .into()),
     }
@@ -263,8 +266,8 @@ impl Fence {
             return Ok(());
         }
         let text = format!(
-            "another operator leads: its term is {latest}, that of this call {term}; if there is no \
-             other, the Lease of operators is an old one: restart this Writer"
+            "another operator is the leader: its term is {latest}, and this call has term {term}; \
+             if there is no other operator, the operator's Lease is outdated: restart this Writer"
         );
         Err(Refusal::new(Reason::Fenced, text))
     }
@@ -294,7 +297,7 @@ mod tests {
         assert_eq!(calls(&fence, 6), Ok(()));
         assert_eq!(calls(&fence, 5), Err(Reason::Fenced));
         assert_eq!(calls(&fence, 6), Ok(()));
-        assert_eq!(fence.check(&MetadataMap::new()), Ok(()), "who does not lead says nothing");
+        assert_eq!(fence.check(&MetadataMap::new()), Ok(()), "a call without a term must pass");
     }
 
     #[test]
@@ -537,7 +540,7 @@ mod tests {
         ] {
             assert_eq!(call(peer(other)), Err(Code::PermissionDenied), "{other}");
         }
-        assert_eq!(call(None), Err(Code::Internal), "nothing is known of the connection");
+        assert_eq!(call(None), Err(Code::Internal), "a call without a peer must fail");
     }
 
     #[test]

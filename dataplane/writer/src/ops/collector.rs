@@ -172,55 +172,6 @@ fn keys_needed(member: &Member) -> u64 {
     count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
 }
 
-fn in_flight(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
-    let bytes = member.map(|member| member.admission.in_flight_bytes());
-    scrape.gauge_if(
-        "in_flight",
-        Some(Unit::Bytes),
-        "Appends that have no answer yet",
-        bytes.map(|(used, _)| count(used)),
-    )?;
-    scrape.gauge_if(
-        "in_flight_max",
-        Some(Unit::Bytes),
-        "Appends that may be without an answer at once; more are refused",
-        bytes.map(|(_, max)| count(max)),
-    )
-}
-
-fn client_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
-    let bytes = member.map(|member| member.memory.clients.used_bytes(Share::Calls));
-    scrape.gauge_if(
-        "call_memory",
-        Some(Unit::Bytes),
-        "Memory of connections, sessions and unfinished requests",
-        bytes.map(|(used, _)| count(used)),
-    )?;
-    scrape.gauge_if(
-        "call_memory_max",
-        Some(Unit::Bytes),
-        "Memory that calls may take at once; more are refused",
-        bytes.map(|(_, max)| count(max)),
-    )?;
-    let bytes = member.map(|member| {
-        let of = |share| member.memory.clients.used_bytes(share);
-        let ((reads, reads_max), (answers, answers_max)) = (of(Share::Reads), of(Share::Responses));
-        (reads + answers, reads_max + answers_max)
-    });
-    scrape.gauge_if(
-        "read_memory",
-        Some(Unit::Bytes),
-        "Memory of open reads, and of answers that clients have not taken",
-        bytes.map(|(used, _)| count(used)),
-    )?;
-    scrape.gauge_if(
-        "read_memory_max",
-        Some(Unit::Bytes),
-        "Memory that such reads and answers may take at once; more reads are refused",
-        bytes.map(|(_, max)| count(max)),
-    )
-}
-
 /// Estimates the memory that a stream takes in the state.
 fn memory_bytes(stream: &Stream) -> usize {
     let chunks = stream.chunks.len() + stream.marked.len();
@@ -287,14 +238,14 @@ impl StateSample {
         scrape.gauges(
             "stream_next_offset",
             None,
-            "The offset that the next record gets, by stream; up to 1000 streams",
+            "Next offset of each stream; absent if there are more than 1000 streams",
             self.next_offsets.iter().map(|(name, next)| ([("stream", name.as_str())], next.get())),
         )?;
 
         scrape.gauges(
             "closed_stream",
             Some(Unit::Bytes),
-            "Records of a closed stream, by stream and its id; the largest 1000",
+            "Size of each closed stream, by name and id; the largest 1000 only",
             self.closed_streams.iter().map(|closed| {
                 let labels = [("stream", closed.name.as_str()), ("stream_id", closed.id.as_str())];
                 (labels, closed.size_bytes)
@@ -304,11 +255,16 @@ impl StateSample {
     }
 
     fn write_lags(&self, scrape: &mut Scrape<'_>, attached: u64) -> fmt::Result {
-        scrape.gauge("pushers", None, "Pushers attached, one for each subscription", attached)?;
+        scrape.gauge(
+            "pushers",
+            None,
+            "Number of attached pushers, counted once per subscription",
+            attached,
+        )?;
         scrape.gauges(
             "pusher_lag_records",
             None,
-            "Records that an application has not accepted, by subscription, stream and pod; the largest 1000",
+            "Number of unaccepted records, by subscription, stream and pod; the largest 1000 only",
             self.lags.largest.iter().map(|lag| {
                 let labels = [
                     ("subscription", lag.subscription.as_str()),
@@ -414,7 +370,7 @@ mod tests {
         let lags = Lags::of(crowd(&pods));
         let expected =
             Lags { largest: of_crowd(SERIES_MAX).collect(), records: full, max_records: 1 };
-        assert_eq!(lags, expected, "as many as there is room for");
+        assert_eq!(lags, expected, "all series must fit");
 
         let mut all = crowd(&pods);
         all.extend([(("late", "s", "p"), 7), (("prompt", "s", "p"), 0)]);

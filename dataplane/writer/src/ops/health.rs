@@ -65,27 +65,25 @@ fn started(sample: &Sample) -> Answer {
 
 fn alive(sample: &Sample) -> Answer {
     moves("the runtime", sample.runtime_stall)?;
-    moves("the thread of Raft", sample.raft_stall.unwrap_or_default())?;
-    moves("the thread of the write-ahead log", sample.disk_stall.unwrap_or_default())
+    moves("the Raft thread", sample.raft_stall.unwrap_or_default())?;
+    moves("the WAL thread", sample.disk_stall.unwrap_or_default())
 }
 
 fn ready(sample: &Sample) -> Answer {
     match sample.stage {
-        Stage::Empty => {
-            Err("it holds no data and waits to be founded (Admin.Bootstrap)".to_owned())
-        }
-        Stage::Recovering => Err("it reads its log".to_owned()),
+        Stage::Empty => Err("waiting for Admin.Bootstrap; the replica has no data".to_owned()),
+        Stage::Recovering => Err("replaying the log".to_owned()),
         Stage::Recovered if sample.leader_lost == Some(Duration::ZERO) => {
-            Err("it has read its log and checks that no other Writer uses its objects".to_owned())
+            Err("checking that no other Writer uses its objects".to_owned())
         }
-        Stage::Recovered => Err("it has read its log and waits for a leader".to_owned()),
-        Stage::Stopping => Err("it stops".to_owned()),
+        Stage::Recovered => Err("waiting for a leader".to_owned()),
+        Stage::Stopping => Err("shutting down".to_owned()),
         Stage::Serving => match sample.leader_lost {
             Some(lost) if lost <= LEADER_LOSS_MAX && sample.apply_lag <= APPLY_LAG_MAX => Ok(()),
             Some(lost) if lost <= LEADER_LOSS_MAX => {
-                Err(format!("it is {} entries behind", sample.apply_lag))
+                Err(format!("lagging by {} entries", sample.apply_lag))
             }
-            Some(lost) => Err(format!("no leader is known for {} s", lost.as_secs())),
+            Some(lost) => Err(format!("no leader for {} s", lost.as_secs())),
             None => Err("no leader is known".to_owned()),
         },
     }
@@ -274,7 +272,7 @@ mod tests {
     fn readiness_names_the_leader_or_the_object_store() {
         let waits =
             |leader_lost| ready(&Sample { stage: Stage::Recovered, leader_lost, ..HEALTHY });
-        let leader = Err("it has read its log and waits for a leader".to_owned());
+        let leader = Err("waiting for a leader".to_owned());
         assert_eq!([None, Some(SECOND)].map(waits), [leader.clone(), leader]);
         let objects = waits(Some(Duration::ZERO)).unwrap_err();
         assert!(objects.contains("that no other Writer uses its objects"), "{objects}");
@@ -296,8 +294,8 @@ mod tests {
         let late = STILL_MAX + SECOND;
         let parts = [
             ("the runtime", Sample { runtime_stall: late, ..HEALTHY }),
-            ("the thread of Raft", Sample { raft_stall: Some(late), ..HEALTHY }),
-            ("the thread of the write-ahead log", Sample { disk_stall: Some(late), ..HEALTHY }),
+            ("the Raft thread", Sample { raft_stall: Some(late), ..HEALTHY }),
+            ("the WAL thread", Sample { disk_stall: Some(late), ..HEALTHY }),
         ];
         for (part, sample) in parts {
             assert_eq!(alive(&sample), Err(format!("{part} has not moved for 61 s")));
@@ -323,7 +321,7 @@ mod tests {
     fn replica_stays_ready_for_ten_seconds_without_a_leader() {
         let lost = |leader_lost| ready(&Sample { leader_lost, ..HEALTHY });
         assert_eq!(lost(Some(LEADER_LOSS_MAX)), Ok(()));
-        let expected = Err("no leader is known for 11 s".to_owned());
+        let expected = Err("no leader for 11 s".to_owned());
         assert_eq!(lost(Some(LEADER_LOSS_MAX + SECOND)), expected);
         assert_eq!(lost(None), Err("no leader is known".to_owned()));
     }
@@ -332,6 +330,6 @@ mod tests {
     fn apply_lag_above_ten_thousand_fails_readiness() {
         let apply_lag = |apply_lag| ready(&Sample { apply_lag, ..HEALTHY });
         assert_eq!(apply_lag(10_000), Ok(()));
-        assert_eq!(apply_lag(10_001), Err("it is 10001 entries behind".to_owned()));
+        assert_eq!(apply_lag(10_001), Err("lagging by 10001 entries".to_owned()));
     }
 }

@@ -303,8 +303,8 @@ async fn or_stop_log<T>(wal: &Wal, work: impl Future<Output = T>) -> T {
         return done;
     }
     tracing::warn!(
-        "the write-ahead log did not write its newest entries in time; the Writer stops without \
-         them, and none of them was acknowledged"
+        "the write-ahead log did not write its newest entries in time; shutting down without \
+         them; none was acknowledged"
     );
     wal.stop();
     work.await

@@ -280,7 +280,7 @@ impl State {
         match self.failures.remove(&index) {
             Some(kind) => {
                 self.failures_hit += 1;
-                Err(io::Error::new(kind, "a fault was placed here"))
+                Err(io::Error::new(kind, "injected fault"))
             }
             None => Ok(()),
         }
@@ -737,7 +737,7 @@ mod tests {
         file.sync().unwrap_err();
         assert_eq!(disk.failures_hit(), 1);
         file.sync().unwrap();
-        assert_eq!(sectors(&disk), [2, 1, 1, 1], "programs still see it");
+        assert_eq!(sectors(&disk), [2, 1, 1, 1], "reads must still return the data");
         assert_eq!(sectors(&disk.after_power_cut(|_| true)), [1, 1, 1, 1]);
     }
 

@@ -221,7 +221,7 @@ pub fn encode<'a>(
     let header = Header {
         lsn: place.lsn,
         durable_lsn: place.lsn,
-        body_len: u32::try_from(out.len() - HEADER_LEN).expect("a block has less than 4 GiB"),
+        body_len: u32::try_from(out.len() - HEADER_LEN).expect("a block is smaller than 4 GiB"),
         frame_count,
         prev_header_crc: place.prev_header_crc,
         open_count: place.open_count,

@@ -574,7 +574,8 @@ mod tests {
     fn frames(write: &Write) -> Vec<Frame> {
         let seed = block::seed(&IDENTITY.wal_id);
         let lsn = write.start_lsn + write.at;
-        let header = Header::decode(&write.block, seed, lsn).expect("a valid header").header;
+        let header =
+            Header::decode(&write.block, seed, lsn).expect("the header must be valid").header;
         let end = block::HEADER_LEN + usize::try_from(header.body_len).unwrap();
         let body = Bytes::copy_from_slice(&write.block[block::HEADER_LEN..end]);
         block::decode_body(&header, body).unwrap()
@@ -582,7 +583,7 @@ mod tests {
 
     /// Returns the frames of the pending write, without any segment head.
     fn data(output: &Output) -> Vec<Frame> {
-        let mut frames = frames(output.write.as_ref().expect("a write"));
+        let mut frames = frames(output.write.as_ref().expect("there must be a write"));
         frames.retain(|frame| !matches!(frame, Frame::SegmentHead(_)));
         frames
     }
@@ -603,7 +604,10 @@ mod tests {
         assert_eq!(data(&first), [entry(1, 10)]);
         for sequence in 2..=4 {
             let output = append(&mut core, sequence, 10);
-            assert!(output.write.is_none() && output.flushed.is_none(), "one block in flight");
+            assert!(
+                output.write.is_none() && output.flushed.is_none(),
+                "only one block may be in flight"
+            );
         }
         let second = core.step(written(), MS);
         let flushed = Flushed {
@@ -703,7 +707,11 @@ mod tests {
         let output = core.step(written(), MS);
         assert!(output.write.is_none());
         assert_eq!(output.flushed.unwrap().sequence, Some(3));
-        assert_eq!(output.flushed.unwrap().first_entry, Some((1, 8192)), "both are told");
+        assert_eq!(
+            output.flushed.unwrap().first_entry,
+            Some((1, 8192)),
+            "the block must be reported too"
+        );
     }
 
     #[test]

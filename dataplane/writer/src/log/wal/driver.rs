@@ -383,7 +383,7 @@ fn is_disk_full(result: &Result<(), Fatal>) -> bool {
     let Err(Fatal::Io { action, path, source }) = result else { return false };
     let is_full = disk::is_full(source);
     if is_full {
-        tracing::warn!(action, path, "no room to write the log; appends are refused");
+        tracing::warn!(action, path, "no space to write the log; refusing appends");
     }
     is_full
 }
@@ -406,7 +406,7 @@ pub(crate) fn do_work(
     match done {
         Ok(()) => FileWorkResult::Ready,
         Err(Fatal::Io { action, path, source }) if disk::is_full(&source) => {
-            tracing::warn!(action, path, "no room for the next segment; appends are refused");
+            tracing::warn!(action, path, "no space for the next segment; refusing appends");
             FileWorkResult::DiskFull
         }
         Err(fatal) => FileWorkResult::Failed(fatal),

@@ -140,7 +140,7 @@ impl Frame {
         let mut header = Vec::with_capacity(HEADER_LEN);
         header.put_u8(kind);
         header.put_bytes(0, 3);
-        header.put_u32_le(u32::try_from(payload.len()).expect("a payload has less than 4 GiB"));
+        header.put_u32_le(u32::try_from(payload.len()).expect("a payload is smaller than 4 GiB"));
         put_log_id(&mut header, id);
         header.put_u64_le(0);
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header), payload);

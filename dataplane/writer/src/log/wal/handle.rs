@@ -428,7 +428,7 @@ impl Wal {
     pub async fn fatal(&self) -> Fatal {
         let mut fatal = self.log.shared.fatal.subscribe();
         let failed = fatal.wait_for(Option::is_some).await;
-        failed.ok().and_then(|fatal| fatal.clone()).expect("the handle keeps the sender")
+        failed.ok().and_then(|fatal| fatal.clone()).expect("the handle keeps the sender alive")
     }
 
     /// Returns the threads on which blocking reads should run.

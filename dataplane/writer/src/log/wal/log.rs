@@ -363,7 +363,7 @@ mod tests {
         for index in [0, 1, 7, u64::MAX - 1] {
             assert!(accepts(&log, index), "index {index}");
         }
-        assert!(!accepts(&log, u64::MAX), "it means none on the disk");
+        assert!(!accepts(&log, u64::MAX), "u64::MAX is reserved");
         assert!(log.check_append(&[entry(1, 3), entry(1, 5)]).is_err());
         let log = log_with(3, 4);
         assert_eq!([3, 4, 5, 6].map(|index| accepts(&log, index)), [false, false, true, false]);
@@ -376,7 +376,7 @@ mod tests {
         assert_eq!((log.last(), log.indexes()), (Some(id(1, 9)), 10..10));
         assert_eq!([9, 10, 11].map(|index| accepts(&log, index)), [false, true, false]);
         log.purge(Purged { upto: id(1, 5), complete_at: 0 });
-        assert_eq!(log.last(), Some(id(1, 9)), "an older mark changes nothing");
+        assert_eq!(log.last(), Some(id(1, 9)), "an older mark must have no effect");
         log.push(entry(2, 10), 10);
         assert_eq!((log.last(), log.id_at(10)), (Some(id(2, 10)), Some(id(2, 10))));
     }
@@ -390,7 +390,7 @@ mod tests {
         log.push(entry(2, 7), 10);
         assert_eq!((log.id_at(6), log.id_at(7)), (Some(id(1, 6)), Some(id(2, 7))));
         log.truncate_after(Some(id(2, 8)));
-        assert_eq!(log.last(), Some(id(2, 7)), "a cut behind the end changes nothing");
+        assert_eq!(log.last(), Some(id(2, 7)), "truncating past the end must have no effect");
         log.truncate_after(None);
         assert_eq!((log.last(), log.indexes()), (None, 3..3));
         assert_eq!([0, 3, 4].map(|index| accepts(&log, index)), [false, true, false]);
@@ -401,14 +401,14 @@ mod tests {
         let mut log = log_with(3, 9);
         log.commit(id(1, 6));
         log.commit(id(1, 5));
-        assert_eq!(log.committed, Some(id(1, 6)), "it never goes back");
+        assert_eq!(log.committed, Some(id(1, 6)), "the commit mark must not move backwards");
         assert!(log.check_truncate(Some(id(1, 6))).is_ok());
         for after in [Some(id(1, 5)), None] {
             assert!(log.check_truncate(after).is_err(), "{after:?}");
         }
         log.purge(Purged { upto: id(1, 8), complete_at: 0 });
         assert!(log.check_truncate(Some(id(1, 8))).is_ok());
-        assert!(log.check_truncate(Some(id(1, 7))).is_err(), "what was purged was committed");
+        assert!(log.check_truncate(Some(id(1, 7))).is_err(), "purged entries count as committed");
     }
 
     #[test]
@@ -421,7 +421,7 @@ mod tests {
         );
         log.flushed(9);
         assert_eq!([4, 5, 9].map(|index| log.cached(index).is_some()), [false, true, true]);
-        assert_eq!(log.indexes(), 1..10, "it can still be read");
+        assert_eq!(log.indexes(), 1..10, "evicted entries must stay readable");
     }
 
     /// The flush of a truncated entry must not evict the entry that replaced it.
@@ -455,7 +455,7 @@ mod tests {
         log.sample(Sample { index: 60, lsn: 2 << 20 });
         assert_eq!([59, 60, 91].map(|index| at(&log, index)), [Some(1), Some(60), Some(60)]);
         log.purge(Purged { upto: id(1, 70), complete_at: 0 });
-        assert_eq!(at(&log, 71), Some(60), "the entry may lie behind the older sample");
+        assert_eq!(at(&log, 71), Some(60), "the entry may follow the older sample");
     }
 
     #[test]

@@ -50,8 +50,8 @@ pub enum OpenError {
     /// Acknowledged data is damaged. The replica must not join its cluster, and its files are left
     /// untouched.
     #[error(
-        "acknowledged data is damaged at byte {at_lsn} of the log: {what}; the files were left as \
-         they are; replace this replica, or restore the volume if it is the only one"
+        "acknowledged data is damaged at byte {at_lsn} of the log: {what}; the files were left \
+         untouched; replace this replica, or restore the volume if it is the only one"
     )]
     Quarantined {
         /// The position of the first damage.
@@ -62,17 +62,17 @@ pub enum OpenError {
 
     /// The log was created with a different segment size.
     #[error(
-        "each file of the log has {found} bytes, but the settings say {asked}; set --segment-bytes \
+        "the log has segments of {found} bytes, but {asked} are configured; set --segment-bytes \
          back to {found}"
     )]
     SegmentBytes { found: u64, asked: u64 },
 
     /// The log belongs to another replica, so the wrong volume is mounted.
-    #[error("{path} belongs to another replica; mount the volume that belongs to this one")]
+    #[error("{path} belongs to another replica; mount this replica's volume")]
     Foreign { path: String },
 
     /// The log was written by a newer version.
-    #[error("byte {at_lsn} of the log was written by a newer version; start that version again")]
+    #[error("byte {at_lsn} of the log was written by a newer version; run that version")]
     Unsupported { at_lsn: u64 },
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn recover(
         let flushed_lsn = base.flushed_lsn;
         return Err(quarantined(
             position,
-            format!("a checkpoint says that the log was flushed up to byte {flushed_lsn}"),
+            format!("a checkpoint records that the log was flushed up to byte {flushed_lsn}"),
         ));
     }
     let torn_end = scan.inspect_tail(position)?;
@@ -190,7 +190,7 @@ impl<'a> Scan<'a> {
     ) -> Result<Self, OpenError> {
         let names = disk.list(segment::DIR).map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {
-                return quarantined(0, "its directory is missing");
+                return quarantined(0, "the log directory is missing");
             }
             failed("list", segment::DIR)(error)
         })?;
@@ -243,7 +243,8 @@ impl<'a> Scan<'a> {
                     start,
                     // A single truncated segment cannot be distinguished from a changed setting.
                     format!(
-                        "{path} has {len} bytes, not {}; if --segment-bytes was changed, set it back",
+                        "{path} has {len} bytes, not {}; if --segment-bytes was changed, set it \
+                         back",
                         self.config.segment_bytes
                     ),
                 ));
@@ -362,7 +363,7 @@ impl<'a> Scan<'a> {
         let header = block.checked.header;
         let starts_with_head = matches!(frames.first(), Some(Frame::SegmentHead(_)));
         if header.is_first() && !starts_with_head {
-            return Err(quarantined(header.lsn, "a segment begins without its head"));
+            return Err(quarantined(header.lsn, "a segment does not start with a segment head"));
         }
         for (position, frame) in frames.into_iter().enumerate() {
             if let Frame::SegmentHead(head) = &frame
@@ -382,7 +383,7 @@ impl<'a> Scan<'a> {
             self.report.entries += u64::from(matches!(frame, Frame::Entry(_)));
             self.log
                 .replay(frame)
-                .map_err(|_| quarantined(header.lsn, "the block contradicts those before it"))?;
+                .map_err(|_| quarantined(header.lsn, "the block contradicts earlier blocks"))?;
         }
         if let Some(index) = header.first_index {
             let sample = Sample { index, lsn: header.lsn };
@@ -462,7 +463,8 @@ impl<'a> Scan<'a> {
         let mut start = oldest;
         while start < from {
             let head = self.heads.get(&start).copied().flatten();
-            let head = head.ok_or_else(|| quarantined(start, "a segment has lost its head"))?;
+            let head =
+                head.ok_or_else(|| quarantined(start, "a segment has no valid first header"))?;
             before.samples.extend(head.first_index.map(|index| Sample { index, lsn: start }));
             start += self.config.segment_bytes;
         }
@@ -560,7 +562,7 @@ impl<'a> Scan<'a> {
                 Some(later) if later.header.durable_lsn > x && !hides_damage => {
                     return Err(quarantined(
                         x,
-                        format!("a block at byte {lsn} says that it was flushed"),
+                        format!("the block at byte {lsn} shows that it was flushed"),
                     ));
                 }
                 Some(_) => end = Some(lsn + block::ALIGN_LSN),
