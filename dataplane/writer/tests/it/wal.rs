@@ -275,7 +275,7 @@ fn what_was_flushed_is_there_after_a_restart() {
         if index % 3 == 0 {
             wal.append(vec![varied_entry(index)], on_flushed).unwrap();
         } else {
-            wal.append_here(vec![varied_entry(index)], on_flushed).unwrap();
+            wal.append_on(wal::WriteOn::Caller, vec![varied_entry(index)], on_flushed).unwrap();
         }
         assert_eq!(
             wal.entry(varied_entry(index).id).unwrap(),
@@ -327,8 +327,12 @@ fn who_appends_here_is_told_before_the_call_ends() {
     // The thread of the log may be writing as well; its own blocks end soon.
     let is_told_at_once = (1..=100).any(|index| {
         let (told, flushed) = mpsc::channel();
-        wal.append_here(vec![varied_entry(index)], Box::new(move |done| told.send(done).unwrap()))
-            .unwrap();
+        wal.append_on(
+            wal::WriteOn::Caller,
+            vec![varied_entry(index)],
+            Box::new(move |done| told.send(done).unwrap()),
+        )
+        .unwrap();
         let done = flushed.try_recv().ok();
         let at_once = done.is_some();
         done.unwrap_or_else(|| flushed.recv().unwrap()).unwrap();
