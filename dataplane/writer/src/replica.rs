@@ -172,21 +172,14 @@ pub async fn run(
 
     let (requests, mut bootstrap_calls) = mpsc::channel(1);
     let (recovery, recoveries) = watch::channel(pb::Recovery::default());
-    let bootstrapper = Bootstrapper { requests, recovery: recoveries };
-    let mut servers = ports::serve(
-        phases,
-        bootstrapper,
-        &ops,
-        [writer, admin],
-        tls.clone(),
-        &parts.memory,
-        &shutdown,
-    );
+    let boot = Bootstrapper { requests, recovery: recoveries };
+    let mut servers =
+        ports::serve(phases, boot, &ops, [writer, admin], tls.clone(), &parts.memory, &shutdown);
     let mut watches = watch_certificate(tls, &shutdown);
 
     let mut running = start(directory.contents(), &parts, &phase, &shutdown).await?;
     on_ready();
-    let mut pending_recovery = None;
+    let mut to_recover = None;
     let outcome = loop {
         tokio::select! {
             biased;
@@ -195,9 +188,9 @@ pub async fn run(
             Some(served) = servers.join_next() => break server_exited(served),
             Some(BootstrapCall { cluster_id, recovery, reply }) = bootstrap_calls.recv() => {
                 if running.is_none() {
-                    pending_recovery = pending_recovery.or(recovery.map(|options| (cluster_id, options)));
+                    to_recover = to_recover.or(recovery.map(|options| (cluster_id, options)));
                 }
-                let result = match bootstrap(&mut directory, pending_recovery, cluster_id, &parts) {
+                let result = match bootstrap(&mut directory, to_recover, cluster_id, &parts) {
                     Ok(result) => result,
                     Err(error) => break Err(error),
                 };
@@ -207,8 +200,8 @@ pub async fn run(
                 // If the caller has disconnected, it retries.
                 drop(reply.send(result));
             }
-            outcome = recover(pending_recovery, &mut directory, &parts, &recovery) => {
-                pending_recovery = None;
+            outcome = recover(to_recover, &mut directory, &parts, &recovery) => {
+                to_recover = None;
                 phase.send_replace(initial_phase(directory.contents()));
                 // Publish the report first, so that it is visible as soon as the replica serves.
                 recovery.send_replace(outcome);
@@ -436,11 +429,11 @@ pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
 /// recovery is in progress.
 fn bootstrap(
     directory: &mut DataDir,
-    pending_recovery: Option<RecoveryRequest>,
+    to_recover: Option<RecoveryRequest>,
     cluster_id: [u8; 16],
     parts: &Parts,
 ) -> Result<Result<u64, Refusal>, Error> {
-    if pending_recovery.is_some() {
+    if to_recover.is_some() {
         return Ok(Ok(0));
     }
     // A recovered member has a different node id than the first node.
@@ -534,12 +527,12 @@ type RecoveryRequest = ([u8; 16], Options);
 /// manual intervention, because another Writer may be using the objects by now and must not lose
 /// them to a forgotten replica.
 async fn recover(
-    pending_recovery: Option<RecoveryRequest>,
+    to_recover: Option<RecoveryRequest>,
     directory: &mut DataDir,
     parts: &Parts,
     status: &watch::Sender<pb::Recovery>,
 ) -> pb::Recovery {
-    let Some((cluster_id, options)) = pending_recovery else { return pending().await };
+    let Some((cluster_id, options)) = to_recover else { return pending().await };
     loop {
         let attempt = try_recover(cluster_id, options, directory, parts, status);
         let error = match Box::pin(attempt).await {

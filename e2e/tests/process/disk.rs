@@ -60,7 +60,7 @@ async fn a_first_start_without_room_reports_it_and_leaves_nothing() {
             log: folder.join("dev.log"),
         };
         let error = disk.recipe(recipe).start().await.unwrap_err().to_string();
-        for expected in ["exit status: 74", "no room: the log needs 128 MiB, "] {
+        for expected in ["exit status: 74", "not enough space: the log needs 128 MiB, "] {
             assert!(error.contains(expected), "{error}");
         }
         assert_eq!(entries(), before, "{}", directory.display());

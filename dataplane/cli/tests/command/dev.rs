@@ -175,7 +175,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
     small.arg("dev").arg("--data-dir").arg(dir.path().join("data"));
     let less = (MEMORY_BYTES - 1).to_string();
     let error = run(small.args(["--memory-bytes-max", &less])).failed(1);
-    assert!(error.contains(&format!("{less}: give at least {MEMORY_BYTES}")), "{error}");
+    assert!(error.contains(&format!("{less}: must be at least {MEMORY_BYTES}")), "{error}");
 
     let mut text_bytes = vec![0; LINES * LINE_BYTES];
     SeededEntropy::new(1).fill(&mut text_bytes);

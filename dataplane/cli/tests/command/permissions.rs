@@ -152,7 +152,7 @@ fn grant_applies_immediately_to_one_permission() {
     let append = ["stream", "append", "orders", "coffee", "--tls", &reports];
     let error = dev.run(append).failed(1);
     assert!(
-        error.contains("but has not the right to append") && error.contains("stream grant orders"),
+        error.contains("lacks the append permission") && error.contains("stream grant orders"),
         "{error}"
     );
     dev.run(["stream", "grant", "orders", "--append", "reports"]).ok();

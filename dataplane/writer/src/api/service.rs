@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::api::limits::{Messages, RawRequest, respond};
 use crate::api::streams::{self, deleted, existing_stream, parse_name};
 use crate::api::{attach, read};
+use crate::log::admission::Permit;
 use crate::log::appender::{Append, AppendResult, Failure, SessionStream};
 use crate::member::rights::{Caller, Permission};
 use crate::member::{Member, Phase, refusals};
@@ -425,7 +426,7 @@ impl Session {
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
-        let (member, caller, config_version) = (&*self.member, &self.caller, self.config_version);
+        let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
         if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
             return Err(refusals::invalid(format!(
                 "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
@@ -435,12 +436,12 @@ impl Session {
         let state = match self.streams.entry(stream.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(first) => {
-                let state = StreamState::resolve(member, caller, config_version, &stream)?;
+                let state = StreamState::resolve(member, caller, version, &stream)?;
                 self.account.mark_authorized();
                 first.insert(state)
             }
         };
-        if state.checked_version != config_version {
+        if state.checked_version != version {
             member.view.read(|view, _| {
                 caller.check(
                     Permission::Append,
@@ -448,7 +449,7 @@ impl Session {
                     view,
                 )
             })?;
-            state.checked_version = config_version;
+            state.checked_version = version;
         }
         if state.shared.is_broken() {
             return Err(refusals::failure(Failure::SessionBroken));
@@ -464,17 +465,11 @@ impl Session {
             let stored = existing_stream(view, caller, &stream, state.stream_id)?;
             check_open(stored, caller, producer.map(|producer| producer.id))
         })?;
-        let usage = member.usage();
-        if usage.refuses_appends() {
-            return Err(refusals::wal_full(usage));
-        }
-        let permit = member
-            .admission
-            .admit(state.stream_id, records.bytes().len(), usage.admitted_permille())
-            .map_err(refusals::exhausted)?;
+        let permit = reserve(member, state.stream_id, records.bytes().len())?;
 
-        let (reply, receiver) = oneshot::channel();
         let record_count = records.count();
+        let (reply, receiver) = oneshot::channel();
+
         let append = Append {
             stream_id: state.stream_id,
             stream_revision: state.revision,
@@ -570,6 +565,15 @@ impl StreamState {
             self.next_sequence = None;
         }
     }
+}
+
+/// Reserves the bytes of an append, unless the log is full or too many bytes are in flight.
+fn reserve(member: &Member, stream_id: StreamId, bytes: usize) -> Result<Permit, Refusal> {
+    let usage = member.usage();
+    if usage.refuses_appends() {
+        return Err(refusals::wal_full(usage));
+    }
+    member.admission.admit(stream_id, bytes, usage.admitted_permille()).map_err(refusals::exhausted)
 }
 
 /// Validates the encoded records. This is the only place on the append path that parses them.

@@ -56,20 +56,20 @@ struct Sample {
     apply_lag: u64,
 }
 
-fn started(sample: &Sample) -> Answer {
+fn started(sample: &Sample) -> ProbeResult {
     match sample.stage {
-        Stage::Recovering => moves("the start", sample.recovery_stall),
+        Stage::Recovering => check_progress("the log replay", sample.recovery_stall),
         Stage::Empty | Stage::Recovered | Stage::Serving | Stage::Stopping => Ok(()),
     }
 }
 
-fn alive(sample: &Sample) -> Answer {
-    moves("the runtime", sample.runtime_stall)?;
-    moves("the Raft thread", sample.raft_stall.unwrap_or_default())?;
-    moves("the WAL thread", sample.disk_stall.unwrap_or_default())
+fn alive(sample: &Sample) -> ProbeResult {
+    check_progress("the runtime", sample.runtime_stall)?;
+    check_progress("the Raft thread", sample.raft_stall.unwrap_or_default())?;
+    check_progress("the WAL thread", sample.disk_stall.unwrap_or_default())
 }
 
-fn ready(sample: &Sample) -> Answer {
+fn ready(sample: &Sample) -> ProbeResult {
     match sample.stage {
         Stage::Empty => Err("waiting for Admin.Bootstrap; the replica has no data".to_owned()),
         Stage::Recovering => Err("replaying the log".to_owned()),
@@ -164,7 +164,7 @@ impl Vitals {
     /// Beats the runtime's pulse forever, and samples the inputs so that changes between two probes
     /// are not missed.
     pub(crate) async fn sample_forever(self: Arc<Self>) {
-        let mut ticks = interval(BEAT_EVERY);
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -204,10 +204,10 @@ impl Vitals {
             // cached.
             recovery_stall: self
                 .recovery
-                .still_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
-            runtime_stall: self.runtime.still_for(),
-            raft_stall: self.raft.get().map(|(_, raft)| raft.still_for()),
-            disk_stall: opened.map(|opened| opened.disk.still_for()),
+                .stalled_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
+            runtime_stall: self.runtime.stalled_for(),
+            raft_stall: self.raft.get().map(|(_, raft)| raft.stalled_for()),
+            disk_stall: opened.map(|opened| opened.disk.stalled_for()),
             leader_lost: self.leader.lost_for(knows_leader),
             apply_lag: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
         }
@@ -215,15 +215,15 @@ impl Vitals {
 }
 
 impl Health for Vitals {
-    fn started(&self) -> Answer {
+    fn started(&self) -> ProbeResult {
         started(&self.sample())
     }
 
-    fn alive(&self) -> Answer {
+    fn alive(&self) -> ProbeResult {
         alive(&self.sample())
     }
 
-    fn ready(&self) -> Answer {
+    fn ready(&self) -> ProbeResult {
         ready(&self.sample())
     }
 }
@@ -281,29 +281,29 @@ mod tests {
     #[test]
     fn startup_probe_fails_only_for_a_stalled_replay() {
         let stalled = |stage, recovery_stall| started(&Sample { stage, recovery_stall, ..HEALTHY });
-        assert_eq!(stalled(Stage::Recovering, STILL_MAX), Ok(()));
-        let expected = Err("the start has not moved for 61 s".to_owned());
-        assert_eq!(stalled(Stage::Recovering, STILL_MAX + SECOND), expected);
+        assert_eq!(stalled(Stage::Recovering, STALL_TIMEOUT), Ok(()));
+        let expected = Err("the log replay has made no progress for 61 s".to_owned());
+        assert_eq!(stalled(Stage::Recovering, STALL_TIMEOUT + SECOND), expected);
         for stage in [Stage::Empty, Stage::Recovered, Stage::Serving, Stage::Stopping] {
-            assert_eq!(stalled(stage, STILL_MAX + SECOND), Ok(()), "{stage:?}");
+            assert_eq!(stalled(stage, STALL_TIMEOUT + SECOND), Ok(()), "{stage:?}");
         }
     }
 
     #[test]
     fn stalled_thread_fails_the_liveness_probe() {
-        let late = STILL_MAX + SECOND;
+        let late = STALL_TIMEOUT + SECOND;
         let parts = [
             ("the runtime", Sample { runtime_stall: late, ..HEALTHY }),
             ("the Raft thread", Sample { raft_stall: Some(late), ..HEALTHY }),
             ("the WAL thread", Sample { disk_stall: Some(late), ..HEALTHY }),
         ];
         for (part, sample) in parts {
-            assert_eq!(alive(&sample), Err(format!("{part} has not moved for 61 s")));
+            assert_eq!(alive(&sample), Err(format!("{part} has made no progress for 61 s")));
         }
         let at_limit = Sample {
-            runtime_stall: STILL_MAX,
-            raft_stall: Some(STILL_MAX),
-            disk_stall: Some(STILL_MAX),
+            runtime_stall: STALL_TIMEOUT,
+            raft_stall: Some(STALL_TIMEOUT),
+            disk_stall: Some(STALL_TIMEOUT),
             ..HEALTHY
         };
         assert_eq!(alive(&at_limit), Ok(()));

@@ -661,7 +661,7 @@ async fn each_refusal_of_an_append_says_what_to_do() {
         (
             expecting,
             Reason::WrongOffset,
-            "the stream ends at 1, not at the expected offset; read and decide",
+            "the stream ends at 1, not at the expected offset; read the new records",
         ),
         (
             with_records(encoded(1, 1 << 20)),
@@ -680,8 +680,16 @@ async fn each_refusal_of_an_append_says_what_to_do() {
             "encode it with code generated",
         ),
         (of(first.id, first.epoch, 0), Reason::Fenced, "took over with epoch 2; stop"),
-        (of(second.id, second.epoch, 5), Reason::OutOfOrder, "this producer is 0; send from there"),
-        (of(9, 1, 0), Reason::UnknownProducer, "read the stream's end, then call InitProducer"),
+        (
+            of(second.id, second.epoch, 5),
+            Reason::OutOfOrder,
+            "this producer is 0; resend from there",
+        ),
+        (
+            of(9, 1, 0),
+            Reason::UnknownProducer,
+            "read the end of the stream, then call InitProducer",
+        ),
     ] {
         let refusal = writer.session().await.append(request).await.unwrap_err();
         assert_eq!(refusal.reason(), reason, "{refusal:?}");
@@ -700,8 +708,8 @@ async fn one_producer_too_many_is_told_how_to_do_without() {
     }
     let refusal = writer.init_producer("a", "one more", None).await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::TooManyProducers);
-    assert!(refusal.message.contains("has 1024 producers, which is the most"), "{refusal:?}");
-    assert!(refusal.message.contains("; use their names again, or append without"), "{refusal:?}");
+    assert!(refusal.message.contains("its limit of 1024 producers"), "{refusal:?}");
+    assert!(refusal.message.contains("; reuse a producer name, or append without"), "{refusal:?}");
     assert!(writer.init_producer("a", "7", None).await.is_ok(), "a name that is there");
     writer.append("a", &["without a producer"]).await;
     writer.stop().await;

@@ -74,7 +74,7 @@ async fn limited(machine: &Machine, flags: &[&str], process: usize, stream: usiz
 #[tokio::test(start_paused = true)]
 async fn too_much_in_flight_is_refused_and_later_taken() {
     for (process, stream, text) in
-        [(3_000, 100_000, "the Writer has"), (100_000, 3_000, "the stream has")]
+        [(3_000, 100_000, "the Writer is at"), (100_000, 3_000, "the stream is at")]
     {
         let machine = Machine::new();
         let mut writer = limited(&machine, &[], process, stream).await;
@@ -134,7 +134,7 @@ async fn a_log_that_fills_up_slows_producers_down_before_it_refuses_them() {
     while wal_percent(&mut writer).await < 78 {
         writer.append("a", &[&"x".repeat(100_000)]).await;
     }
-    let refusal = refused_in_flight(&mut writer, &"x".repeat(5_000), "fills up").await;
+    let refusal = refused_in_flight(&mut writer, &"x".repeat(5_000), "filling up").await;
     check_slow_down(&refusal);
     assert!(wal_percent(&mut writer).await < 90);
     assert!(writer.append("a", &["one at a time goes on"]).await.first_offset.is_some());

@@ -108,7 +108,7 @@ fn values<const N: usize>(all: &BTreeMap<String, f64>, names: [&str; N]) -> [f64
 async fn a_replica_is_ready_from_when_it_serves_until_it_stops() {
     let machine = Machine::new();
     let mut writer = machine.start(&[]).await;
-    let waits = "no: it holds no data and waits to be founded (Admin.Bootstrap)\n";
+    let waits = "no: waiting for Admin.Bootstrap; the replica has no data\n";
     assert_eq!(health(&writer).await, ([200, 200, 503], waits.to_owned()));
     assert_eq!(scrape(&writer).await["serving"], 0.0);
     writer.bootstrap(CLUSTER).await.unwrap();
@@ -121,7 +121,7 @@ async fn a_replica_is_ready_from_when_it_serves_until_it_stops() {
     get(&writer.ops, "/healthz").await.unwrap();
     let stopping = writer.begin_stop();
     let answer = ask(connection, "/readyz").await;
-    assert_eq!(answer, Some((503, "no: it stops\n".to_owned())));
+    assert_eq!(answer, Some((503, "no: shutting down\n".to_owned())));
     stopping.await;
 }
 

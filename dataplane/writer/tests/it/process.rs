@@ -110,8 +110,8 @@ async fn a_directory_has_one_process() {
     assert_eq!(error.exit_code(), 73);
     let (code, printed) = ends(program(folder.path(), &[])).await;
     let expected = line(
-        "open the data directory: the data directory is in use by another process; stop that one \
-         first, or give this one a directory of its own",
+        "open the data directory: the data directory is in use by another process; stop that \
+         process, or use a different directory",
     );
     assert_eq!((code, printed), (Some(73), expected));
     writer.stop().await;
@@ -171,7 +171,7 @@ async fn damage_of_what_was_acknowledged_is_quarantined() {
     let (code, printed) = ends(program(folder.path(), &[])).await;
     assert_eq!(code, Some(75));
     let begin = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
-    let end = "the files were left as they are; replace this replica, or restore the volume if it is \
+    let end = "the files were left untouched; replace this replica, or restore the volume if it is \
                the only one\n";
     assert!(printed.starts_with(begin) && printed.ends_with(end), "{printed}");
     assert_eq!(printed.lines().count(), 1, "{printed}");
@@ -188,8 +188,8 @@ async fn a_log_of_another_replica_is_refused() {
     fs::copy(wal(&other), wal(&folder)).unwrap();
     let (code, printed) = ends(program(folder.path(), &[])).await;
     let expected = line(
-        "open the write-ahead log: wal/0000000000000000.wal belongs to another replica; mount the \
-         volume that belongs to this one",
+        "open the write-ahead log: wal/0000000000000000.wal belongs to another replica; mount this \
+         replica's volume",
     );
     assert_eq!((code, printed), (Some(76), expected));
 }
@@ -205,8 +205,8 @@ async fn a_directory_of_an_older_format_is_refused() {
     fs::write(&path, &identity).unwrap();
     let (code, printed) = ends(program(folder.path(), &[])).await;
     let expected = line(
-        "open the data directory: the data directory has format 1, and this program reads format 3; \
-         start the version that wrote it; only a new cluster can begin with an empty directory",
+        "open the data directory: the data directory has format 1, but this version reads format \
+         3; run the version that wrote it, or start a new cluster with an empty directory",
     );
     assert_eq!((code, printed), (Some(78), expected));
 }

@@ -236,9 +236,8 @@ async fn a_reader_may_not_append_nor_manage() {
         refusal(a.calls.seal(seal.clone()).await.unwrap_err()),
     ];
     for (refused, right) in refused.iter().zip(["append", "append", "manage", "manage"]) {
-        let text = format!(
-            "{A} may use stream \"a\" but has not the right to {right}; ask whoever manages it for the right to {right}"
-        );
+        let text =
+            format!("{A} lacks the {right} permission on stream \"a\"; its manager can grant it");
         assert_eq!(*refused, Refusal::new(Reason::Denied, text));
     }
     assert_eq!(read_reason(&mut a, read("a", 0)).await, Reason::Unspecified);
@@ -336,7 +335,7 @@ async fn rights_for_whom_none_can_be_given_are_refused() {
         let what = ["appenders", "readers", "managers"][list];
         assert_eq!(refused.reason(), Reason::Invalid);
         assert!(
-            refused.message.starts_with(&format!("{what}: {odd:?} is none")),
+            refused.message.starts_with(&format!("{what}: invalid identity {odd:?}")),
             "{}",
             refused.message
         );
@@ -712,7 +711,7 @@ async fn who_keeps_another_right_is_told_which_one_is_gone() {
     writer.put_rights("x", rights(&[], &[], &[A])).await;
     let refused = follower.refused().await;
     assert_eq!(refused.reason(), Reason::Denied);
-    assert!(refused.message.contains("has not the right to read"), "{}", refused.message);
+    assert!(refused.message.contains("lacks the read permission"), "{}", refused.message);
     assert_eq!(verdict(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
     writer.append("x", &["second"]).await;
     assert_eq!(watch.hears().await, [("x".into(), Some(2))], "any right lets it be watched");

@@ -370,5 +370,5 @@ pub(crate) async fn a_right_that_is_taken_ends_pushes_and_appends_and_given_back
 async fn refused_appends(shop: &Shop<'_>) -> anyhow::Result<usize> {
     let logs = ["logs", "deployment/orders-producer", "--container", "producer"];
     let said = shop.kubectl(&logs).await?;
-    Ok(said.lines().filter(|line| line.contains("has not the right to append")).count())
+    Ok(said.lines().filter(|line| line.contains("lacks the append permission")).count())
 }

@@ -285,7 +285,7 @@ pub(crate) async fn who_is_not_among_the_appenders_appends_nothing(
     shop.wait(&["--for=condition=Complete", "job/till"]).await?;
     let refused = async || {
         let said = shop.kubectl(&["logs", "job/thief", "--container", "append"]).await?;
-        Ok(said.contains("has not the right to append"))
+        Ok(said.contains("lacks the append permission"))
     };
     cluster.wait_for("the other one is refused", DEADLINE, refused).await?;
     let appended = shop.appended().await?;

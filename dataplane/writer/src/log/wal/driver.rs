@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, RwLock};
-use pyramid_telemetry::health::{BEAT_EVERY, Pulse};
+use pyramid_telemetry::health::{HEARTBEAT_INTERVAL, Pulse};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
@@ -457,7 +457,8 @@ impl SharedDriver {
             };
             // An idle thread still wakes up periodically for its heartbeat.
             let now = opened_at.elapsed();
-            let wait = wake_at.map_or(BEAT_EVERY, |at| at.saturating_sub(now).min(BEAT_EVERY));
+            let wait = wake_at
+                .map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
             let mut inner = shared.inner.lock();
             inner.wakes_at = now + wait;
             // Unlock only now, so that the next lock holder can move the wake-up time forward.
