@@ -1,7 +1,7 @@
-//! Decoders that see foreign bytes, as functions that break if the bytes can break them.
+//! Fuzz targets for the decoders of untrusted input. Each one panics if it finds a bug.
 //!
-//! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
-//! `tests/corpus`, so that what was found stays found.
+//! `make fuzz` searches for such input. The test in this module replays `tests/corpus` as a
+//! regression test.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -23,10 +23,10 @@ use crate::state::entry::{self, Entry, Kind, LogId, Op, Stamp};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State};
 
-/// Takes any bytes. Panics if they break something.
+/// A fuzz target, which accepts any bytes and panics if they expose a bug.
 pub type Target = fn(&[u8]);
 
-/// All of this crate, by the names of their folders.
+/// The fuzz targets of this crate, with the names of their corpus directories.
 pub const TARGETS: [(&str, Target); 5] = [
     ("entry", entry),
     ("checkpoint", checkpoint),
@@ -35,7 +35,7 @@ pub const TARGETS: [(&str, Target); 5] = [
     ("identity", identity),
 ];
 
-/// The file that says whose a directory is, with a right checksum.
+/// Fuzzes the identity file of a data directory, with a valid checksum.
 fn identity(bytes: &[u8]) {
     let file = [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat();
     if let Ok(identity) = Identity::decode(&file) {
@@ -43,12 +43,12 @@ fn identity(bytes: &[u8]) {
     }
 }
 
-// Files of the log: blocks with right checksums, whatever they say.
+// WAL targets: blocks with valid checksums and arbitrary content.
 
 const IDENTITY: Identity =
     Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
 
-/// Six pages.
+/// A segment holds six pages.
 const SEGMENT_BYTES: u64 = 24 << 10;
 static ZEROS: [u8; 24 << 10] = [0; 24 << 10];
 const CONFIG: Config = Config {
@@ -58,10 +58,10 @@ const CONFIG: Config = Config {
     ..Config::new(1 << 20, 0)
 };
 
-/// Entries that are read back.
+/// The maximum number of entry bytes that are read back.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// Any frames with right checksums. What is read is written, and read again.
+/// Fuzzes frames with valid checksums. Decoded frames must survive a round trip through a block.
 fn frames(bytes: &[u8]) {
     let mut rest = with_checksums(bytes);
     let mut frames = Vec::new();
@@ -80,7 +80,7 @@ fn frames(bytes: &[u8]) {
     let (seed, mut block) = (block::seed(&IDENTITY.wal_id), Vec::new());
     let checked = block::encode(place, seed, frames.iter(), &mut block);
     assert_eq!(Header::decode(&block, seed, 0), Some(checked));
-    let end = block::HEADER_LEN + usize::try_from(checked.header.body_len).expect("it is short");
+    let end = block::HEADER_LEN + usize::try_from(checked.header.body_len).expect("the block is short");
     let body = Bytes::from(block).slice(block::HEADER_LEN..end);
     assert_eq!(block::decode_body(&checked.header, body), Ok(frames));
 }
@@ -100,21 +100,21 @@ fn with_checksums(bytes: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// A log of blocks that a program wrote in an order of the bytes' choice. A start refuses it, or finds
-/// what the next start finds too.
+/// Fuzzes a log whose blocks the input chooses. Opening it must either fail, or yield the same log
+/// as the next open.
 fn written(bytes: &[u8]) {
     let disk = Arc::new(SimDisk::new());
-    wal::create(&*disk, &CONFIG, &IDENTITY).expect("the disk is empty and has room");
+    wal::create(&*disk, &CONFIG, &IDENTITY).expect("the disk is empty and has space");
     Writing::new(&disk, bytes).all();
     let open = |base| Wal::open_driven(Arc::clone(&disk) as Arc<dyn Disk>, CONFIG, &IDENTITY, base);
     let Ok((wal, opened, _driver)) = open(None) else { return };
     let (state, entries) = read(&wal);
-    // A checkpoint of what the log said itself.
+    // Also reopen from a checkpoint that matches the log.
     let base = opened.last.filter(|_| !entries.is_empty()).map(|last| wal.base(last));
     drop(wal);
     for base in [None, base.as_ref()] {
-        let (wal, _, _driver) = open(base).expect("what was opened once is opened again");
-        assert_eq!(read(&wal).0, state, "another start finds another log");
+        let (wal, _, _driver) = open(base).expect("a log that opened once opens again");
+        assert_eq!(read(&wal).0, state, "the reopened log differs");
     }
 }
 
@@ -126,19 +126,19 @@ fn read(wal: &Wal) -> (wal::LogState, Vec<LogEntry>) {
     let range = first..last.index.saturating_add(1);
     let entries = wal.entries(range, Some(READ_BYTES_MAX)).unwrap_or_default();
     for (index, entry) in (first..).zip(&entries) {
-        assert_eq!(entry.id.index, index, "another entry than the one that was asked for");
+        assert_eq!(entry.id.index, index, "the entry has the wrong index");
     }
     (state, entries)
 }
 
-/// Writes blocks as the bytes say. What they do not say is as an honest program writes it.
+/// Writes the blocks that the input describes. Everything else is written as a correct WAL would.
 struct Writing<'a> {
     disk: &'a SimDisk,
     input: &'a [u8],
     position: u64,
     prev_header_crc: u32,
     open_count: u32,
-    /// What the head of the next segment repeats.
+    /// The state that the head of the next segment repeats.
     said: SegmentHead,
     last: LogId,
 }
@@ -156,19 +156,19 @@ impl<'a> Writing<'a> {
         let last = LogId { term: 1, index: 0 };
         let mut writing =
             Self { disk, input, position: 0, prev_header_crc: 0, open_count: 0, said, last };
-        // The same as the one that is there.
+        // Rewrite the existing first block.
         writing.block(&[Frame::SegmentHead(said)], 0);
         writing
     }
 
-    /// 0 at the end.
+    /// Returns the next input byte, or 0 at the end.
     fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.input.split_first() else { return 0 };
         self.input = rest;
         *first
     }
 
-    /// Mostly a small one, else one at a border.
+    /// Returns a number that is usually small, and otherwise an edge value.
     fn number(&mut self) -> u64 {
         match self.byte() {
             255 => u64::MAX,
@@ -211,7 +211,7 @@ impl<'a> Writing<'a> {
             }
             3 => Frame::Committed(self.log_id()),
             4 => {
-                // Never behind the end: what is not there is not cut.
+                // Never truncate beyond the end of the log.
                 let LogId { term, index } = self.log_id();
                 self.last = LogId { term, index: index.min(self.last.index) };
                 Frame::TruncateAfter(Some(self.last))
@@ -281,11 +281,11 @@ impl<'a> Writing<'a> {
             file.write_at(&ZEROS, 0)?;
             Ok::<_, io::Error>(file)
         });
-        // Few and short entries: it is one page.
+        // The entries are few and short, so the block is one page.
         assert_eq!(block.len(), ZEROS.len() / 6);
-        file.and_then(|file| file.write_at(&block, self.position - start)).expect("there is room");
+        file.and_then(|file| file.write_at(&block, self.position - start)).expect("the disk has space");
         self.position += u64::try_from(block.len()).expect("a block is short");
-        // A block that a kill has cut off is followed by those of the next start.
+        // Simulate a block that a crash cut off, followed by the blocks of the next start.
         if form & 8 == 0 {
             self.prev_header_crc = checked.header_crc;
         }
@@ -293,14 +293,14 @@ impl<'a> Writing<'a> {
     }
 }
 
-// Entries and checkpoints: what is taken can be applied, and what was applied can be read again.
+// Entry and checkpoint targets: whatever decodes can be applied, and the result can be decoded.
 
 const CLUSTER: [u8; 16] = [7; 16];
 const ORDERS: u64 = 11;
-/// Batches of a stream that are looked at.
+/// The maximum number of batches checked per stream.
 const BATCHES_MAX: usize = 1_000;
 
-/// Any payload. What is an entry has one form, and leaves a State of which an image can be read.
+/// Fuzzes entry payloads. A valid entry has one encoding, and leads to a State with a valid image.
 fn entry(bytes: &[u8]) {
     let payload = Bytes::copy_from_slice(bytes);
     if let Ok(append) = entry::stored_append(&payload, 0) {
@@ -308,12 +308,12 @@ fn entry(bytes: &[u8]) {
     }
     let kind = Kind::of(&payload);
     let Ok(entry) = Entry::decode(&payload) else { return };
-    assert!(kind.is_ok() && entry.encode() == payload, "an entry has two forms");
+    assert!(kind.is_ok() && entry.encode() == payload, "an entry has two encodings");
     assert_eq!(
         entry::stamp_of(&payload).is_some(),
         matches!(kind, Ok(Kind::Batch | Kind::Control))
     );
-    // Without an order that fits it would have no effect.
+    // Fix the stamp, because the entry would otherwise be voided.
     let entry = match entry {
         Entry::Batch { stamp, ops, data } => {
             Entry::Batch { stamp: next_stamp(&BEFORE, stamp), ops, data }
@@ -328,11 +328,11 @@ fn entry(bytes: &[u8]) {
     assert_eq!(
         State::decode(&state.encode()),
         Ok(state),
-        "an entry leaves a State without an image"
+        "the entry leads to a State without a valid image"
     );
 }
 
-/// A founded cluster with a stream that has a producer, a shipped, a sealed and a live range.
+/// A bootstrapped cluster with a stream that has a producer, and shipped, sealed and live ranges.
 static BEFORE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::default();
     let cluster_id = Bytes::from_static(&CLUSTER);
@@ -403,7 +403,7 @@ fn next_stamp(state: &State, stamp: Stamp) -> Stamp {
 
 fn append(record_count: u32) -> Op {
     Op {
-        stream_id: StreamId::new(ORDERS).expect("11 is an id"),
+        stream_id: StreamId::new(ORDERS).expect("11 is a valid stream id"),
         stream_revision: 1,
         expectation: None,
         producer: None,
@@ -414,7 +414,7 @@ fn append(record_count: u32) -> Op {
     }
 }
 
-/// Any body under a right header and hash. What a start takes can be read, and goes on.
+/// Fuzzes checkpoint bodies under a valid header and hash. An accepted one must be usable.
 fn checkpoint(bytes: &[u8]) {
     let applied = stored::Checkpoint::decode(bytes).ok().and_then(|body| body.state);
     let (term, index) = applied.map_or((1, 1), |state| (state.applied_term, state.applied_index));
@@ -433,8 +433,8 @@ fn checkpoint(bytes: &[u8]) {
     let disk = SimDisk::new();
     disk.create_dir("checkpoint").expect("the disk is empty");
     let created = disk.create(&format!("checkpoint/{index:016x}.ckpt"));
-    created.and_then(|created| created.write_at(&file, 0)).expect("the disk has room");
-    let found = checkpoint::find(&disk, &CLUSTER).expect("it is of this version");
+    created.and_then(|created| created.write_at(&file, 0)).expect("the disk has space");
+    let found = checkpoint::find(&disk, &CLUSTER).expect("the header has the current version");
     if let Some(found) = found.newest {
         goes_on(found);
     }
@@ -446,7 +446,7 @@ fn goes_on(found: Checkpoint) {
     for id in &ids {
         batches_follow(&state, &live, *id);
     }
-    // The last places are never reached, and the last numbers neither.
+    // Skip log indexes and entry numbers near overflow, which are never reached in practice.
     let term = state.applied().map_or(1, |last| last.term);
     if state.applied().is_some_and(|last| last.index > u64::MAX - 9)
         || state.last_number(term) == u64::MAX
@@ -466,13 +466,13 @@ fn goes_on(found: Checkpoint) {
     }
     let again = State::from_image(state.to_image());
     assert_eq!(again.as_ref(), Ok(&state), "the next image cannot be read");
-    assert!(LiveIndex::from_image(live.to_image(), &state).is_ok(), "nor its live batches");
+    assert!(LiveIndex::from_image(live.to_image(), &state).is_ok(), "the next live index image cannot be read");
 }
 
-/// Live batches follow each other up to the end of the stream.
+/// Asserts that the live batches are contiguous up to the end of the stream.
 fn batches_follow(state: &State, live: &LiveIndex, id: StreamId) {
-    let stream = state.stream(id).expect("it was listed");
-    // A replica that began with a snapshot does not know the batches before it.
+    let stream = state.stream(id).expect("the stream was listed");
+    // A replica that started from a snapshot does not know the batches before it.
     let mut next = live.live_from(id).unwrap_or(stream.next);
     assert!(next >= stream.shipped, "a batch is live and shipped");
     let mut count = 0;
@@ -481,7 +481,7 @@ fn batches_follow(state: &State, live: &LiveIndex, id: StreamId) {
         next = batch.next();
         count += 1;
     }
-    assert!(next == stream.next || count == BATCHES_MAX, "live batches end elsewhere");
+    assert!(next == stream.next || count == BATCHES_MAX, "live batches do not end at the next offset");
     if let Some(unsealed) = live.unsealed(id) {
         assert!(unsealed.base >= stream.sealed() && unsealed.next == stream.next);
         let range = live.seal_range(id, 1_000).expect("there is something to seal");

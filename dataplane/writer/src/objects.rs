@@ -1,4 +1,5 @@
-//! Everything that leaves the log: chunks, keys, checkpoints and snapshots, and recovery from them.
+//! Everything that is stored outside the log: chunks, keys, checkpoints and snapshots. Also
+//! recovery from them.
 
 pub mod checkpoint;
 pub mod chunks;

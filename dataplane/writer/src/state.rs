@@ -1,21 +1,20 @@
-//! [`State`]: what the log has decided.
+//! [`State`] is the replicated state machine.
 //!
-//! [`State::apply`] alone decides. It is pure: no clock, no randomness, no I/O; replicas that apply
-//! the same entries are equal. A refusal is an [`Outcome`] and changes nothing.
+//! [`State::apply`] makes every decision. It uses no clock, randomness or I/O, so replicas that
+//! apply the same entries are equal. A refusal is an [`Outcome`] and changes nothing.
 //!
-//! The checks of an append, in this order: stream id, duplicate, revision and open, producer,
-//! expectation; then it is written.
+//! An append is checked in this order: stream id, duplicate, revision and closed flag, producer,
+//! expectation. If all checks pass, it is written.
 //!
-//! State knows where a stream's records lie by offset, but not where one batch ends and the next
-//! begins; the live index does. So that a Seal covers whole batches is **not** checked here: whoever
-//! proposes a Seal takes its end from `LiveIndex::seal_end` or `LiveIndex::is_border`. It cannot be
-//! checked in apply, because a replica that began with a published snapshot has no live index for
-//! what the snapshot holds, and would decide otherwise than the others. Such a replica must not
-//! lead before it has applied `complete_at`, so that the proposer always knows. A cluster of one
-//! replica never has such a one: it starts from its own checkpoint.
-//! A batch never changes its borders once applied, so what the proposer saw is still true in apply.
+//! State knows a stream's offsets, but only the live index knows the batch boundaries. So apply
+//! does **not** check that a `Seal` covers whole batches; the proposer takes the range from
+//! `LiveIndex::seal_range`. Apply cannot check it, because a replica that started from a published
+//! snapshot has no live index for the snapshot's records and would decide differently from the
+//! others. Such a replica must not lead before it has applied `complete_at`, so the proposer always
+//! knows the boundaries. This never affects a single replica, which starts from its own checkpoint.
+//! Batch boundaries never change once applied, so what the proposer saw still holds in apply.
 //!
-//! A `clone` is an image: it shares all parts until one of them changes.
+//! Cloning is cheap: a clone shares all parts with the original until they change.
 
 mod control;
 pub mod entry;
@@ -56,7 +55,7 @@ use self::subscriptions::Subscriptions;
 /// The feature level of a new cluster.
 const FIRST_FEATURE_LEVEL: u32 = 1;
 
-/// The state machine. See the module.
+/// The replicated state machine. See the module documentation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     cluster_id: Option<[u8; CLUSTER_ID_LEN]>,
@@ -64,7 +63,7 @@ pub struct State {
     feature_level: u32,
     time_ms: u64,
     running_ms: u64,
-    /// Term and number of the last entry taken.
+    /// The term and number of the last accepted entry.
     entry_term: u64,
     entry_number: u64,
     applied: Option<LogId>,
@@ -106,7 +105,7 @@ impl State {
     ///
     /// # Panics
     ///
-    /// If `at` is not the entry after the last one applied: the log has a hole or runs twice.
+    /// Panics if `at` does not directly follow the last applied entry.
     pub fn apply(&mut self, at: LogId, entry: &Entry) -> Applied {
         if let Some(last) = self.applied {
             assert!(
@@ -148,8 +147,8 @@ impl State {
         applied
     }
 
-    /// Whether an entry has its place in the order that the appender gave it; if so, log time and
-    /// running time move to those of the entry, but never backwards.
+    /// Accepts an entry if it is the next one in the appender's numbering, and returns whether it
+    /// was. Log time and running time then advance to the entry's, but never move backwards.
     fn take(&mut self, at: LogId, stamp: Stamp) -> bool {
         let number = self.last_number(at.term).checked_add(1);
         if stamp.term != at.term || number != Some(stamp.number) {
@@ -174,73 +173,75 @@ impl State {
         self.membership = Some((at, Arc::new(membership.clone())));
     }
 
-    /// The cluster, once founded.
+    /// Returns the cluster id, or `None` before bootstrap.
     #[must_use]
     pub fn cluster_id(&self) -> Option<[u8; CLUSTER_ID_LEN]> {
         self.cluster_id
     }
 
-    /// Raised by each recovery with possible loss.
+    /// Returns the epoch, which rises with each recovery that may have lost records.
     #[must_use]
     pub fn epoch(&self) -> u32 {
         self.epoch
     }
 
-    /// What may be proposed.
+    /// Returns the feature level, which limits the commands that may be proposed.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.feature_level
     }
 
-    /// Log time; never goes back. Unit: milliseconds since 1970 UTC; 0: no entry yet.
+    /// Returns the log time in milliseconds since the Unix epoch, or 0 before the first entry. It
+    /// never decreases.
     #[must_use]
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// How long leaders have run: the clock of all ages. Never goes back. Unit: milliseconds.
+    /// Returns the total time for which leaders have run, in milliseconds. All ages are measured
+    /// with this clock. It never decreases.
     #[must_use]
     pub fn running_ms(&self) -> u64 {
         self.running_ms
     }
 
-    /// The last entry applied.
+    /// Returns the id of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    /// The number of the last entry taken in `term`; the appender goes on one above.
+    /// Returns the number of the last entry accepted in `term`. The appender continues after it.
     #[must_use]
     pub fn last_number(&self, term: u64) -> u64 {
         if self.entry_term == term { self.entry_number } else { 0 }
     }
 
-    /// The newest membership, with the entry that brought it.
+    /// Returns the latest membership and the id of the entry that set it.
     #[must_use]
     pub fn membership(&self) -> Option<(LogId, &Arc<stored::Membership>)> {
         self.membership.as_ref().map(|(at, membership)| (*at, membership))
     }
 
-    /// Nodes that were members once and are not now: their ids are never used again.
+    /// Returns the ids of former members. They are never reused.
     #[must_use]
     pub fn removed_node_ids(&self) -> &BTreeSet<u64> {
         &self.removed_node_ids
     }
 
-    /// The stream with this id.
+    /// Returns the stream with this id.
     #[must_use]
     pub fn stream(&self, id: StreamId) -> Option<&Arc<Stream>> {
         self.streams.stream(id)
     }
 
-    /// The stream that has this name now.
+    /// Returns the stream that currently has this name.
     #[must_use]
     pub fn stream_by_name(&self, name: &StreamName) -> Option<&Arc<Stream>> {
         self.streams.stream(self.streams.id(name)?)
     }
 
-    /// Streams whose names begin with `prefix` and come after `after`, by name.
+    /// Returns the streams whose names start with `prefix` and sort after `after`, in name order.
     pub fn streams_by_name(
         &self,
         prefix: &str,
@@ -249,68 +250,66 @@ impl State {
         self.streams.by_name(prefix, after)
     }
 
-    /// All streams, in no order that means anything.
+    /// Returns all streams in unspecified order.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.streams.iter()
     }
 
-    /// How many streams there are.
+    /// Returns the number of streams.
     #[must_use]
     pub fn stream_count(&self) -> usize {
         self.streams.len()
     }
 
-    /// Sealed ranges that are not shipped yet, of all streams.
+    /// Returns the number of sealed but unshipped ranges across all streams.
     #[must_use]
     pub fn open_seal_count(&self) -> usize {
         self.streams.iter().map(|stream| stream.open_seals.len()).sum()
     }
 
-    /// Whether a stream with this id was ever created; such an id is refused for ever.
+    /// Returns whether a stream with this id was ever created. Such an id is never accepted again.
     #[must_use]
     pub fn is_id_used(&self, id: StreamId) -> bool {
         self.streams.stream(id).is_some() || self.streams.is_deleted(id)
     }
 
-    /// What is left to delete of a deleted stream; `None`: nothing, or the stream is alive or never was.
+    /// Returns the pending object deletion of a deleted stream, if there is one.
     #[must_use]
     pub fn deleting(&self, id: StreamId) -> Option<&Deleting> {
         self.streams.deleting(id)
     }
 
-    /// Deleted streams of which objects may be left in the object store, in no order that means
-    /// anything.
+    /// Returns the deleted streams that may still have objects, in unspecified order.
     pub fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &Deleting)> {
         self.streams.all_deleting()
     }
 
-    /// The subscription with this name.
+    /// Returns the subscription with this name.
     #[must_use]
     pub fn subscription(&self, name: &str) -> Option<&Arc<stored::Subscription>> {
         self.subscriptions.get(name)
     }
 
-    /// Subscriptions with names after `after` (empty: all), by name.
+    /// Returns the subscriptions whose names sort after `after`, in name order.
     pub fn subscriptions(&self, after: &str) -> impl Iterator<Item = &Arc<stored::Subscription>> {
         self.subscriptions.after(after)
     }
 
-    /// Whether an identity may read a stream because of a subscription in the stream's own namespace.
+    /// Returns whether a subscription in the stream's namespace allows the identity to read it.
     #[must_use]
     pub fn subscription_lets_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
         self.subscriptions.let_read(identity, stream)
     }
 }
 
-// Appends: the checks, and what a written batch changes.
 
-/// What the checks of an append came to.
+/// The result of checking an append.
 enum Verdict {
-    /// Write it; the stream ends at `next` then.
+    /// Write the append. The stream then ends at `next`.
     Write { next: Offset },
-    /// Written before.
+    /// The append was already written.
     Duplicate(Option<ProducerBatch>),
-    /// Not to be written.
+    /// The append must not be written.
     Refuse(Refused),
 }
 
@@ -348,7 +347,7 @@ impl State {
                 return Outcome::Duplicate(batch.map(|batch| Appended {
                     first: Offset::new(batch.first_offset),
                     next: Offset::new(batch.first_offset.saturating_add(batch.record_count.into())),
-                    // A recovery forgets all producers: what is remembered is of this epoch.
+                    // A recovery drops all producers, so the batch is from the current epoch.
                     epoch,
                     time_ms: batch.append_time_ms,
                 }));
@@ -376,7 +375,7 @@ impl State {
     }
 }
 
-/// The checks behind the stream id, in the order that decides which refusal is given.
+/// Runs the checks that follow the stream lookup. Their order determines which refusal is returned.
 fn verdict(stream: &Stream, op: &Op, epoch: u32) -> Verdict {
     if let Some(producer) = op.producer {
         match stream.producers.known(producer, op) {

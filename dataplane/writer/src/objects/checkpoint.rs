@@ -1,4 +1,4 @@
-//! Checkpoints: what is applied, as a file, so that a start need not read all of the log.
+//! A checkpoint is a file with the applied state, so that startup need not replay the whole log.
 //!
 //! ```text
 //! checkpoint/<index:016x>.ckpt   named after the last entry that it holds
@@ -13,11 +13,11 @@
 //! .. 32 SHA-256 of all before
 //! ```
 //!
-//! All integers are little endian. A file is written under another name, synced and renamed, and only
-//! when the log is flushed up to its last entry. Two are kept, besides one that waits to be published
-//! as a snapshot: a start takes the newest one that is whole.
+//! All integers are little endian. A file is written under a temporary name, synced and renamed,
+//! but only after the log is flushed up to its last entry. Two checkpoints are kept, plus one that
+//! is waiting to be published as a snapshot. Startup uses the newest intact one.
 //!
-//! [`keeper`] decides when one is written.
+//! The [checkpointer](super::checkpointer) decides when to write one.
 
 pub mod keeper;
 
@@ -36,66 +36,65 @@ use crate::state::entry::LogId;
 use crate::state::live_index::LiveIndex;
 use crate::state::view::Image;
 
-/// The directory, below the root of the disk.
+/// The checkpoint directory, relative to the root of the disk.
 const DIR: &str = "checkpoint";
 
 const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
 
-/// Unit: bytes.
 const HEADER_LEN: usize = 72;
 const HASH_LEN: usize = 32;
 
-/// None, in `purgeable`.
+/// The value of `purgeable` that means "none".
 const NONE: u64 = u64::MAX;
 
-/// What is applied, after one entry.
+/// The applied state as of one log entry.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
-    /// What it holds.
+    /// State and the live index.
     pub image: Image,
-    /// What it says of the log.
+    /// The position in the WAL that the checkpoint covers.
     pub base: wal::Base,
 }
 
-/// Why there is no checkpoint to start with.
+/// An error from reading checkpoints.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The disk refused. Mend the volume and start again.
+    /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
     Io {
-        /// What was tried, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
         /// The file or directory.
         path: String,
-        /// What the operating system said.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// A newer program wrote it. Start that one.
+    /// A newer version of the Writer wrote the file.
     #[error("{path} was written by a newer version; start that version again")]
     Unsupported {
-        /// The file.
+        /// The path of the file.
         path: String,
     },
 }
 
-/// A file that was written or found.
+/// The metadata of a checkpoint file on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// The last entry that it holds.
+    /// The index of the last entry that the checkpoint covers.
     pub index: u64,
-    /// A start from it needs no entry up to here.
+    /// A start from this checkpoint needs no entry up to this index.
     pub purgeable: Option<u64>,
-    /// The log was flushed up to here. Unit: bytes of log.
+    /// The WAL byte position that was flushed when the checkpoint was taken.
     pub flushed_lsn: u64,
 }
 
-/// What a start finds.
+/// The checkpoints found at startup.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The newest one that is whole.
+    /// The newest intact checkpoint.
     pub newest: Option<Checkpoint>,
-    /// All that seem usable, oldest first; the newest one is last.
+    /// All checkpoints that appear usable, oldest first.
     pub kept: Vec<Kept>,
 }
 
@@ -107,20 +106,20 @@ enum Read {
 }
 
 impl Checkpoint {
-    /// What is kept of it in memory.
+    /// Returns the metadata that is kept in memory.
     #[must_use]
     pub fn kept(&self) -> Kept {
         let snapshot = self.image.snapshot.as_ref().map(|snapshot| snapshot.index);
-        // A start also needs a snapshot to tell others of, if its log has no beginning.
+        // A replica whose log is purged needs a snapshot to offer to other replicas.
         let wal::Base { covers, flushed_lsn, .. } = self.base;
         Kept { index: covers.index, purgeable: snapshot, flushed_lsn }
     }
 
-    /// Writes the file; durable when it returns. Answers with its length in bytes.
+    /// Writes the file durably, and returns its length in bytes.
     ///
     /// # Errors
     ///
-    /// What the file system said. What was begun is removed if the disk allows; it is never read.
+    /// Returns the file system error. The partial file is removed if possible, and is never read.
     pub fn write(&self, disk: &dyn Disk, cluster_id: &[u8; 16]) -> io::Result<u64> {
         let bytes = self.encode(cluster_id);
         disk.create_dir(DIR)?;
@@ -135,7 +134,7 @@ impl Checkpoint {
             disk.sync_dir(DIR)
         };
         if let Err(error) = write() {
-            // The room is wanted back. What stays is removed at the next start.
+            // Free the space now. Otherwise the next start removes the file.
             disk.remove(&unfinished).ok();
             return Err(error);
         }
@@ -178,7 +177,7 @@ impl Checkpoint {
         if !is_whole {
             return None;
         }
-        // From a slice: what State keeps of it must not hold all of the file in memory.
+        // Decode from a slice, so that State does not keep the whole file in memory.
         let body = stored::Checkpoint::decode(body).ok()?;
         let state = State::from_image(body.state?).ok()?;
         if state.applied() != Some(header.covers) {
@@ -211,7 +210,7 @@ struct Header {
 }
 
 impl Header {
-    /// `None`: not a checkpoint of this version.
+    /// Returns `None` unless the bytes start with a checkpoint header of this version.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
         let version = fields.try_get_u32_le().ok()?;
@@ -233,11 +232,11 @@ impl Header {
     }
 }
 
-/// Finds the newest checkpoint that is whole. Nothing is written.
+/// Finds the newest intact checkpoint. Writes nothing.
 ///
 /// # Errors
 ///
-/// [`Error`]. Damage is no error here: it is logged, and an older one counts.
+/// Fails on an I/O error or an unsupported version. A damaged file is logged and skipped.
 pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<Found, Error> {
     let mut found = Found::default();
     for index in indexes(disk)?.into_iter().rev() {
@@ -258,7 +257,7 @@ pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<Found, Error> {
             Read::Damaged => {
                 tracing::error!(
                     path,
-                    "a checkpoint is damaged; an older one is used, if there is one"
+                    "a checkpoint is damaged; falling back to an older one if there is any"
                 );
             }
         }
@@ -267,11 +266,11 @@ pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<Found, Error> {
     Ok(found)
 }
 
-/// Reads the checkpoint of this index again. `None`: it is damaged.
+/// Reads the checkpoint with this index. Returns `None` if it is damaged.
 ///
 /// # Errors
 ///
-/// [`Error`].
+/// Fails on an I/O error or an unsupported version.
 pub fn open(
     disk: &dyn Disk,
     cluster_id: &[u8; 16],
@@ -283,11 +282,11 @@ pub fn open(
     }
 }
 
-/// Removes all files but those of these indexes, also what was never finished.
+/// Removes all checkpoint files, including unfinished ones, except those with these indexes.
 ///
 /// # Errors
 ///
-/// What the file system said; to be called again.
+/// Returns the file system error. Safe to retry.
 pub fn keep_only(disk: &dyn Disk, kept: &[u64]) -> io::Result<()> {
     let names = match disk.list(DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -312,7 +311,7 @@ fn path(index: u64) -> String {
     format!("{DIR}/{}", file_name(index))
 }
 
-/// Of all files that have the name of a checkpoint, rising.
+/// Returns the indexes of all checkpoint files, in ascending order.
 fn indexes(disk: &dyn Disk) -> Result<Vec<u64>, Error> {
     let names = match disk.list(DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! [`Chunks`]: the Writer's side of the object store.
+//! [`Chunks`] is the Writer's handle to the object store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,60 +13,62 @@ use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
 use crate::objects::keks::HeldKeks;
 use crate::state::Stream;
 
-/// The longest wait for a call of the object store that carries no bytes.
+/// Timeout for an object store request without a payload.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The slowest transfer that is waited for. Unit: bytes a second.
+/// The lowest transfer rate that the timeout allows for, in bytes per second.
 const TRANSFER_RATE_MIN: u64 = 4 << 10;
 
-/// The longest wait for a call of the object store that carries `len` bytes. It only ends calls that
-/// would never return: a store behind a network ends a stalled transfer much earlier, and lets a slow one
-/// continue.
+/// Returns the timeout for an object store request that transfers `len` bytes.
+///
+/// The timeout only catches requests that would never return. A network store aborts a stalled
+/// transfer much earlier, and lets a slow one continue.
 pub(crate) fn call_timeout(len: u64) -> Duration {
     CALL_TIMEOUT + Duration::from_secs(len / TRANSFER_RATE_MIN)
 }
 
-/// Store, names and keys of one cluster.
+/// The object store, the object names and the keys of one cluster.
 #[derive(Clone)]
 pub struct Chunks {
-    /// Where objects lie.
+    /// The store that holds the objects.
     pub store: Arc<dyn ObjectStore>,
-    /// How they are named.
+    /// The naming scheme of the objects.
     pub names: ObjectNames,
-    /// What wraps and unwraps stream keys.
+    /// The KEKs that wrap and unwrap stream keys.
     pub keks: HeldKeks,
-    /// How long a URL given to a reader works.
+    /// How long a presigned URL stays valid.
     pub url_life: Duration,
-    /// Where chunks are built and opened.
+    /// The threads on which chunks are built and decrypted.
     pub threads: Threads,
 }
 
-/// Why a reader gets no location.
+/// An error from locating or reading a chunk.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The KEK that wraps the stream's key is not in the file.
-    #[error("open the stream's key")]
+    /// The key file lacks the KEK that wraps the stream key.
+    #[error("unwrap the stream key")]
     Key(#[source] UnwrapError),
-    /// The store gives none.
+    /// The object store failed to provide a location.
     #[error("locate a chunk")]
     Locate(#[source] LocateError),
 }
 
 impl Chunks {
-    /// The stream's key in clear.
+    /// Returns the unwrapped stream key.
     ///
     /// # Errors
     ///
-    /// No KEK opens it: the KEK file is not the one of this cluster.
+    /// Fails if no KEK unwraps the key, which means that the key file belongs to another cluster.
     pub fn stream_key(&self, stream: &Stream) -> Result<StreamKey, UnwrapError> {
         self.keks.now().unwrap(&stream.wrapped_key)
     }
 
-    /// Where a reader finds a chunk by itself, with the keys of this chunk alone.
+    /// Returns the location from which a reader can fetch a chunk, with the keys of only that
+    /// chunk.
     ///
     /// # Errors
     ///
-    /// [`Error`].
+    /// Fails if the stream key cannot be unwrapped or the store provides no location.
     pub async fn locate(
         &self,
         stream: &Stream,
@@ -78,11 +80,11 @@ impl Chunks {
             .map_err(Error::Locate)
     }
 
-    /// Reads a chunk for a reader that cannot do so itself.
+    /// Reads a chunk on behalf of a reader that cannot fetch it itself.
     ///
     /// # Errors
     ///
-    /// [`Error::Key`].
+    /// Returns [`Error::Key`] if the stream key cannot be unwrapped.
     pub fn read(
         &self,
         stream: &Stream,

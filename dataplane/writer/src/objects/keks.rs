@@ -1,7 +1,7 @@
-//! [`HeldKeks`]: the key-encryption keys in use.
+//! [`SharedKeks`] holds the key-encryption keys (KEKs) in use.
 //!
-//! Their file is read again and again. A key that is added behind the others wraps from then on, and
-//! what older ones wrap is wrapped anew (`shipper::rewrap`).
+//! The key file is reloaded periodically. The last key in the file wraps new stream keys, and the
+//! cleaner rewraps the keys that older KEKs have wrapped.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::state::view::View;
 
-/// How soon a changed file is noticed.
+/// How often the key file is reloaded.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// How often it is told that a file is not taken: a restart would not find the keys.
 const TELL_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The keys that count now. Clones are the same.
+/// The KEKs currently in use. Clones share the same keys.
 #[derive(Clone, Debug)]
 pub struct HeldKeks {
     keks: Arc<RwLock<Arc<Keks>>>,
@@ -32,35 +32,36 @@ pub struct HeldKeks {
 }
 
 impl HeldKeks {
-    /// These, for ever.
+    /// Creates a fixed set of keys that is never reloaded.
     #[must_use]
     pub fn new(keks: Keks) -> Self {
         Self { keks: Arc::new(RwLock::new(Arc::new(keks))), file: None, is_refused: Arc::default() }
     }
 
-    /// Those of a key file, or of a directory of keys. Blocks.
+    /// Loads the keys from a key file or a directory of keys. This call blocks.
     ///
     /// # Errors
     ///
-    /// All of [`LoadError`].
+    /// Fails if the keys cannot be read or parsed.
     pub fn load(file: &Path) -> Result<Self, LoadError> {
         Ok(Self { file: Some(file.to_owned()), ..Self::new(Keks::load(file)?) })
     }
 
-    /// Those of now. Whoever uses several of them for one thing asks once.
+    /// Returns the current keys. An operation that uses them several times should call this only
+    /// once, because a reload can replace them.
     #[must_use]
     pub fn now(&self) -> Arc<Keks> {
         Arc::clone(&self.keks.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether the file is not what is in use: these keys are then only in memory.
+    /// Returns whether the last reload was refused. The keys in use then exist only in memory.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         self.is_refused.load(Ordering::Relaxed)
     }
 
-    /// Takes what the file holds, again and again. A file that cannot be read, or lacks the key that
-    /// wraps or one that a stream still needs, changes nothing.
+    /// Reloads the key file periodically until `shutdown`. A file is ignored if it cannot be read,
+    /// or if it lacks the active KEK or a KEK that a stream still needs.
     pub(crate) async fn follow(
         self,
         view: Arc<View>,
@@ -72,7 +73,6 @@ impl HeldKeks {
         while timeout(LOOK_EVERY, shutdown.cancelled()).await.is_err() {
             let path = file.clone();
             let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
-            // A blocking task is lost only by a panic, which ends the process.
             let trouble = self.take(loaded.expect("reading a key file does not panic"), &view);
             self.is_refused.store(trouble.is_some(), Ordering::Relaxed);
             let Some(error) = trouble else {
@@ -84,25 +84,25 @@ impl HeldKeks {
                 tracing::error!(
                     error,
                     file = %file.display(),
-                    "the key file is not taken into use; the keys from before are, and would be lost \
-                     with a restart: put them back into the file"
+                    "key file rejected; the previous keys stay in use but would be lost on \
+                     restart: restore them to the file"
                 );
                 told = Some((error, Instant::now()));
             }
         }
     }
 
-    /// Says what is wrong, if it is.
+    /// Switches to the loaded keys if they are usable. Otherwise returns the reason.
     fn take(&self, loaded: Result<Keks, LoadError>, view: &View) -> Option<String> {
         let keks = match loaded {
             Ok(keks) if keks == *self.now() => return None,
             Ok(keks) => keks,
             Err(error) => return Some(error_chain(&error)),
         };
-        // Unwrapping the keys of many streams takes long, and entries are not applied during `View::read`.
+        // Work on an image: unwrapping many stream keys is slow, and `View::read` blocks apply.
         let state = view.image().state;
         let wrapping = state.kek_id();
-        // A stream that waits in the log to be created may be under it.
+        // A pending `CreateStream` entry may have been wrapped with this KEK.
         if !wrapping.is_empty() && keks.ids().all(|id| id != wrapping) {
             return Some(format!("the key {wrapping:?} is missing, which wraps new keys"));
         }
@@ -110,7 +110,7 @@ impl HeldKeks {
         if let Err(error) = opened {
             return Some(error_chain(&error));
         }
-        tracing::info!(?keks, "took the changed key file into use");
+        tracing::info!(?keks, "reloaded the key file");
         *self.keks.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keks);
         None
     }

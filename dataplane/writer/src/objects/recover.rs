@@ -1,16 +1,18 @@
-//! A Writer comes back from its bucket.
+//! Recovers a Writer from its bucket.
 //!
-//! With the objects and the key file alone, a recovery builds a data directory that a Writer starts on: every
-//! record that was shipped, all streams with their rights, and all subscriptions. What had not been shipped is
-//! lost with the old volume.
+//! From only the objects and the key file, a recovery builds a data directory on which a Writer can
+//! start. It restores every shipped record, all streams with their permissions, and all
+//! subscriptions. Records that had not been shipped are lost with the old volume.
 //!
-//! [`Recovery::open`] proves that the key opens what is there, and [`Recovery::plan`] tells what would be
-//! brought back; neither changes anything. [`Recovery::run`] takes the objects from their Writer first (`fence`)
-//! and reads afterwards (`objects`): the newest snapshot that opens, and the heads of all chunks that are newer;
-//! without any snapshot all key objects and all heads. From them the new State is made (`chain`, `plan`). It is
-//! stored as a snapshot, then as the checkpoint of an empty log, and the identity of the directory comes last.
-//! So a recovery that is killed anywhere can be run again, and of two at once one ends with
-//! [`Error::Overtaken`].
+//! [`Recovery::open`] verifies that the key file decrypts the objects, and [`Recovery::plan`]
+//! reports what would be restored. Neither changes anything.
+//!
+//! [`Recovery::run`] first fences the previous Writer and then scans the bucket. It reads the
+//! newest readable snapshot and the heads of all newer chunks, or, without a snapshot, all key
+//! objects and all chunk heads. From these it builds the new State (`chain`, `plan`). The State is
+//! stored as a snapshot, then as the checkpoint of an empty log, and the identity file of the
+//! directory is written last. A recovery that is killed at any point can therefore be run again. Of
+//! two concurrent recoveries, one fails with [`Error::Overtaken`].
 
 mod chain;
 mod fence;
@@ -48,80 +50,80 @@ use crate::state::entry::LogId;
 use crate::state::view::Image;
 use crate::state::{ImageError, State};
 
-/// Tries of each call of the object store: about a minute.
+/// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
 
-/// Listings until something that is not there counts as missing, and the wait between two: some stores answer
-/// with an old listing.
+/// How often the bucket is listed before an object counts as missing, and the delay between
+/// listings. Some stores return stale listings.
 const LISTINGS_MAX: u32 = 3;
 const LIST_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// Attempts to store the snapshot.
+/// The number of attempts to store the snapshot.
 const STORES_MAX: u32 = 3;
 
-/// What a recovery has.
+/// The inputs of a recovery.
 pub struct Source {
-    /// Where the objects are.
+    /// The store that holds the objects.
     pub store: Arc<dyn ObjectStore>,
-    /// Of which cluster, and how they are named.
+    /// The cluster id and the naming scheme of the objects.
     pub names: ObjectNames,
-    /// The key file.
+    /// The keys from the key file.
     pub keks: Keks,
-    /// Ids and keys.
+    /// The source of random ids and keys.
     pub entropy: Arc<dyn Entropy>,
-    /// Where what takes long is computed.
+    /// The threads for CPU-heavy work.
     pub threads: Threads,
 }
 
-/// What an operator has decided.
+/// The administrator's choices for a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// The objects are taken also from a Writer that still runs, and also without `cluster.json`.
+    /// Take over the objects even if their Writer is still running or `cluster.json` is missing.
     pub take_over: bool,
-    /// What needs a key that the key file lacks is given up.
+    /// Give up the data that needs a KEK which the key file lacks.
     pub allow_lost_keys: bool,
-    /// The Kubernetes objects that have declared the streams are gone with their cluster: others may declare
-    /// the streams again, in namespaces with other uids.
+    /// Detach the streams from the Kubernetes objects that declared them, because that cluster is
+    /// gone. Objects in namespaces with other uids may then declare the streams.
     pub release_streams: bool,
 }
 
-/// How far a recovery is.
+/// The progress of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// What it does.
+    /// The current phase.
     pub phase: Phase,
-    /// Objects that were read in this phase.
+    /// The number of objects read in this phase.
     pub done: usize,
-    /// All objects of this phase; 0: unknown.
+    /// The total number of objects in this phase, or 0 if it is unknown.
     pub total: usize,
 }
 
-/// What a recovery does.
+/// A phase of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// It proves that the key opens the objects.
+    /// Verifying that the key file decrypts the objects.
     #[default]
     Proving,
-    /// It takes the objects, and may have to wait for an answer from their Writer.
+    /// Claiming the objects, which may include waiting for their Writer to respond.
     Claiming,
-    /// It lists all objects.
+    /// Listing all objects.
     Listing,
-    /// It reads key objects and the heads of chunks.
+    /// Reading key objects and chunk heads.
     Reading,
-    /// It writes the snapshot and the data directory.
+    /// Writing the snapshot and the data directory.
     Writing,
 }
 
 impl Phase {
-    /// What it does, for people.
+    /// Returns a description for progress output.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Self::Proving => "checks the key",
-            Self::Claiming => "takes the objects; their last Writer has 20 seconds to answer",
-            Self::Listing => "lists the objects",
-            Self::Reading => "reads the heads of chunks",
-            Self::Writing => "writes the data directory",
+            Self::Proving => "checking the key",
+            Self::Claiming => "claiming the objects; their last Writer has 20 seconds to respond",
+            Self::Listing => "listing the objects",
+            Self::Reading => "reading chunk heads",
+            Self::Writing => "writing the data directory",
         }
     }
 }
@@ -134,81 +136,82 @@ impl fmt::Display for Progress {
     }
 }
 
-/// Why nothing was recovered.
+/// An error that aborts a recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// See its variants.
+    /// `cluster.json` could not be read or written.
     #[error("read or write cluster.json")]
     ClusterFile(#[source] cluster_file::Error),
-    /// It was lost, or these are not the objects of a cluster.
+    /// `cluster.json` was lost, or these objects do not belong to a cluster.
     #[error(
-        "{key} is missing: look at the prefix and the cluster id; if it was lost, recover with --take-over"
+        "{key} is missing: check the prefix and the cluster id; if the file was lost, recover \
+         with --take-over"
     )]
     NoClusterFile {
-        /// `cluster.json`.
+        /// The key of `cluster.json`.
         key: ObjectKey,
     },
-    /// Prefix or cluster id may be wrong.
+    /// The bucket has nothing to recover. The prefix or the cluster id may be wrong.
     #[error("nothing was shipped below {prefix}: there is neither a snapshot nor a key object")]
     Empty {
-        /// What the keys of all objects of the cluster begin with.
+        /// The common prefix of the cluster's objects.
         prefix: String,
     },
-    /// The key file is another one, or lacks a key.
-    #[error("open the objects with this key file")]
+    /// The key file is the wrong one, or lacks a key.
+    #[error("decrypt the objects with this key file")]
     Key(#[source] OpenError),
     /// The key file lacks the key of one stream.
-    #[error("open the key of stream {stream_id}")]
+    #[error("unwrap the key of stream {stream_id}")]
     StreamKey {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
-        /// Which key.
+        /// The error, which names the missing KEK.
         source: UnwrapError,
     },
-    /// Use the version that has written it.
+    /// A newer version of the Writer wrote the snapshot.
     #[error(
-        "{key} opens, and this version does not know all that it holds; recover with a newer version"
+        "{key} contains data that this version does not support; recover with a newer version"
     )]
     Newer {
-        /// The snapshot.
+        /// The key of the snapshot.
         key: ObjectKey,
-        /// What is not known.
+        /// The decoding error.
         source: ImageError,
     },
-    /// What the objects say breaks a rule.
-    #[error("the objects contradict each other; recover with the version that has written them")]
+    /// The recovered State violates an invariant.
+    #[error("the objects contradict each other; recover with the version that wrote them")]
     Image(#[source] ImageError),
-    /// Stop it first.
+    /// The previous Writer is still running.
     #[error(
-        "the Writer of these objects still runs, as {key} says; stop it first, or take the objects from it \
-         with --take-over: it then stops by itself, and what it has not shipped is lost"
+        "the Writer of these objects is still running, according to {key}; stop it first, or use \
+         --take-over, which stops it and discards the records that it has not shipped"
     )]
     InUse {
-        /// `cluster.json`.
+        /// The key of `cluster.json`.
         key: ObjectKey,
     },
-    /// It has won; the data directory of this one is still empty.
+    /// Another process has claimed the objects. The data directory is still empty.
     #[error(
-        "another recovery or a Writer has taken the objects meanwhile, as {key} says; nothing was recovered \
-         here"
+        "another recovery or a Writer has taken over the objects, according to {key}; nothing was \
+         recovered here"
     )]
     Overtaken {
-        /// `cluster.json`.
+        /// The key of `cluster.json`.
         key: ObjectKey,
     },
-    /// See its variants.
+    /// The data directory could not be written.
     #[error("build the data directory")]
     DataDir(#[source] data_dir::Error),
-    /// The store does not answer, or refuses.
+    /// The object store is unavailable or refused a request.
     #[error("read the objects")]
     Store(#[source] object_store::Error),
-    /// See its variants.
+    /// The snapshot of the recovered State could not be stored.
     #[error("store the recovered state")]
     Snapshot(#[source] snapshot::Error),
 }
 
 impl Error {
-    /// Whether the object store has failed, so that nothing is known about the objects.
+    /// Returns whether the object store failed, so that nothing is known about the objects.
     #[must_use]
     pub fn is_of_store(&self) -> bool {
         match self {
@@ -229,26 +232,26 @@ impl Error {
     }
 }
 
-/// A bucket and the key that opens it.
+/// A bucket, together with a key file that is known to decrypt it.
 pub struct Recovery {
     chunks: Chunks,
     entropy: Arc<dyn Entropy>,
     options: Options,
     progress: watch::Sender<Progress>,
-    /// Bounds the objects that are read at once.
+    /// Limits the number of concurrent reads.
     gets: Semaphore,
-    /// The id of a KEK that has opened an object.
+    /// The id of a KEK that has successfully decrypted an object.
     proven: String,
-    /// Of the newest snapshot, whether or not it opens.
+    /// The epoch of the newest snapshot, even if that snapshot is unreadable.
     epoch_max: u32,
 }
 
 impl Recovery {
-    /// Proves that the key opens the objects. Changes nothing.
+    /// Verifies that the key file decrypts the objects. Changes nothing.
     ///
     /// # Errors
     ///
-    /// All of [`Error`] but those of a recovery that has begun.
+    /// Fails if the bucket is unreachable, empty, lacks `cluster.json`, or needs other keys.
     pub async fn open(
         source: Source,
         options: Options,
@@ -279,12 +282,12 @@ impl Recovery {
         Ok(recovery)
     }
 
-    /// Tells what would be brought back now, with the chunks that the Writer would refer to. Changes nothing,
-    /// and asks no Writer.
+    /// Reports what a recovery would restore now, and which chunks the new Writer would refer to.
+    /// Changes nothing and challenges no Writer.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Fails if the objects cannot be read or decrypted, or contradict each other.
     pub async fn plan(&self) -> Result<(Report, WriterView), Error> {
         let epoch = self.read_file().await?.map_or(0, |(file, _)| file.epoch).max(self.epoch_max);
         let fence = Fence { incarnation: self.draw(), epoch: epoch.saturating_add(1) };
@@ -293,12 +296,11 @@ impl Recovery {
         Ok((to_report(plan, snapshots), expected))
     }
 
-    /// Takes the objects from their Writer, and makes the empty `directory` that of a new one, which is then to
-    /// be started. After an error the directory is still empty, and the call can be repeated.
+    /// Fences the previous Writer and initializes the empty `directory` for a new one.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// See [`Error`]. After an error the directory is still empty, and the recovery can be retried.
     pub async fn run(self, directory: &mut DataDir, wal: &wal::Config) -> Result<Report, Error> {
         if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::Foreign { node_id }));
@@ -311,20 +313,20 @@ impl Recovery {
         self.begin(Phase::Writing, 0);
         let checkpoint = self.store(plan.state.clone()).await?;
         directory.begin_with(&identity, &checkpoint, wal).map_err(Error::DataDir)?;
-        // Late, so that the other recovery wins that has taken the objects since.
+        // Check as late as possible, so that a recovery that has taken over since then wins.
         self.check(&fence).await?;
         directory.write_identity(identity).map_err(Error::DataDir)?;
         Ok(to_report(plan, snapshots))
     }
 
-    /// That of a member which no earlier log can have had: ids of founders are small, and no other recovery
-    /// has this epoch.
+    /// Generates an identity that no earlier log can have had: bootstrapped nodes have small ids,
+    /// and no other recovery has this epoch.
     fn identity(&self, fence: &Fence) -> Identity {
         let node_id = (u64::from(fence.epoch) << 32) | 1;
         Identity::draw(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
     }
 
-    /// Reads the bucket and plans the State. Lists again if something is missing.
+    /// Scans the bucket and plans the new State. Lists again if objects are missing.
     async fn read(&self, fence: &Fence, identity: Identity) -> Result<(Plan, Snapshots), Error> {
         let snapshots = self.snapshots(Some(&self.proven)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
@@ -357,7 +359,7 @@ impl Recovery {
         Ok((plan, snapshots))
     }
 
-    /// Stores the State as a snapshot, so that the log need not have what is before it.
+    /// Stores the State as a snapshot, so that the new log needs no earlier entries.
     async fn store(&self, state: State) -> Result<Checkpoint, Error> {
         let covers = state.applied().unwrap_or(LogId { term: 0, index: 0 });
         let mut stores = 1;

@@ -1,7 +1,8 @@
-//! [`SharedVolume`]: an object store that may lie on the volume of the log, as that of `pyramid dev`.
+//! [`SharedVolume`] wraps an object store that may share a volume with the WAL, as in `pyramid
+//! dev`.
 //!
-//! Chunks and snapshots are what makes the log shorter and removes trimmed objects. On a full volume they
-//! get the room of the log's spare files.
+//! Only chunks and snapshots allow the log to be purged and trimmed objects to be deleted. So when
+//! the volume is full, the WAL releases its spare files to free space for them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use pyramid_storage::{ObjectKey, ObjectStore};
 use crate::log::disk::Disk;
 use crate::log::wal::Wal;
 
-/// Room besides the object itself, for names and the like, without which a put fails. Unit: bytes.
+/// The free space that a put needs in addition to the object, for file system metadata.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// An object store that may lie on the volume of the log.
+/// An object store that may share a volume with the WAL.
 #[derive(Debug)]
 pub(crate) struct SharedVolume {
     pub(crate) store: Arc<dyn ObjectStore>,
@@ -28,7 +29,7 @@ pub(crate) struct SharedVolume {
 }
 
 impl SharedVolume {
-    /// Gives room to an object that found none. Returns whether there may be more now.
+    /// Tries to free space for an object that did not fit. Returns whether a retry may succeed.
     async fn give_room(&self, object_bytes: u64) -> bool {
         let disk = Arc::clone(&self.disk);
         let asked = self.threads.spawn_blocking(move || disk.volume()).await;
@@ -36,7 +37,7 @@ impl SharedVolume {
             Ok(Ok(volume)) => volume.free_bytes,
             Ok(Err(_)) | Err(_) => 0,
         };
-        // With so much room here, it is another volume that is full.
+        // If the WAL's volume has enough space, the store is on another volume.
         free_bytes < object_bytes.saturating_add(MARGIN_BYTES) && self.wal.give_room().await
     }
 }

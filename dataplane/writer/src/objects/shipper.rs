@@ -1,13 +1,14 @@
-//! The shipper: cuts streams into chunks and carries them to the object store.
+//! The shipper seals streams into chunks and uploads them to the object store.
 //!
-//! It also takes out of the object store what is not needed there any more: the objects of deleted
-//! streams, trimmed chunks, and what attempts to upload have left.
+//! It also runs the tasks that delete the objects of deleted streams, trimmed chunks, and orphaned
+//! objects.
 //!
-//! Only while this replica leads. Sealing is a command like any other; its log index, the intent,
-//! names the range for ever. Open intents are uploaded in offset order per stream, several streams
-//! at once, and retried for ever: nothing that the object store does can lose a record, it only
-//! keeps the log longer. Chunks are built ahead of their uploads, on all cores that appends leave free, and
-//! with the priority of appends once the log fills up.
+//! The shipper is active only on the leader. A seal is a replicated command. Its log index, called
+//! the intent, permanently identifies the range. Open seals are uploaded in offset order per
+//! stream, for several streams concurrently, and are retried forever. An object store failure
+//! therefore never loses a record; it only delays purging the log. Chunks are built ahead of their
+//! upload on the cores that appends leave idle, and with the same priority as appends once the log
+//! fills up.
 
 pub mod bucket;
 mod chunk_memory;
@@ -51,53 +52,53 @@ use crate::objects::snapshot::Standing;
 use crate::state::view::View;
 use crate::state::{ControlOutcome, ControlRefused, State};
 
-/// How often the shipper looks for something to seal. A seal by size is at most this late.
+/// How often the shipper checks for ranges to seal. A size-based seal is at most this late.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Chunks that are uploaded at once.
+/// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
 
-/// Ranges that wait to be shipped at most, unless somebody asks for more: each takes room in the log, of
-/// which there may be none left.
+/// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
+/// log that may already be full.
 const OPEN_SEALS_MAX: usize = 10_000;
 
-/// Ranges that are sealed at once, so that the log need not wait for the next one.
+/// The number of seal commands in flight, which keeps the log busy.
 const SEALS_AT_ONCE: usize = 1_000;
 
-/// What the log takes until the live records of a stream are shipped, and nothing can be purged before:
-/// the seal, the stream's key and the chunk, each in a block of its own. Unit: bytes.
+/// The log bytes needed to ship the live records of one stream: one block each for the seal, the
+/// stream key and the chunk. Nothing can be purged until these are written.
 const LOG_TO_SHIP: u64 = 3 * 4096;
 
-/// How often all objects are listed while an orphan gets old enough to be deleted.
+/// How many sweeps of the object store run within the orphan age.
 const SWEEPS_PER_AGE: u32 = 24;
 
 /// The shortest time between two sweeps.
 const SWEEP_EVERY_MIN: Duration = Duration::from_secs(1);
 
-/// Memory that building a chunk takes, in sizes of its records: the object, and the batches, each of which
-/// may keep twice its length of the log in memory.
+/// The memory needed to build a chunk, as a multiple of its record bytes: one part for the object
+/// and two for the batches, each of which may pin twice its length of log in memory.
 pub const CHUNK_MEMORY: u64 = 3;
 
-/// When streams are cut that say nothing themselves.
+/// Shipper settings, including the defaults for streams that do not override them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defaults {
-    /// Seal at this many bytes of records.
+    /// A stream is sealed when it has this many unsealed record bytes.
     pub chunk_bytes: u64,
-    /// The largest size at which any stream is sealed. It fits in the memory for chunks.
+    /// The upper limit on the chunk size of any stream. Such a chunk fits in the chunk memory.
     pub chunk_bytes_max: u64,
-    /// Seal when the oldest unsealed record is this old.
+    /// A stream is sealed when its oldest unsealed record reaches this age.
     pub chunk_age: Duration,
-    /// Memory for chunks that are built and uploaded.
+    /// The memory limit for chunks that are being built or uploaded.
     pub chunk_memory_bytes_max: u64,
-    /// How long objects of a deleted stream stay, and trimmed chunks.
+    /// How long trimmed chunks and the objects of deleted streams are kept.
     pub delete_wait: Duration,
-    /// How long an object must have looked like an orphan to be deleted.
+    /// How long an object must have been unreferenced before it is deleted as an orphan.
     pub orphan_age: Duration,
-    /// Memory for the index of live records.
+    /// The memory limit for the live index.
     pub live_index_bytes_max: u64,
 }
 
-/// Seals streams, on command or when it is due.
+/// A shared handle that seals streams and reports the status of the shipper.
 #[derive(Clone)]
 pub struct ShipperHandle {
     view: Arc<View>,
@@ -111,7 +112,7 @@ pub struct ShipperHandle {
 }
 
 impl ShipperHandle {
-    /// For one replica.
+    /// Creates the handle of one replica.
     #[must_use]
     pub fn new(
         view: Arc<View>,
@@ -131,13 +132,14 @@ impl ShipperHandle {
         }
     }
 
-    /// Which snapshots keep objects from being deleted.
+    /// Returns the snapshot indexes that hold back the deletion of objects.
     #[must_use]
     pub fn snapshots(&self) -> &Standing {
         &self.snapshots
     }
 
-    /// Whether objects that are to be deleted, or an older KEK, wait for nothing but newer snapshots.
+    /// Returns whether only newer snapshots are missing before objects can be deleted or an older
+    /// KEK can be retired.
     #[must_use]
     pub(crate) fn waits_for_snapshots(&self, running_ms: u64) -> bool {
         let wait = self.defaults.delete_wait;
@@ -152,12 +154,12 @@ impl ShipperHandle {
         })
     }
 
-    /// Whether the snapshots are under the KEK that wraps, with all keys in them.
+    /// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK.
     fn are_under_newest_kek(&self, state: &State) -> bool {
         state.snapshot().is_none() || self.snapshots.are_after(state.keys_changed_index())
     }
 
-    /// Whether nothing in the object store needs this KEK.
+    /// Returns whether nothing in the object store needs this KEK.
     #[must_use]
     pub fn is_unused(&self, kek_id: &str) -> bool {
         self.view.read(|state, _| {
@@ -170,27 +172,27 @@ impl ShipperHandle {
         })
     }
 
-    /// How many objects of a stream that was deleted may be left in the object store.
+    /// Returns how many objects of a deleted stream may remain in the object store.
     #[must_use]
     pub fn objects_left(&self, stream_id: StreamId) -> u64 {
         let deleting = self.view.read(|state, _| state.deleting(stream_id).copied());
         deleting.map_or(0, |deleting| self.left.of(stream_id, &deleting))
     }
 
-    /// How often the objects in the store are listed, to find orphans and what the store has lost.
+    /// Returns the interval between the sweeps that find orphaned and missing objects.
     #[must_use]
     pub(crate) fn sweep_every(&self) -> Duration {
         (self.defaults.orphan_age / SWEEPS_PER_AGE).max(SWEEP_EVERY_MIN)
     }
 
-    /// Memory for the index of live records.
+    /// Returns the memory limit for the live index.
     #[must_use]
     pub(crate) fn live_index_bytes_max(&self) -> u64 {
         self.defaults.live_index_bytes_max
     }
 
-    /// How much of the log's budget is used or spoken for, or of the memory for its live records if
-    /// that is more.
+    /// Returns how much of the WAL budget is used or reserved, or the memory usage of the live
+    /// index if that is relatively higher.
     #[must_use]
     pub fn usage(&self, wal: &Wal) -> wal::Usage {
         let (memory_bytes, streams) =
@@ -201,28 +203,28 @@ impl ShipperHandle {
         usage.with(memory_bytes, self.defaults.live_index_bytes_max)
     }
 
-    /// Why the newest attempt to ship a chunk failed, or why the object store does not answer; empty
-    /// if neither.
+    /// Returns the error of the last chunk upload or of the last object store check. The string is
+    /// empty if both succeeded.
     #[must_use]
     pub fn trouble(&self) -> String {
         self.trouble.text()
     }
 
-    /// Cuts each of these streams below its offset, as far as there may be more to ship. Whether
-    /// anything was sealed.
+    /// Seals each stream up to the given offset, within the limit on open seals. Returns whether at
+    /// least one seal was attempted and all succeeded.
     pub(crate) async fn seal_all(&self, due: impl IntoIterator<Item = (StreamId, Offset)>) -> bool {
         let open = self.view.read(|state, _| state.open_seal_count());
         let due = due.into_iter().take(OPEN_SEALS_MAX.saturating_sub(open));
         let is_log_full = AtomicBool::new(false);
         let seals = stream::iter(due).map(async |(stream_id, upto)| {
-            // There may be thousands, and it would be the same for each.
+            // Skip the remaining seals. There may be thousands, and all would fail.
             if is_log_full.load(Ordering::Relaxed) {
                 return false;
             }
             let sealed = self.seal(stream_id, upto).await;
             if let Err(error) = &sealed {
                 is_log_full.fetch_or(*error == Failure::LogFull, Ordering::Relaxed);
-                tracing::debug!(stream = %stream_id, %error, "not sealed now");
+                tracing::debug!(stream = %stream_id, %error, "seal failed, retrying later");
             }
             sealed.is_ok()
         });
@@ -230,11 +232,11 @@ impl ShipperHandle {
         !sealed.is_empty() && sealed.into_iter().all(|is_sealed| is_sealed)
     }
 
-    /// Cuts all below `upto` into chunks, and wakes the shipper. Returns the end of what is sealed.
+    /// Seals all records below `upto` and wakes the shipper. Returns the sealed offset.
     ///
     /// # Errors
     ///
-    /// [`Failure`]: a part may be sealed.
+    /// Fails if a seal command cannot be committed. Part of the range may be sealed by then.
     pub async fn seal(&self, stream_id: StreamId, upto: Offset) -> Result<Offset, Failure> {
         loop {
             let (sealed, range) = self.view.read(|state, live| {
@@ -253,7 +255,7 @@ impl ShipperHandle {
             });
             let (_, applied) = self.appender.command(command).await?;
             match &applied.control {
-                // Somebody else has just sealed here, or deleted the stream: look again.
+                // A refusal means a concurrent seal or deletion, so the loop reads State again.
                 Some(
                     ControlOutcome::Sealed { .. }
                     | ControlOutcome::Refused(
@@ -261,7 +263,7 @@ impl ShipperHandle {
                     ),
                 ) => self.sealed.notify_one(),
                 other => {
-                    tracing::error!(stream = %stream_id, outcome = ?other, "a seal was refused");
+                    tracing::error!(stream = %stream_id, outcome = ?other, "seal command was refused");
                     return Err(Failure::Dropped);
                 }
             }
@@ -269,7 +271,7 @@ impl ShipperHandle {
     }
 }
 
-/// The task.
+/// The background task that seals, uploads and deletes.
 pub struct Shipper {
     handle: ShipperHandle,
     wal: Wal,
@@ -279,12 +281,12 @@ pub struct Shipper {
     deleter: Arc<Deleter>,
     deletions: JoinSet<StreamId>,
     deleting: HashSet<StreamId>,
-    /// Whether it was told that the log fills up, and that it refuses.
+    /// Whether the last logged WAL status was (under pressure, refusing appends).
     told: (bool, bool),
 }
 
 impl Shipper {
-    /// A shipper that has not started.
+    /// Creates a shipper. It does nothing until [`Self::run`] is called.
     #[must_use]
     pub fn new(
         handle: ShipperHandle,
@@ -330,10 +332,10 @@ impl Shipper {
         }
     }
 
-    /// Seals and uploads until `shutdown`. Uploads on their way are dropped then: their intents
-    /// stay open and are taken up again.
+    /// Seals and uploads until `shutdown`. Uploads in flight are then cancelled; their seals stay
+    /// open and are uploaded later.
     pub async fn run(mut self, shutdown: CancellationToken) {
-        // Dropped at the end, and what they do with it.
+        // Dropping the set aborts these tasks.
         let mut asking = JoinSet::new();
         asking.spawn(Arc::clone(&self.uploader).watch_store());
         let orphan_age = self.handle.defaults.orphan_age;
@@ -349,7 +351,7 @@ impl Shipper {
                     Ok(stream_id) => {
                         self.uploading.remove(&stream_id);
                     }
-                    // The hook has ended the process; only a test gets here.
+                    // The panic hook terminates the process, so only tests get here.
                     Err(error) => {
                         tracing::error!(%error, "an upload panicked");
                         return;
@@ -370,7 +372,7 @@ impl Shipper {
                     if let Some(now_ms) = self.handle.appender.log_time_ms()
                         && self.seal_due(now_ms).await
                     {
-                        // There may be more; what is sealed is uploaded meanwhile.
+                        // More may be due. The new seals are uploaded before the next tick.
                         tick.reset_immediately();
                     }
                 }
@@ -382,7 +384,7 @@ impl Shipper {
         }
     }
 
-    /// Tells once when the log fills up, and when it is full.
+    /// Logs when the WAL comes under pressure, becomes full, or recovers.
     fn tell_usage(&mut self) {
         let usage = self.handle.usage(&self.wal);
         let told = (usage.is_under_pressure(), usage.refuses_appends());
@@ -395,18 +397,19 @@ impl Shipper {
                 used_bytes,
                 max_bytes,
                 is_short_of_room,
-                "the write-ahead log has no room left: appends are refused"
+                "the write-ahead log is full; refusing appends"
             ),
             (true, false) => tracing::warn!(
                 used_bytes,
                 max_bytes,
-                "the write-ahead log fills up: appends are slowed down, chunks sealed sooner"
+                "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
             ),
-            (false, false) => tracing::info!(used_bytes, max_bytes, "the write-ahead log has room"),
+            (false, false) => tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again"),
         }
     }
 
-    /// Whether something was sealed, so that there may be more.
+    /// Seals the streams that are due. Returns whether anything was sealed, so that more may be
+    /// due.
     async fn seal_due(&self, now_ms: u64) -> bool {
         let pressure = self.handle.usage(&self.wal).is_under_pressure();
         let due: BTreeMap<StreamId, Offset> = self.handle.view.read(|state, live| {
@@ -453,7 +456,7 @@ impl Shipper {
             due.map(|(id, _)| id).collect()
         });
         for stream_id in due {
-            // An upload that began before the deletion puts its object; then it is deleted, too.
+            // Wait for an upload that started before the deletion, so its object is deleted too.
             if self.uploading.contains(&stream_id) || !self.deleting.insert(stream_id) {
                 continue;
             }

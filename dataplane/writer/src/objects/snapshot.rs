@@ -1,12 +1,12 @@
-//! Published snapshots: images of State in the object store.
+//! Snapshots are images of State that are published to the object store.
 //!
-//! One is published when every record up to its last entry is in a committed chunk. From then on the
-//! bucket has all that the log had up to there, so the log may forget it, and a new replica or a
-//! recovery begins with it.
+//! A snapshot is published once every record up to its last entry is in a committed chunk. The
+//! bucket then holds everything that the log held up to that entry. The log can be purged, and a
+//! new replica or a recovery can start from the snapshot.
 //!
-//! The way of one: read the checkpoint, seal its State, open it again and compare, put it under a name
-//! that was never used, read it back, tell the log. A process that ends between any two of these leaves
-//! at most an object that no entry names; the next snapshot removes it.
+//! Publishing reads the checkpoint, encrypts its State, decrypts and compares it, puts it under a
+//! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
+//! an unreferenced object, which the next snapshot removes.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -28,58 +28,58 @@ use crate::objects::shipper::bucket::{self, Bucket};
 use crate::state::entry::LogId;
 use crate::state::{ControlOutcome, ControlRefused, State};
 
-/// Snapshots that stay in the object store.
+/// The number of snapshots retained in the object store.
 const KEPT: usize = 3;
 
-/// Why a snapshot was not published. It is tried again.
+/// An error from publishing a snapshot. The checkpointer retries.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The checkpoint cannot be read.
     #[error("read the checkpoint")]
     Checkpoint(#[source] checkpoint::Error),
-    /// The checkpoint is damaged. The next one takes its place.
+    /// The checkpoint is damaged. The next checkpoint replaces it.
     #[error("the checkpoint is damaged")]
     Damaged,
-    /// A State above 4 GiB. The log is kept; tell the developers.
+    /// The State exceeds 4 GiB, so the log cannot be purged. Report this to the developers.
     #[error("an image of {bytes} bytes is too large for a snapshot")]
     TooLarge {
-        /// Length of the image.
+        /// The length of the image.
         bytes: usize,
     },
-    /// What was sealed does not open. Nothing was stored.
+    /// The encrypted snapshot failed verification. Nothing was stored.
     #[error("verify a snapshot")]
     Sealed(#[source] key_object::OpenError),
-    /// What was stored is not what was sealed.
-    #[error("{key} is not what was stored")]
+    /// The object that was read back differs from the one that was written.
+    #[error("{key} differs from what was written")]
     OtherBytes {
-        /// The object.
+        /// The key of the object.
         key: ObjectKey,
     },
-    /// The objects are not this Writer's, or nobody knows now.
+    /// Ownership of the objects could not be verified.
     #[error("claim the objects")]
     Bucket(#[source] bucket::Error),
-    /// The store did not do it. Its error says what to do.
+    /// An object store request failed.
     #[error("store a snapshot")]
     Store(#[source] object_store::Error),
-    /// The store did not answer.
-    #[error("the object store did not answer in time")]
+    /// An object store request timed out.
+    #[error("the object store did not respond in time")]
     Timeout,
     /// The store has lost the newest snapshot. Older ones stay until the next one is published.
     #[error("the object store has lost the newest snapshot, {key}")]
     Missing {
-        /// The object.
+        /// The key of the object.
         key: ObjectKey,
     },
-    /// This replica may not lead any more.
-    #[error("tell the log")]
+    /// The command was not committed. This replica may have lost leadership.
+    #[error("commit a command to the log")]
     Log(#[source] Failure),
-    /// Somebody else has published a newer one.
+    /// Another leader has published a newer snapshot.
     #[error("the log refused the snapshot: {0:?}")]
     Refused(ControlRefused),
 }
 
 impl Error {
-    /// Whether this checkpoint will never be published.
+    /// Returns whether this checkpoint can never be published.
     pub(crate) fn is_final(&self) -> bool {
         match self {
             Self::Damaged | Self::TooLarge { .. } | Self::Refused(_) => true,
@@ -95,25 +95,25 @@ impl Error {
     }
 }
 
-/// Publishes snapshots while this replica leads.
+/// Publishes snapshots while this replica is the leader.
 pub struct Publisher {
-    /// Where they go.
+    /// The object store that receives the snapshots.
     pub chunks: Chunks,
-    /// Whether they may.
+    /// Verifies that this Writer owns the objects.
     pub bucket: Arc<Bucket>,
-    /// How the log is told.
+    /// Commits published snapshots to the log.
     pub appender: AppenderHandle,
-    /// Names and keys.
+    /// The source of random object names and keys.
     pub entropy: Arc<dyn Entropy>,
 }
 
 impl Publisher {
-    /// Publishes the state after one entry. Every record up to it is in a committed chunk once the
-    /// entry `complete_at` is applied.
+    /// Publishes `state` as a snapshot. All of its records must be in committed chunks as of the
+    /// log index `complete_at`.
     ///
     /// # Errors
     ///
-    /// [`Error`]. At most an object is left that no entry names.
+    /// Fails if the snapshot cannot be stored or committed. At most an unreferenced object remains.
     pub async fn publish(
         &self,
         state: State,
@@ -122,7 +122,7 @@ impl Publisher {
     ) -> Result<(), Error> {
         self.bucket.check().await.map_err(Error::Bucket)?;
         let stored = store(&self.chunks, &self.entropy, state, complete_at, priority).await?;
-        // A log without an entry has nothing to publish.
+        // An empty log has nothing to publish.
         let Some(snapshot) = stored else { return Ok(()) };
         let published = stored::SnapshotPublished { snapshot: Some(snapshot) };
         let (_, applied) = self
@@ -136,16 +136,16 @@ impl Publisher {
         }
     }
 
-    /// Removes all snapshots but the newest few, and what attempts have left that were given up.
-    /// Answers with the index of the oldest that stays.
+    /// Deletes all but the newest few snapshots, and the leftovers of abandoned attempts. Returns
+    /// the index of the oldest remaining snapshot.
     ///
-    /// Removes those as well that are newer than `applied`, the epoch and index of the last entry that this
-    /// replica has applied. A Writer that has lost the objects to this one may have stored such a snapshot
-    /// late, and it would end the next start, because the volume seems to be set back.
+    /// Also deletes snapshots that are newer than `applied`, the epoch and index of this replica's
+    /// last applied entry. The previous owner may have stored such a snapshot late, and it would
+    /// block the next start because the volume would appear to be rolled back.
     ///
     /// # Errors
     ///
-    /// [`Error::Store`], [`Error::Timeout`], [`Error::Missing`]; to be called again.
+    /// Fails if an object store request fails or the newest snapshot is missing. Safe to retry.
     pub async fn remove_old(
         &self,
         newest: &stored::SnapshotDescriptor,
@@ -153,7 +153,7 @@ impl Publisher {
     ) -> Result<u64, Error> {
         let store = &*self.chunks.store;
         let names = list(&self.chunks).await?;
-        // Only now: a Writer that has taken the objects over before the listing may have stored the newest.
+        // Check after listing: a Writer that took over earlier may have stored the newest snapshot.
         self.bucket.check().await.map_err(Error::Bucket)?;
         let stored::SnapshotDescriptor { epoch, index, term, r, .. } = *newest;
         let key = self.chunks.names.snapshot(epoch, index, term, r);
@@ -170,12 +170,12 @@ impl Publisher {
     }
 }
 
-/// Stores the image of a State under a name that was never used, and answers with what a log keeps of it.
-/// `None`: no entry was applied yet.
+/// Stores the image of a State under a new name, and returns its descriptor for the log. Returns
+/// `None` if no entry has been applied yet.
 ///
 /// # Errors
 ///
-/// All of [`Error`] that concern the image or the object store.
+/// Fails if the image cannot be encrypted, stored or read back.
 pub(crate) async fn store(
     chunks: &Chunks,
     entropy: &Arc<dyn Entropy>,
@@ -208,7 +208,7 @@ pub(crate) async fn store(
     }))
 }
 
-/// Seals, then opens again and compares, on a thread that appends do not wait for.
+/// Encrypts the image, then decrypts and compares it, on a background thread.
 async fn seal(
     chunks: &Chunks,
     entropy: &Arc<dyn Entropy>,
@@ -225,10 +225,9 @@ async fn seal(
             .ok_or(Error::TooLarge { bytes: image.len() })?;
         let opened = snapshot_object::open("the snapshot", &sealed, cluster_id, place, &keks)
             .map_err(Error::Sealed)?;
-        assert!(*opened == *image, "a snapshot opens as what was sealed");
+        assert!(*opened == *image, "the decrypted snapshot equals its image");
         Ok(sealed)
     });
-    // A blocking task is lost only by a panic, which ends the process.
     sealing.await.expect("sealing does not panic")
 }
 
@@ -236,11 +235,11 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
     let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
     let put = store.put(key, bytes.clone(), Condition::Absent);
     match within_timeout(len, put).await? {
-        // The put may have been repeated after an answer that was lost.
+        // The put may have been retried after a lost response.
         Ok(_) | Err(object_store::Error::ConditionFailed { .. }) => {}
         Err(error) => return Err(Error::Store(error)),
     }
-    // Whole: the log forgets what only this object still says.
+    // Read back the whole object: after the purge it is the only copy.
     let stored = within_timeout(len, store.get(key, 0..len)).await?.map_err(Error::Store)?;
     if stored.total_len == len && stored.bytes == bytes {
         Ok(())
@@ -249,15 +248,15 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
     }
 }
 
-/// Epoch and index of the oldest snapshot that stays, of all that are there, oldest first. What an
-/// attempt has left that was given up may be of the same place as another, and counts once.
+/// Returns the epoch and index of the oldest snapshot to retain. `names` is sorted oldest first. An
+/// abandoned attempt may share its position with another snapshot, and is counted once.
 fn oldest_kept<'a>(
     names: impl Iterator<Item = &'a SnapshotName>,
     newest: &stored::SnapshotDescriptor,
 ) -> (u32, u64) {
     let published = (newest.epoch, newest.index);
     let mut places: Vec<_> = names.map(|name| (name.epoch, name.index)).collect();
-    // One that no entry names may be newer than the newest one; it is not counted.
+    // An unreferenced snapshot may be newer than the published one. It is not counted.
     places.retain(|place| *place <= published);
     places.dedup();
     let oldest = places.len().saturating_sub(KEPT);
@@ -276,7 +275,7 @@ fn is_superfluous(
         || (place == (newest.epoch, newest.index) && name.r != newest.r)
 }
 
-/// All snapshots that are in the store, oldest first.
+/// Lists all snapshots in the store, oldest first.
 async fn list(chunks: &Chunks) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
     let prefix = chunks.names.snapshots_prefix();
     let (mut found, mut after) = (Vec::new(), None);
@@ -299,23 +298,24 @@ async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T,
     timeout(chunks::call_timeout(len), call).await.map_err(|_| Error::Timeout)
 }
 
-/// Which snapshots stand in the way of deleting objects. Clones are the same.
+/// The snapshot indexes that hold back the deletion of objects. Clones share the same state.
 ///
-/// A snapshot names objects that were there when it was taken. They stay until every snapshot is from
-/// after their deletion, or a recovery from it would miss them.
+/// A snapshot refers to the objects that existed when it was taken. A recovery from it needs them,
+/// so they are kept until every snapshot is newer than their deletion.
 #[derive(Clone, Debug, Default)]
 pub struct Standing(Arc<Mutex<Indexes>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Indexes {
-    /// Of the checkpoint that waits to be published.
+    /// The index of the checkpoint that is waiting to be published.
     candidate: Option<u64>,
-    /// Of the oldest snapshot in the store; `None`: nobody has looked yet, or there is none.
+    /// The index of the oldest snapshot in the store. `None` if there is none or it is unknown.
     oldest: Option<u64>,
 }
 
 impl Standing {
-    /// Whether objects may go that were marked by the entry at `index`.
+    /// Returns whether all snapshots are at or after `index`, so that the objects marked by that
+    /// entry may be deleted.
     #[must_use]
     pub fn are_after(&self, index: u64) -> bool {
         let Indexes { candidate, oldest } = *self.indexes();
@@ -323,13 +323,13 @@ impl Standing {
             && candidate.is_none_or(|candidate| candidate >= index)
     }
 
-    /// The checkpoint that waits to be published.
+    /// Returns the index of the checkpoint that is waiting to be published.
     #[must_use]
     pub fn candidate(&self) -> Option<u64> {
         self.indexes().candidate
     }
 
-    /// Whether it is known what lies in the store.
+    /// Returns whether the oldest snapshot in the store is known.
     pub(crate) fn is_known(&self) -> bool {
         self.indexes().oldest.is_some()
     }
@@ -351,8 +351,8 @@ impl Standing {
 mod tests {
     use super::*;
 
-    /// What stays of snapshots at these indexes, each with the `r` of its object. Entry 9 is the last one
-    /// that is applied.
+    /// Returns the oldest retained index and the retained `(index, r)` pairs. The last applied
+    /// entry is 9.
     fn kept(there: &[(u64, u64)], newest: (u64, u64)) -> (u64, Vec<(u64, u64)>) {
         let name = |(index, r)| SnapshotName { epoch: 1, index, term: 1, r };
         let names: Vec<_> = there.iter().copied().map(name).collect();
@@ -364,23 +364,23 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_three_stay_whatever_failed_attempts_have_left() {
+    fn newest_three_are_kept_despite_failed_attempts() {
         assert_eq!(kept(&[(5, 1)], (5, 1)), (5, vec![(5, 1)]));
         let four = [(5, 1), (6, 1), (7, 1), (8, 1)];
         assert_eq!(kept(&four, (8, 1)), (6, four[1..].to_vec()));
-        // Those of the newest place that the log does not name go, and push no other one out.
+        // Unreferenced duplicates of the newest snapshot are deleted and displace no others.
         let left = [(5, 1), (6, 1), (6, 9), (8, 0), (8, 1), (8, 2), (8, 3)];
         assert_eq!(kept(&left, (8, 1)), (5, vec![(5, 1), (6, 1), (6, 9), (8, 1)]));
-        // One that is newer may be told to the log only now.
+        // A newer snapshot may be about to be committed.
         assert_eq!(kept(&[(5, 1), (6, 1), (7, 1), (9, 1)], (7, 1)).1.len(), 4);
-        // This log cannot have made one that is newer than its last entry.
+        // This log cannot have produced a snapshot that is newer than its last entry.
         assert_eq!(kept(&[(5, 1), (10, 1)], (5, 1)), (5, vec![(5, 1)]));
     }
 
     #[test]
-    fn objects_go_when_no_snapshot_is_from_before_their_deletion() {
+    fn objects_are_kept_while_an_older_snapshot_exists() {
         let standing = Standing::default();
-        assert!(!standing.are_after(0), "nobody has looked");
+        assert!(!standing.are_after(0), "the snapshots have not been listed yet");
         standing.set_oldest(Some(7));
         assert_eq!([6, 7, 8].map(|index| standing.are_after(index)), [true, true, false]);
         standing.set_candidate(Some(6));

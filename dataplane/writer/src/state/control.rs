@@ -1,6 +1,6 @@
-//! Commands: everything that an entry can change besides appending.
+//! Applies commands, which are all state changes other than appends.
 //!
-//! Each command checks all that it needs before it changes anything.
+//! Each command validates all of its preconditions before it changes anything.
 
 use std::sync::Arc;
 
@@ -17,16 +17,15 @@ use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use super::{Chunks, State};
 use crate::state::entry::LogId;
 
-/// Length of a cluster id. Unit: bytes.
+/// The length of a cluster id in bytes.
 pub const CLUSTER_ID_LEN: usize = 16;
 
-/// Length of a 32-byte key under AES-256 key wrap. Unit: bytes.
+/// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
 
-/// Length of a SHA-256. Unit: bytes.
 pub(super) const SHA256_LEN: usize = 32;
 
-/// Longest identity of a producer: as long as a SPIFFE URI may be. Unit: bytes.
+/// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
 pub const IDENTITY_BYTES_MAX: usize = 2048;
 
 pub(super) type Result<T = ControlOutcome> = std::result::Result<T, ControlRefused>;
@@ -67,7 +66,7 @@ impl State {
             Command::UseKek(command) => self.use_kek(at, command),
             Command::RewrapStreamKey(command) => self.rewrap_stream_key(at, command),
             Command::KeyObjectDeleted(command) => self.key_object_deleted(command, change),
-            // Its times were taken with its place, like those of every entry.
+            // The clocks were already advanced when the entry was accepted.
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms }),
         }
     }
@@ -104,7 +103,7 @@ impl State {
         if self.is_id_used(id) {
             return Err(ControlRefused::IdUsed);
         }
-        // An older KEK may have left the key file since the command was made.
+        // The older KEK may have been removed from the key file since the command was proposed.
         if !self.kek_id.is_empty() && wrapped_key.kek_id != self.kek_id {
             return Err(ControlRefused::OtherKek);
         }
@@ -145,7 +144,8 @@ impl State {
         let id = stream.id;
         let settings = command.settings.unwrap_or_default();
         let rights = command.rights.clone().unwrap_or_default();
-        // Closed for an object that is gone: the same object cannot open it by coming late.
+        // The stream was closed because its object is gone. A late put for that same object must
+        // not reopen it.
         let opens = command.opens_for_another && stream.closed && stream.object.uid != object.uid;
         let revision = match opens {
             true => stream.revision.checked_add(1).ok_or(ControlRefused::UsedUp)?,
@@ -163,8 +163,8 @@ impl State {
         Ok(ControlOutcome::StreamPut)
     }
 
-    /// Wrapped key, open seals, producers and chunk references go with the stream; its id stays, and
-    /// that it may have objects.
+    /// Removes the stream with its key, open seals, producers and chunk references. State keeps
+    /// only its id and the fact that it may have objects.
     fn delete_stream(
         &mut self,
         at: LogId,
@@ -176,7 +176,7 @@ impl State {
         let stream =
             self.streams.delete(id, at.index, running_ms).ok_or(ControlRefused::NotFound)?;
         if !stream.is_under(&self.kek_id) {
-            // An older KEK opens what is left of it, and no entry will wrap its key anew.
+            // Its remaining objects need an older KEK, and no entry will rewrap its key.
             self.keys_changed_index = at.index;
         }
         *change = Some(Change::StreamDeleted { stream_id: id, name: stream.name.clone() });
@@ -197,7 +197,7 @@ impl State {
         Ok(ControlOutcome::ClosedSet { revision })
     }
 
-    /// That the range covers whole batches is the proposer's to know: see the module of State.
+    /// The proposer ensures that the range covers whole batches; see the `state` module.
     fn seal(&mut self, at: LogId, command: &stored::Seal, change: &mut Option<Change>) -> Result {
         let stream = self.alive(command.stream_id)?;
         let (base, next) = (Offset::new(command.base_offset), Offset::new(command.next_offset));
@@ -255,18 +255,18 @@ impl State {
         let running_ms = self.running_ms;
         let stream = self.alive_mut(id)?;
         stream.commit(chunk, digest_after);
-        // Trimmed while it was on its way.
+        // The chunk may have been trimmed while it was being uploaded.
         stream.mark_trimmed(at.index, running_ms);
         *change = Some(Change::Shipped { stream_id: id, next });
         Ok(ControlOutcome::Committed)
     }
 
-    /// A deleted stream has no open intents any more: nothing is left to change.
+    /// Changes nothing, because a deleted stream has no open seals.
     fn seal_abandoned(&self, command: &stored::SealAbandoned) -> Result {
         self.deleted(command.stream_id).map(|_| ControlOutcome::Abandoned)
     }
 
-    /// The proposer ensures that the waits before a deletion have passed: see `shipper`.
+    /// The proposer ensures that the deletion delays have passed.
     fn stream_objects_deleted(
         &mut self,
         command: &stored::StreamObjectsDeleted,
@@ -279,7 +279,7 @@ impl State {
         Ok(ControlOutcome::ObjectsDeleted)
     }
 
-    /// The id, if it is that of a deleted stream.
+    /// Returns the id if it belongs to a deleted stream.
     fn deleted(&self, id: u64) -> Result<StreamId> {
         let id = StreamId::new(id).ok_or(ControlRefused::NotFound)?;
         if self.streams.stream(id).is_some() {
@@ -288,7 +288,7 @@ impl State {
         if self.streams.is_deleted(id) { Ok(id) } else { Err(ControlRefused::NotFound) }
     }
 
-    /// The first key object counts: all of a stream's hold the same key.
+    /// The first key object wins. All key objects of a stream hold the same key.
     fn stream_key_stored(
         &mut self,
         command: &stored::StreamKeyStored,
@@ -361,7 +361,7 @@ impl State {
         Ok(ControlOutcome::SubscriptionDeleted)
     }
 
-    /// A level that this program does not know has stopped it when the entry was decoded.
+    /// An unsupported level never gets here, because decoding the entry has stopped the replica.
     fn set_feature_level(
         &mut self,
         command: &stored::SetFeatureLevel,
@@ -386,7 +386,7 @@ impl State {
     }
 }
 
-/// What can be wrong with a subscription, in a command or in an image.
+/// Validates a subscription from a command or an image.
 pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<()> {
     object(subscription.object.as_ref())?;
     if subscription.name.is_empty() || subscription.name.len() > NAME_BYTES_MAX {
@@ -424,11 +424,12 @@ pub(super) fn object(object: Option<&stored::ObjectRef>) -> Result<&stored::Obje
         {
             Ok(object)
         }
-        Some(_) | None => Err(invalid("no uid of the object, or too long a one")),
+        Some(_) | None => Err(invalid("object uid is missing or too long")),
     }
 }
 
-/// Another uid is another object of the same name, whose generations count anew.
+/// Refuses an older generation of the same object. A different uid is a new object with the same
+/// name, whose generations start over.
 fn not_older(present: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
     if present.uid == put.uid && put.generation < present.generation {
         return Err(ControlRefused::OlderGeneration { generation: present.generation });
@@ -444,10 +445,8 @@ pub(super) const fn invalid(what: &'static str) -> ControlRefused {
     ControlRefused::Invalid { what }
 }
 
-// What a stream keeps no longer, and the chunks that leave the object store because of it.
-//
-// Trimming moves the first offset. Chunks that lie below it as a whole are marked in the same step:
-// they leave the list that readers are told of, and their objects are deleted later.
+// Retention. Trimming advances the first offset, and marks the chunks that are entirely below it.
+// Readers no longer get the locations of marked chunks, and their objects are deleted later.
 
 impl State {
     pub(super) fn trim(
@@ -494,7 +493,7 @@ impl State {
         Ok(ControlOutcome::Trimmed { first })
     }
 
-    /// The proposer ensures that the waits before a deletion have passed: see `shipper`.
+    /// The proposer ensures that the deletion delays have passed.
     pub(super) fn chunks_deleted(
         &mut self,
         command: &stored::ChunksDeleted,
@@ -512,10 +511,10 @@ impl State {
 }
 
 impl Stream {
-    /// Where the stream begins once all is trimmed that its settings keep no longer: whole chunks, the
-    /// oldest first. `running_ms` is the running time now: the age of a chunk counts from its seal. A
-    /// closed stream keeps all: its object may be gone, and nothing goes because an object is not
-    /// there.
+    /// Returns the first offset after applying the retention settings, which drop whole chunks,
+    /// oldest first. `running_ms` is the current running time; a chunk's age counts from its seal.
+    /// A closed stream retains everything, because a missing Kubernetes object must never cause
+    /// data loss.
     #[must_use]
     pub fn kept_from(&self, running_ms: u64) -> Offset {
         if self.closed {
@@ -537,7 +536,7 @@ impl Stream {
         first
     }
 
-    /// Whether State refers to this object of the stream: nobody else may delete it.
+    /// Returns whether State refers to this chunk object, as a committed or a marked chunk.
     #[must_use]
     pub fn refers_to(&self, base: Offset, intent: u64, r: u64) -> bool {
         let named = (base.get(), intent, r);
@@ -545,7 +544,7 @@ impl Stream {
             || self.marked.iter().any(|one| (one.base_offset, one.intent, one.r) == named)
     }
 
-    /// Whether this object is a committed chunk of the stream, which readers need.
+    /// Returns whether this object is a committed chunk of the stream.
     #[must_use]
     pub fn has_chunk(&self, base: Offset, intent: u64, r: u64) -> bool {
         let chunk = self.chunks.from(base).next();
@@ -554,7 +553,7 @@ impl Stream {
         })
     }
 
-    /// Marks the chunks that lie below the first offset as a whole.
+    /// Marks the chunks that are entirely below the first offset for deletion.
     pub(super) fn mark_trimmed(&mut self, index: u64, marked_ms: u64) {
         let trimmed = self.chunks.take_below(self.first);
         if !trimmed.is_empty() {
@@ -566,18 +565,17 @@ impl Stream {
     }
 }
 
-// Which KEK wraps, and what is wrapped again because of it.
+// KEK rotation.
 
 impl State {
-    /// The KEK that wraps, as the log was told last; empty: it was not told yet.
+    /// Returns the id of the active KEK, or an empty string if none has been recorded yet.
     #[must_use]
     pub fn kek_id(&self) -> &str {
         &self.kek_id
     }
 
-    /// Log index of the newest entry that changed which KEK is needed for what. Snapshots from before
-    /// may be sealed under an older one, or hold keys that are; what is left of streams that were
-    /// deleted until then may be under an older one, too.
+    /// Returns the index of the last entry that changed which KEKs are needed. Earlier snapshots,
+    /// the keys in them, and the objects of streams deleted before it may need an older KEK.
     #[must_use]
     pub fn keys_changed_index(&self) -> u64 {
         self.keys_changed_index
@@ -604,7 +602,7 @@ impl State {
         if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
             return Err(invalid("length of the wrapped key"));
         }
-        // One was stored meanwhile, or the one before is not deleted yet.
+        // Refuse if a key object was stored concurrently, or the replaced one still exists.
         let is_same_kind = stream.key_object_r.is_some() == command.key_object_r.is_some();
         if !is_same_kind || stream.replaced_key_r.is_some() {
             return Err(ControlRefused::OtherKeyObject);
@@ -635,7 +633,7 @@ impl State {
 }
 
 impl Stream {
-    /// Whether a KEK is needed for this stream: for its key, or for one of its key objects.
+    /// Returns whether this KEK is needed for the stream's key or for its key object.
     #[must_use]
     pub fn needs_kek(&self, kek_id: &str) -> bool {
         let sealing = match self.key_object_kek_id.as_str() {
@@ -645,7 +643,7 @@ impl Stream {
         self.wrapped_key.kek_id == kek_id || (self.key_object_r.is_some() && sealing == kek_id)
     }
 
-    /// Whether its key is wrapped and its key object sealed by this KEK, and by no other.
+    /// Returns whether the stream's key and key object use this KEK and no other.
     #[must_use]
     pub fn is_under(&self, kek_id: &str) -> bool {
         let sealing = &self.key_object_kek_id;
@@ -655,39 +653,40 @@ impl Stream {
     }
 }
 
-// Which incarnation of `cluster.json` is this log's own.
+// Ownership of `cluster.json`.
 //
-// Each start of a Writer draws a new one. It is an entry of the log first, and is written to the
-// object store afterwards. A Writer that ends between the two leaves both as own ones, and the next
-// start settles which one counts.
+// Every start of a Writer generates a new incarnation. It is committed to the log first and written
+// to the object store afterwards. If the Writer crashes in between, the log accepts both the old
+// and the new value, and the next start completes the change.
 
-/// Length of an incarnation. Unit: bytes.
+/// The length of an incarnation in bytes.
 pub const INCARNATION_LEN: usize = 16;
 
-/// What `cluster.json` may say while the objects are this log's.
+/// The values that `cluster.json` may hold while this log owns the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incarnation {
-    /// What it says once all is written.
+    /// The value after the change is complete.
     pub current: [u8; INCARNATION_LEN],
-    /// What it may still say: set until `current` was read back. Never the same as `current`.
+    /// The previous value, until `current` has been read back. It always differs from `current`.
     pub before: Option<[u8; INCARNATION_LEN]>,
 }
 
 impl Incarnation {
-    /// This one, read back.
+    /// Returns this incarnation as it is after `current` has been read back.
     #[must_use]
     pub fn confirmed(self) -> Self {
         Self { before: None, ..self }
     }
 
-    /// The two fields of a command or an image; `None`: another length, or twice the same.
+    /// Parses the two fields of a command or an image. Returns `None` if a length is wrong or both
+    /// are equal.
     pub(super) fn from_bytes(current: &[u8], before: &[u8]) -> Option<Self> {
         let current = current.try_into().ok()?;
         let before = if before.is_empty() { None } else { Some(before.try_into().ok()?) };
         (before != Some(current)).then_some(Self { current, before })
     }
 
-    /// The same two fields.
+    /// Returns the two fields of a command or an image.
     #[must_use]
     pub fn to_bytes(self) -> (Bytes, Bytes) {
         let bytes = |id: [u8; INCARNATION_LEN]| Bytes::copy_from_slice(&id);
@@ -696,9 +695,8 @@ impl Incarnation {
 }
 
 impl State {
-    /// An incarnation follows the one that is there if it takes its place, or is the same, read back.
-    /// One that was not read back yet is never passed over: the object store may say it. Only with
-    /// `force` it takes the place of any other.
+    /// Accepts an incarnation that succeeds or confirms the current one. An unconfirmed incarnation
+    /// is never skipped, because the object store may hold it. `force` overrides these rules.
     pub(super) fn set_incarnation(&mut self, command: &stored::SetIncarnation) -> Result {
         let new = Incarnation::from_bytes(&command.incarnation, &command.before)
             .ok_or(invalid("bytes of the incarnation"))?;
@@ -714,13 +712,13 @@ impl State {
         Ok(ControlOutcome::IncarnationSet)
     }
 
-    /// What `cluster.json` may say while the objects are this log's; `None`: nothing was written yet.
+    /// Returns the incarnation of this log, or `None` if none has been set yet.
     #[must_use]
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.incarnation
     }
 
-    /// Whether the log refers to an object in the object store, or did until it was deleted.
+    /// Returns whether the log refers to any object, including objects that await deletion.
     #[must_use]
     pub fn has_objects(&self) -> bool {
         // A key object is stored before any chunk.
@@ -730,10 +728,9 @@ impl State {
     }
 }
 
-// [`State::snapshot`]: the newest image of State in the object store.
 
 impl State {
-    /// The newest snapshot that was published. Entries up to its index may be purged.
+    /// Returns the newest published snapshot. Entries up to its index may be purged.
     #[must_use]
     pub fn snapshot(&self) -> Option<&Arc<stored::SnapshotDescriptor>> {
         self.snapshot.as_ref()
@@ -746,9 +743,9 @@ impl State {
     ) -> Result {
         let snapshot = command.snapshot.as_ref().ok_or(invalid("no snapshot"))?;
         check_snapshot(snapshot).map_err(invalid)?;
-        // Its records were seen to be shipped in a state that was applied before this entry.
+        // `complete_at` must refer to a state that was applied before this entry.
         if snapshot.complete_at >= at.index || snapshot.epoch > self.epoch {
-            return Err(invalid("a snapshot of what was not applied"));
+            return Err(invalid("snapshot is ahead of the applied state"));
         }
         if let Some(newest) = self.snapshot.as_deref()
             && (snapshot.epoch, snapshot.index) <= (newest.epoch, newest.index)
@@ -760,7 +757,7 @@ impl State {
     }
 }
 
-/// What must hold of each descriptor, whoever wrote it.
+/// Validates a snapshot descriptor from a command or an image.
 pub(super) fn check_snapshot(
     snapshot: &stored::SnapshotDescriptor,
 ) -> std::result::Result<(), &'static str> {

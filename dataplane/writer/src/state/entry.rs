@@ -1,4 +1,4 @@
-//! Entries: the payload of one Raft log entry, as bytes.
+//! The binary format of Raft log entry payloads.
 //!
 //! All integers are little endian.
 //!
@@ -18,10 +18,10 @@
 //!     48 4 record_count    52 4 records_crc32c   56 4 data_pos (from the start of data)  60 4 data_len
 //! ```
 //!
-//! Every payload has one form only: ops lie in `data` one after the other without a gap, fields
-//! that say nothing are zero, and a protobuf part is what prost writes for it. A payload in any
-//! other form is not ours or is newer than this program, and the replica stops.
-//! The frame around a payload has the checksum; here is none.
+//! Every payload has exactly one encoding: the records of the ops are contiguous in `data`, unused
+//! fields are zero, and a protobuf part is exactly what prost writes. Any other encoding is invalid
+//! or comes from a newer version, and stops the replica. A payload has no checksum of its own,
+//! because the enclosing WAL frame has one.
 
 pub use crate::log::wal::LogId;
 
@@ -31,16 +31,16 @@ use pyramid_protocol::limits::ID_MAX;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Offset, Records, StreamId};
 
-/// The version that this program writes, and the only one it reads.
+/// The only format version that this program reads and writes.
 pub const VERSION: u16 = 1;
 
 /// The newest feature level that this program can apply.
 pub const FEATURE_LEVEL_MAX: u32 = 1;
 
-/// Most bytes of an entry with more than one append. A single larger append has an entry alone.
+/// The maximum size of an entry with several appends. A larger append gets an entry of its own.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
-/// Most appends in one entry.
+/// The maximum number of appends in one entry.
 pub const OPS_MAX: usize = 4096;
 
 const HEADER_LEN: usize = 8;
@@ -52,69 +52,69 @@ const KIND_CONTROL: u16 = 2;
 const KIND_BLANK: u16 = 3;
 const KIND_MEMBERSHIP: u16 = 4;
 
-/// Stands for "no expectation" in an op. No stream ever ends there.
+/// Encodes "no expectation" in an op. No stream ever ends at this offset.
 const NO_OFFSET: u64 = u64::MAX;
 
-/// What the appender gives each of its entries.
+/// The ordering and time information that the appender adds to each of its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
-    /// The term that the appender believed to be in.
+    /// The term in which the appender created the entry.
     pub term: u64,
-    /// Counts the appender's entries within its term, from 1.
+    /// The sequence number of the entry within that term, starting at 1.
     pub number: u64,
-    /// Log time. Unit: milliseconds since 1970 UTC.
+    /// The log time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Running time: see [`crate::log::log_time`]. Unit: milliseconds.
+    /// The running time, which is the total time for which leaders have run.
     pub running_ms: u64,
 }
 
-/// What one entry of the log says.
+/// A decoded log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Entry {
-    /// Appends, in order.
+    /// An ordered list of appends.
     Batch {
-        /// Who numbered it, and when.
+        /// The appender's stamp.
         stamp: Stamp,
-        /// At least one.
+        /// The appends. There is at least one.
         ops: Vec<Op>,
-        /// The record bytes of all ops: a slice of the payload.
+        /// The record bytes of all appends, as a slice of the payload.
         data: Bytes,
     },
-    /// One change of anything else.
+    /// A single command.
     Control {
-        /// Who numbered it, and when.
+        /// The appender's stamp.
         stamp: Stamp,
-        /// Never unset.
+        /// The command to apply.
         command: stored::command::Command,
     },
     /// A new leader's first entry.
     Blank,
-    /// Who votes.
+    /// A change of the Raft membership.
     Membership(stored::Membership),
 }
 
-/// One append. Its record bytes lie in the entry's data.
+/// One append. Its record bytes are stored in the entry's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Op {
-    /// The stream, as resolved by the door.
+    /// The stream, as resolved on admission.
     pub stream_id: StreamId,
     /// The revision that the session saw at its first append to the stream.
     pub stream_revision: u32,
-    /// Write only if the stream ends here.
+    /// If set, the append is written only if the stream ends at this position.
     pub expectation: Option<Expectation>,
-    /// Write only once.
+    /// If set, the append is deduplicated.
     pub producer: Option<Producer>,
-    /// At least 1.
+    /// The number of records, which is at least 1.
     pub record_count: u32,
-    /// CRC-32C over the record bytes.
+    /// The CRC-32C of the record bytes.
     pub records_crc32c: u32,
-    /// Where the record bytes begin. Unit: bytes from the start of the entry's data.
+    /// The byte position of the records within the entry's data.
     pub data_pos: u32,
-    /// Their length. Unit: bytes.
+    /// The length of the records in bytes.
     pub data_len: u32,
 }
 
-/// An end of stream that an append relies on.
+/// The end of the stream that a conditional append expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expectation {
     epoch: u32,
@@ -122,27 +122,27 @@ pub struct Expectation {
 }
 
 impl Expectation {
-    /// The end `offset`, as read in `epoch`. `None` at `u64::MAX`, where no stream ever ends and
-    /// which stands for "none" in an op: the door refuses it.
+    /// Expects the stream to end at `offset`, as read in `epoch`. Returns `None` for `u64::MAX`,
+    /// which encodes "no expectation" and is refused on admission.
     #[must_use]
     pub fn new(epoch: u32, offset: Offset) -> Option<Self> {
         (offset.get() != NO_OFFSET).then_some(Self { epoch, offset })
     }
 
-    /// The epoch in which the offset was read.
+    /// Returns the epoch in which the offset was read.
     #[must_use]
     pub fn epoch(self) -> u32 {
         self.epoch
     }
 
-    /// The expected next offset.
+    /// Returns the expected next offset.
     #[must_use]
     pub fn offset(self) -> Offset {
         self.offset
     }
 }
 
-/// The producer's side of an append.
+/// The producer id, epoch and sequence of an idempotent append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
     id: u64,
@@ -151,74 +151,74 @@ pub struct Producer {
 }
 
 impl Producer {
-    /// `None` if the id is outside of 1 to 2^53 - 1: the door refuses it.
+    /// Returns `None` unless the id is between 1 and 2^53 - 1. Other ids are refused on admission.
     #[must_use]
     pub fn new(id: u64, epoch: u32, first_sequence: u64) -> Option<Self> {
         (1..=ID_MAX).contains(&id).then_some(Self { id, epoch, first_sequence })
     }
 
-    /// As given by `InitProducer`.
+    /// Returns the id that `InitProducer` assigned.
     #[must_use]
     pub fn id(self) -> u64 {
         self.id
     }
 
-    /// Raised by each `InitProducer`.
+    /// Returns the producer epoch, which each `InitProducer` increments.
     #[must_use]
     pub fn epoch(self) -> u32 {
         self.epoch
     }
 
-    /// Number of the append's first record. Unit: records of this producer.
+    /// Returns the sequence number of the append's first record, counted per producer.
     #[must_use]
     pub fn first_sequence(self) -> u64 {
         self.first_sequence
     }
 }
 
-/// Why a payload is not an entry that this program can apply. The replica must stop: to skip an
-/// entry would make it differ from the others.
+/// A payload that this version cannot apply. The replica must stop, because skipping the entry
+/// would make it diverge from the others.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A newer program wrote it.
+    /// A newer version wrote the entry.
     #[error("entry has {what} {found}, this program knows up to {known}; install a newer version")]
     Unknown {
-        /// Which number is unknown.
+        /// The field that has an unsupported value.
         what: &'static str,
-        /// The number.
+        /// The value in the entry.
         found: u32,
-        /// The largest one known here.
+        /// The highest supported value.
         known: u32,
     },
-    /// A newer program wrote it: the command has a member or a field that is not known here.
+    /// A newer version wrote the entry: its message has an unknown variant or field.
     #[error("entry has a part of {what} that this program does not know; install a newer version")]
     UnknownPart {
-        /// The protobuf message.
+        /// The name of the protobuf message.
         what: &'static str,
     },
-    /// The bytes are not an entry. The frame's checksum held, so a program wrote them wrongly.
+    /// The payload is malformed. The frame checksum was valid, so this is a bug, not corruption.
     #[error("entry is malformed: {what}")]
     Malformed {
-        /// What is wrong.
+        /// The invalid part of the entry.
         what: &'static str,
     },
 }
 
-/// One append as it lies in an entry.
+/// One append as it is stored in an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoredAppend {
-    /// Its row.
+    /// The metadata of the append.
     pub op: Op,
-    /// Its record bytes: a slice of the payload.
+    /// The record bytes, as a slice of the payload.
     pub records: Bytes,
 }
 
 impl Op {
-    /// The op's record bytes, out of its entry's data.
+    /// Returns the op's record bytes from the entry's data.
     ///
     /// # Errors
     ///
-    /// [`Error::Malformed`] if they do not lie within `data`.
+    /// Returns [`Error::Malformed`] if they are not within `data`.
     pub fn records(&self, data: &Bytes) -> Result<Bytes, Error> {
         slice(data, self.data_pos, self.data_len)
     }
@@ -231,18 +231,18 @@ impl Op {
         let expected_offset = u64_le(row)?;
         let expectation = match (expected_offset, expected_epoch) {
             (NO_OFFSET, 0) => None,
-            (NO_OFFSET, _) => return Err(malformed("epoch of an expectation that is not there")),
+            (NO_OFFSET, _) => return Err(malformed("expected epoch without an expected offset")),
             (offset, epoch) => Some(Expectation { epoch, offset: Offset::new(offset) }),
         };
         let id = u64_le(row)?;
         let epoch = u32_le(row)?;
         if u32_le(row)? != 0 {
-            return Err(malformed("bytes kept for later are not zero"));
+            return Err(malformed("reserved bytes are not zero"));
         }
         let first_sequence = u64_le(row)?;
         let producer = match (id, epoch, first_sequence) {
             (0, 0, 0) => None,
-            (0, _, _) => return Err(malformed("sequence of a producer that is not there")),
+            (0, _, _) => return Err(malformed("sequence without a producer id")),
             _ => Some(
                 Producer::new(id, epoch, first_sequence)
                     .ok_or(malformed("producer id out of range"))?,
@@ -285,11 +285,11 @@ impl Op {
 }
 
 impl Entry {
-    /// Reads a payload. Record bytes are not copied.
+    /// Decodes a payload without copying the record bytes.
     ///
     /// # Errors
     ///
-    /// See [`Error`]: in each case the replica stops.
+    /// Fails if the payload is malformed or from a newer version. The replica must then stop.
     pub fn decode(payload: &Bytes) -> Result<Self, Error> {
         let mut rest = payload.clone();
         match kind(&mut rest)? {
@@ -338,7 +338,7 @@ impl Entry {
         }
     }
 
-    /// The payload.
+    /// Encodes the entry as a payload.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::new();
@@ -364,11 +364,11 @@ impl Entry {
     }
 }
 
-/// Finds one append in the payload of a BATCH entry, without reading the others. Nothing is copied.
+/// Extracts one append from a batch payload, without decoding the others or copying.
 ///
 /// # Errors
 ///
-/// [`Error::Malformed`] if the payload is no BATCH entry or has no such op.
+/// Returns [`Error::Malformed`] if the payload is not a batch or has no such op.
 pub fn stored_append(payload: &Bytes, op: u32) -> Result<StoredAppend, Error> {
     let mut rest = payload.clone();
     if kind(&mut rest)? != KIND_BATCH {
@@ -387,7 +387,7 @@ struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Reads what lies before the ops, and checks that ops and data are there as announced.
+    /// Decodes the header, and checks that the ops and data have the announced length.
     fn decode(rest: &mut Bytes) -> Result<Self, Error> {
         let stamp = stamp(rest)?;
         let op_count = to_usize(u32_le(rest)?)?;
@@ -437,7 +437,7 @@ fn kind(rest: &mut Bytes) -> Result<u16, Error> {
         return Err(Error::Unknown { what: "version", found, known });
     }
     if rest.get_u32_le() != 0 {
-        return Err(malformed("bytes kept for later are not zero"));
+        return Err(malformed("reserved bytes are not zero"));
     }
     Ok(kind)
 }
@@ -451,10 +451,10 @@ fn stamp(rest: &mut Bytes) -> Result<Stamp, Error> {
     })
 }
 
-/// Reads a message and takes it only if writing it again gives the same bytes: prost skips what
-/// it does not know, and an entry must never be applied in part.
+/// Decodes a message, and accepts it only if re-encoding yields the same bytes. Prost skips unknown
+/// fields, and an entry must never be applied partially.
 fn canonical<M: Message + Default>(what: &'static str, bytes: &Bytes) -> Result<M, Error> {
-    // From a slice: what State keeps of it must not hold the block that it was read with.
+    // Decode from a slice, so that State does not pin the WAL block in memory.
     let message = M::decode(bytes.as_ref()).map_err(|_| malformed("not a protobuf message"))?;
     if message.encode_to_vec() == *bytes { Ok(message) } else { Err(Error::UnknownPart { what }) }
 }
@@ -468,11 +468,11 @@ fn slice(data: &Bytes, pos: u32, len: u32) -> Result<Bytes, Error> {
 }
 
 fn u32_le(rest: &mut impl Buf) -> Result<u32, Error> {
-    rest.try_get_u32_le().map_err(|_| malformed("cut"))
+    rest.try_get_u32_le().map_err(|_| malformed("truncated"))
 }
 
 fn u64_le(rest: &mut impl Buf) -> Result<u64, Error> {
-    rest.try_get_u64_le().map_err(|_| malformed("cut"))
+    rest.try_get_u64_le().map_err(|_| malformed("truncated"))
 }
 
 fn to_usize(number: u32) -> Result<usize, Error> {
@@ -483,9 +483,8 @@ const fn malformed(what: &'static str) -> Error {
     Error::Malformed { what }
 }
 
-// [`BatchBuilder`]: packs appends into one entry.
 
-/// Collects appends until an entry is full: [`ENTRY_BYTES_MAX`], [`OPS_MAX`], or one larger append.
+/// Packs appends into one entry, up to [`ENTRY_BYTES_MAX`] and [`OPS_MAX`], or one larger append.
 ///
 /// The record bytes are copied once, by [`BatchBuilder::finish`], into the buffer that the
 /// write-ahead log writes and that readers are served from.
@@ -496,17 +495,17 @@ pub struct BatchBuilder {
     data_len: usize,
 }
 
-/// The append does not fit any more: finish this entry, then push it into the next one.
+/// The append does not fit. Finish this entry and push the append into the next one.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the entry is full; finish it and put the append into the next one")]
 pub struct Full;
 
 impl BatchBuilder {
-    /// Adds an append and gives its place in the entry.
+    /// Adds an append and returns its index within the entry.
     ///
     /// # Errors
     ///
-    /// [`Full`]; nothing was added. Never on an empty builder.
+    /// Returns [`Full`] and adds nothing if the append does not fit. An empty builder never fails.
     pub fn push(
         &mut self,
         stream_id: StreamId,
@@ -537,25 +536,25 @@ impl BatchBuilder {
         Ok(place)
     }
 
-    /// Appends so far.
+    /// Returns the number of appends.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether there is no append yet.
+    /// Returns whether there are no appends.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Length of the payload that [`Self::finish`] would give now. Unit: bytes.
+    /// Returns the length of the payload that [`Self::finish`] would produce now.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         BATCH_HEADER_LEN + self.ops.len() * OP_LEN + self.data_len
     }
 
-    /// The payload of the entry; the builder is empty again. `None` if there is no append.
+    /// Returns the payload and resets the builder. Returns `None` if there are no appends.
     pub fn finish(&mut self, stamp: Stamp) -> Option<Bytes> {
         if self.ops.is_empty() {
             return None;
@@ -570,27 +569,26 @@ impl BatchBuilder {
     }
 }
 
-// What can be told of a payload without reading all of it.
 
-/// What an entry is.
+/// The kind of an entry, which can be read without decoding the whole payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Appends.
+    /// A list of appends.
     Batch,
-    /// One command.
+    /// A single command.
     Control,
     /// A new leader's first entry.
     Blank,
-    /// Who votes.
+    /// A change of the Raft membership.
     Membership,
 }
 
 impl Kind {
-    /// The kind of a payload.
+    /// Returns the kind of a payload.
     ///
     /// # Errors
     ///
-    /// A newer program wrote it, or it is no entry.
+    /// Fails if the header is malformed or from a newer version.
     pub fn of(payload: &Bytes) -> Result<Self, Error> {
         match kind(&mut payload.clone())? {
             KIND_BATCH => Ok(Self::Batch),
@@ -606,7 +604,7 @@ impl Kind {
     }
 }
 
-/// The stamp of a payload of the appender's; `None` for those that Raft makes itself.
+/// Returns the stamp of a payload, or `None` for the entries that Raft creates itself.
 #[must_use]
 pub fn stamp_of(payload: &Bytes) -> Option<Stamp> {
     match Kind::of(payload).ok()? {
@@ -642,7 +640,7 @@ mod tests {
         Records::encode(&values.iter().map(record).collect::<Vec<_>>()).unwrap()
     }
 
-    /// One record whose append has `len` bytes.
+    /// Returns a single record whose encoding has `len` bytes.
     fn records_of_len(len: usize) -> Records {
         let empty = records(&[&vec![0; len]]).bytes().len() - len;
         let records = records(&[&vec![0; len - empty]]);
@@ -686,9 +684,9 @@ mod tests {
         [batch(), control().encode(), Entry::Blank.encode(), membership().encode()]
     }
 
-    /// The files were made by another program from the layout in the docs of `entry`.
+    /// An independent program generated the files from the layout in the module documentation.
     #[test]
-    fn entries_have_the_bytes_of_the_golden_files() {
+    fn encoding_matches_golden_files() {
         let golden: [&[u8]; 4] = [
             include_bytes!("../../tests/golden/entry_batch_v1.bin"),
             include_bytes!("../../tests/golden/entry_control_v1.bin"),
@@ -701,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded() {
+    fn entries_round_trip() {
         for payload in samples() {
             assert_eq!(Entry::decode(&payload).unwrap().encode(), payload);
         }
@@ -733,11 +731,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_entry_is_never_read_as_the_whole_one() {
+    fn truncated_entry_never_decodes_as_the_original() {
         for payload in samples() {
             for len in 0..payload.len() {
                 let decoded = Entry::decode(&payload.slice(..len));
-                // A protobuf list may end early; the frame's length and checksum guard that.
+                // A protobuf list may end early. The frame's length and checksum catch that.
                 if let Ok(decoded) = decoded {
                     assert_ne!(decoded, Entry::decode(&payload).unwrap(), "cut at {len}");
                     assert_eq!(decoded.encode(), payload.slice(..len), "cut at {len}");
@@ -745,14 +743,14 @@ mod tests {
             }
             for len in 0..payload.len() {
                 if stored_append(&payload.slice(..len), 0).is_ok() {
-                    panic!("took an append from an entry cut at {len}");
+                    panic!("decoded an append from an entry truncated at {len}");
                 }
             }
         }
     }
 
     #[test]
-    fn a_changed_byte_is_never_read_as_the_same_entry() {
+    fn flipped_bit_never_decodes_as_the_original() {
         for payload in samples() {
             let whole = Entry::decode(&payload).unwrap();
             for pos in 0..payload.len() {
@@ -768,7 +766,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_program_does_not_know_stops_it() {
+    fn unknown_kind_version_or_field_is_rejected() {
         let change = |payload: &Bytes, pos: usize, to: u8| {
             let mut bytes = payload.to_vec();
             bytes[pos] = to;
@@ -789,21 +787,21 @@ mod tests {
                     Err(Error::Unknown { what: "version", found, known: 1 })
                 );
             }
-            assert_eq!(change(&payload, 4, 1), Err(malformed("bytes kept for later are not zero")));
+            assert_eq!(change(&payload, 4, 1), Err(malformed("reserved bytes are not zero")));
         }
         let unknown = Err(Error::UnknownPart { what: "stored.v1.Command" });
         let encoded = control().encode();
-        // The member 4 becomes member 15 + 16: one that is kept for later. And no member at all.
+        // Change oneof field 4 to the unassigned field 31, then remove the field entirely.
         let mut later = encoded.to_vec();
         later.splice(40..41, [0xfa, 0x01]);
         assert_eq!(Entry::decode(&later.into()), unknown);
         assert_eq!(Entry::decode(&encoded.slice(..40)), unknown);
-        // A field that SetClosed does not have (yet): 3.
+        // Add field 3, which SetClosed does not have.
         assert_eq!(change(&encoded, 44, 0x18), unknown);
     }
 
     #[test]
-    fn a_feature_level_that_is_not_known_stops_the_replica() {
+    fn unknown_feature_level_is_rejected() {
         let entry = |level| Entry::Control {
             stamp: STAMP,
             command: Command::SetFeatureLevel(stored::SetFeatureLevel { level }),
@@ -818,16 +816,16 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_contradict_themselves_are_refused() {
+    fn inconsistent_ops_are_rejected() {
         let payload = batch();
         let first = BATCH_HEADER_LEN;
         let cases: [(usize, u8, &'static str); 9] = [
             (40, 0, "number of appends"),
             (40, 1, "length"),
             (first + 8 - 1, 0xff, "stream id out of range"),
-            (first + 12, 1, "epoch of an expectation that is not there"),
-            (first + 32, 1, "sequence of a producer that is not there"),
-            (first + 36, 1, "bytes kept for later are not zero"),
+            (first + 12, 1, "expected epoch without an expected offset"),
+            (first + 32, 1, "sequence without a producer id"),
+            (first + 36, 1, "reserved bytes are not zero"),
             (first + 48, 0, "append without a record"),
             (first + OP_LEN + 56, 1, "gap between the records of two appends"),
             (first + OP_LEN + 60, 1, "appends do not fill the data"),
@@ -840,7 +838,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_1_mib_and_not_a_byte_more() {
+    fn entry_holds_exactly_1_mib() {
         let room = ENTRY_BYTES_MAX - BATCH_HEADER_LEN - 2 * OP_LEN;
         let half = records_of_len(room / 2);
         for (more, fits) in [(0, true), (1, false)] {
@@ -859,7 +857,7 @@ mod tests {
     }
 
     #[test]
-    fn a_larger_append_has_an_entry_alone() {
+    fn oversized_append_gets_its_own_entry() {
         let half = vec![0; 1024 * 1024 - 64];
         let large = records(&[&half, &half]);
         assert!(large.bytes().len() > ENTRY_BYTES_MAX && large.bytes().len() <= APPEND_BYTES_MAX);
@@ -874,7 +872,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_4096_appends() {
+    fn entry_holds_4096_appends() {
         let small = records(&[b"x"]);
         let mut builder = BatchBuilder::default();
         for place in 0..4096 {
@@ -887,7 +885,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_means_none_can_be_said_by_a_value() {
+    fn sentinel_values_are_not_constructible() {
         assert_eq!(Expectation::new(0, Offset::new(u64::MAX)), None);
         assert!(Expectation::new(u32::MAX, Offset::new(u64::MAX - 1)).is_some());
         assert_eq!(Producer::new(0, 0, 0), None);
@@ -897,7 +895,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_append_comes_back(
+        fn appends_round_trip(
             appends in prop::collection::vec(
                 (
                     1..=ID_MAX,
@@ -937,7 +935,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_the_decoder_panic(mut bytes: Vec<u8>, kind in 1..=4_u8) {
+        fn decoder_never_panics(mut bytes: Vec<u8>, kind in 1..=4_u8) {
             if bytes.len() >= 8 {
                 bytes[..8].copy_from_slice(&[kind, 0, 1, 0, 0, 0, 0, 0]);
             }
@@ -952,7 +950,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_the_appender_have_a_stamp_and_others_have_none() {
+    fn only_appender_entries_have_a_stamp() {
         let stamp = Stamp { term: 3, number: 7, time_ms: 9, running_ms: 5 };
         let command = Command::SetTime(stored::SetTime::default());
         let control = Entry::Control { stamp, command }.encode();

@@ -1,6 +1,7 @@
-//! Images of State: one encoding for checkpoint, snapshot and hash.
+//! The serialized form of State, called an image. Checkpoints, snapshots and the state hash all use
+//! it.
 //!
-//! Equal states are equal bytes. Log ids that are not there have an index of all ones.
+//! Equal states encode to equal bytes. An absent log id has an index of all ones.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,46 +20,46 @@ use super::subscriptions::Subscriptions;
 use super::{Chunks, Incarnation, State};
 use crate::state::entry::{FEATURE_LEVEL_MAX, LogId};
 
-/// The index of a log id that is not there.
+/// The index that encodes an absent log id.
 const NO_INDEX: u64 = u64::MAX;
 
-/// Why an image is not one of a State. It is damaged or of a newer program: it must not be used.
+/// An image is damaged or was written by a newer version, and must not be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("image of the state is not valid: {what}")]
+#[error("invalid state image: {what}")]
 pub struct ImageError {
-    /// What is wrong.
+    /// The invalid part of the image.
     pub what: String,
 }
 
 type Result<T> = std::result::Result<T, ImageError>;
 
 impl State {
-    /// The image as bytes.
+    /// Encodes the state as an image.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         self.to_image().encode_to_vec().into()
     }
 
-    /// Reads an image.
+    /// Decodes an image.
     ///
     /// # Errors
     ///
-    /// If it is none, or has a part that this program does not know.
+    /// Fails if the bytes are not a valid image, or contain a field unknown to this version.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
         let image = stored::State::decode(bytes.clone())
             .map_err(|error| wrong(format!("not a protobuf message: {error}")))?;
         let state = Self::from_image(image)?;
-        check(state.encode() == bytes, || "not in its one form, or of a newer program".into())?;
+        check(state.encode() == bytes, || "not in canonical form, or written by a newer version".into())?;
         Ok(state)
     }
 
-    /// SHA-256 of the image: replicas at the same index have the same.
+    /// Returns the SHA-256 of the image, which is equal on all replicas at the same index.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         Sha256::digest(self.encode()).into()
     }
 
-    /// The image as a message.
+    /// Converts the state to its protobuf message.
     #[must_use]
     pub fn to_image(&self) -> stored::State {
         let mut streams: Vec<_> = self.streams.iter().map(|stream| stream.to_image()).collect();
@@ -99,11 +100,11 @@ impl State {
         }
     }
 
-    /// The State of an image.
+    /// Builds the state from its protobuf message.
     ///
     /// # Errors
     ///
-    /// If the image breaks a rule that State keeps.
+    /// Fails if the image violates an invariant of State.
     pub fn from_image(image: stored::State) -> Result<Self> {
         let cluster_id = match image.cluster_id.as_ref() {
             [] => None,
@@ -116,7 +117,7 @@ impl State {
         let membership = match (membership_id, image.membership) {
             (Some(at), Some(membership)) => Some((at, Arc::new(membership))),
             (None, None) => None,
-            (Some(_), None) | (None, Some(_)) => return Err(wrong("half a membership")),
+            (Some(_), None) | (None, Some(_)) => return Err(wrong("incomplete membership")),
         };
         let incarnation = match (image.incarnation.as_ref(), image.incarnation_before.as_ref()) {
             ([], []) => None,

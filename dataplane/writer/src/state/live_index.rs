@@ -1,13 +1,13 @@
-//! [`LiveIndex`]: where in the log each batch lies that is not in a committed chunk yet.
+//! [`LiveIndex`] maps each batch that is not in a committed chunk yet to its position in the log.
 //!
-//! A place is a log index and the number of the append in its entry, not a place in a file: apply
-//! may run before the entry has one. It follows from [`Applied`] alone, in the same step as State,
-//! so replicas that began at the same place hold the same. It grows at the end by written batches
-//! and shrinks at the front by committed chunks and deleted streams; what was applied is never taken
-//! back, so nothing else touches it.
+//! A position is a log index and the number of the append within the entry. It is not a file
+//! position, because an entry may be applied before it has one. The index is derived from
+//! [`Applied`] alone, in the same step as State, so replicas with the same starting point have
+//! equal indexes. Written batches extend it, and committed chunks and deleted streams shrink it.
+//! Nothing else changes it, because applied entries are never rolled back.
 //!
-//! It is also the one part that knows where batches begin and end, and so where a stream may be
-//! sealed: see [`LiveIndex::seal_range`] and the module of State.
+//! It is also the only component that knows batch boundaries, and therefore where a stream may be
+//! sealed. See [`LiveIndex::seal_range`] and the `state` module.
 //!
 //! ```text
 //! stream = blocks of BLOCK_LEN batches; the first batch of each is written out (the skip point),
@@ -19,7 +19,7 @@
 //!   record_count, len_bytes
 //! ```
 //!
-//! A `clone` is an image: it shares all streams until they change.
+//! Cloning is cheap: a clone shares all streams with the original until they change.
 
 #[cfg(test)]
 mod tests;
@@ -35,63 +35,63 @@ use pyramid_protocol::{Offset, StreamId};
 
 use crate::state::{Applied, Change, ImageError, State, Written};
 
-/// Blocks of batches that one Seal covers at most: about a million batches. In a chunk, and while
-/// it is built, a batch takes more than its record bytes.
+/// The maximum number of blocks in one seal, which is about a million batches. Batches have an
+/// overhead beyond their record bytes, both in a chunk and while it is built.
 const SEAL_BLOCKS_MAX: usize = 8192;
 
-/// One live batch.
+/// A batch that is not in a committed chunk yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveBatch {
-    /// Offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// At least 1.
+    /// The number of records, which is at least 1.
     pub record_count: u32,
-    /// Log index of its entry.
+    /// The log index of the entry.
     pub index: u64,
-    /// Place of the append in its entry.
+    /// The index of the append within the entry.
     pub op: u32,
-    /// Log time of the append: the time of the batch. Unit: milliseconds since 1970 UTC.
+    /// The log time of the append, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Length of its record bytes.
+    /// The length of the encoded records.
     pub len_bytes: u32,
 }
 
 impl LiveBatch {
-    /// Offset after its last record.
+    /// Returns the offset after the last record.
     #[must_use]
     pub fn next(&self) -> Offset {
         Offset::new(self.base.get().saturating_add(self.record_count.into()))
     }
 }
 
-/// What a stream has that no Seal covers.
+/// The unsealed tail of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unsealed {
-    /// Where it begins.
+    /// The first unsealed offset.
     pub base: Offset,
-    /// Where it ends: the end of the stream.
+    /// The next offset of the stream.
     pub next: Offset,
-    /// Record bytes in it.
+    /// The number of unsealed record bytes.
     pub len_bytes: u64,
-    /// Log time of its first batch. Unit: milliseconds since 1970 UTC.
+    /// The log time of the first unsealed batch, in milliseconds since the Unix epoch.
     pub oldest_ms: u64,
 }
 
 /// A range that covers whole batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SealRange {
-    /// Where it begins: where the last Seal ends.
+    /// The start of the range, which is the end of the previous seal.
     pub base: Offset,
-    /// Where it ends.
+    /// The end of the range, exclusive.
     pub next: Offset,
-    /// Record bytes in it.
+    /// The number of record bytes in the range.
     pub len_bytes: u64,
 }
 
-/// The live batches of all streams. See the module.
+/// The live batches of all streams. See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LiveIndex {
-    /// Only streams that have a live batch.
+    /// Contains only the streams that have a live batch.
     streams: BTreeMap<StreamId, Arc<Stream>>,
     len_bytes: u64,
     memory_bytes: usize,
@@ -100,26 +100,26 @@ pub struct LiveIndex {
 #[derive(Clone, Debug, PartialEq)]
 struct Stream {
     blocks: VecDeque<Block>,
-    /// The newest batch: what the next row is told from.
+    /// The newest batch, against which the next row is delta-encoded.
     last: LiveBatch,
-    /// Record bytes up to the end, counted from where this index of the stream began.
+    /// The total record bytes since this stream's index was created.
     end_bytes: u64,
-    /// The first live batch. The first block may hold some before it.
+    /// The first live batch. The first block may also hold earlier, shipped batches.
     live: Border,
-    /// The first batch that no Seal covers; `None`: all are covered.
+    /// The first unsealed batch, or `None` if all are sealed.
     unsealed: Option<Border>,
 }
 
-/// The beginning of a batch.
+/// The start of a batch.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Border {
     batch: LiveBatch,
-    /// Record bytes before it, counted from where this index of the stream began.
+    /// The record bytes before the batch, counted since this stream's index was created.
     bytes_before: u64,
 }
 
 impl LiveIndex {
-    /// Follows one entry.
+    /// Updates the index for one applied entry.
     pub fn apply(&mut self, applied: &Applied) {
         for written in &applied.written {
             self.push(applied.at.index, *written);
@@ -145,14 +145,14 @@ impl LiveIndex {
         }
     }
 
-    /// The live batch that holds the record at `offset`. `None`: it is not live, or not there.
+    /// Returns the live batch that holds the record at `offset`, if there is one.
     #[must_use]
     pub fn batch_at(&self, stream_id: StreamId, offset: Offset) -> Option<LiveBatch> {
         self.batches(stream_id, offset).next().filter(|batch| batch.base <= offset)
     }
 
-    /// The live batches from the one that holds `offset` on, in order. If `offset` lies below the
-    /// live range, from its beginning.
+    /// Returns the live batches in order, starting with the one that holds `offset`, or with the
+    /// first one if `offset` is below the live range.
     pub fn batches(
         &self,
         stream_id: StreamId,
@@ -164,7 +164,7 @@ impl LiveIndex {
             .flat_map(move |stream| stream.borders(offset).map(|border| border.batch))
     }
 
-    /// The first live batch that was appended at or after `time_ms`. `None`: there is none.
+    /// Returns the first live batch that was appended at or after `time_ms`.
     #[must_use]
     pub fn batch_since(&self, stream_id: StreamId, time_ms: u64) -> Option<LiveBatch> {
         let stream = self.streams.get(&stream_id)?;
@@ -173,20 +173,19 @@ impl LiveIndex {
         stream.borders(from).map(|border| border.batch).find(|batch| batch.time_ms >= time_ms)
     }
 
-    /// Where the live range of a stream begins. `None`: nothing of it is live.
+    /// Returns the first live offset of a stream, or `None` if it has no live batch.
     #[must_use]
     pub fn live_from(&self, stream_id: StreamId) -> Option<Offset> {
         self.streams.get(&stream_id).map(|stream| stream.live.batch.base)
     }
 
-    /// Log time of the oldest live batch of a stream. `None`: nothing of it is live. Unit: milliseconds since
-    /// 1970 UTC.
+    /// Returns the log time of a stream's oldest live batch, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn live_since_ms(&self, stream_id: StreamId) -> Option<u64> {
         self.streams.get(&stream_id).map(|stream| stream.live.batch.time_ms)
     }
 
-    /// Whether a batch begins or the stream ends at `offset`. `None`: it is not in the live range.
+    /// Returns whether `offset` is a batch boundary, or `None` if it is outside the live range.
     #[must_use]
     pub fn is_border(&self, stream_id: StreamId, offset: Offset) -> Option<bool> {
         let stream = self.streams.get(&stream_id)?;
@@ -196,18 +195,18 @@ impl LiveIndex {
         self.batch_at(stream_id, offset).map(|batch| batch.base == offset)
     }
 
-    /// What a stream has that no Seal covers. `None`: nothing.
+    /// Returns the unsealed tail of a stream, if it has one.
     #[must_use]
     pub fn unsealed(&self, stream_id: StreamId) -> Option<Unsealed> {
         self.streams.get(&stream_id)?.unsealed()
     }
 
-    /// All streams that have something that no Seal covers, by id.
+    /// Returns the unsealed tails of all streams, in id order.
     pub fn all_unsealed(&self) -> impl Iterator<Item = (StreamId, Unsealed)> + '_ {
         self.streams.iter().filter_map(|(id, stream)| Some((*id, stream.unsealed()?)))
     }
 
-    /// Streams with something that no Seal covers at or below a log index, and where they end.
+    /// Returns the streams with an unsealed batch at or below a log index, and their next offsets.
     pub fn unsealed_upto(&self, index: u64) -> impl Iterator<Item = (StreamId, Offset)> + '_ {
         let streams = self.streams.iter();
         let holding = streams.filter(move |(_, stream)| {
@@ -216,51 +215,51 @@ impl LiveIndex {
         holding.map(|(id, stream)| (*id, stream.last.next()))
     }
 
-    /// The next range to seal: at least one batch, then whole batches up to `bytes_max` record
-    /// bytes and [`SEAL_BLOCKS_MAX`] blocks. `None`: all is sealed.
+    /// Returns the next range to seal: at least one batch, then whole batches up to `bytes_max`
+    /// record bytes and [`SEAL_BLOCKS_MAX`] blocks. Returns `None` if everything is sealed.
     #[must_use]
     pub fn seal_range(&self, stream_id: StreamId, bytes_max: u64) -> Option<SealRange> {
         self.streams.get(&stream_id)?.seal_range(bytes_max)
     }
 
-    /// Record bytes of the live batches in a range that covers whole ones, as that of a Seal.
+    /// Returns the record bytes of the live batches in a range, which must cover whole batches.
     #[must_use]
     pub fn range_bytes(&self, stream_id: StreamId, range: Range<Offset>) -> u64 {
         self.streams.get(&stream_id).map_or(0, |stream| stream.range_bytes(range))
     }
 
-    /// At most so many batches are live in a range. Counts whole blocks, so it is cheap.
+    /// Returns a cheap upper bound on the number of live batches in a range, in whole blocks.
     #[must_use]
     pub fn range_batches_max(&self, stream_id: StreamId, range: Range<Offset>) -> u64 {
         self.streams.get(&stream_id).map_or(0, |stream| stream.range_batches_max(range))
     }
 
-    /// Record bytes of a stream that are not in a committed chunk.
+    /// Returns the record bytes of a stream that are not in a committed chunk.
     #[must_use]
     pub fn live_bytes(&self, stream_id: StreamId) -> u64 {
         self.streams.get(&stream_id).map_or(0, |stream| stream.live_bytes())
     }
 
-    /// Streams that have a live batch.
+    /// Returns the number of streams that have a live batch.
     #[must_use]
     pub fn stream_count(&self) -> usize {
         self.streams.len()
     }
 
-    /// Record bytes of all streams that are not in a committed chunk.
+    /// Returns the record bytes of all streams that are not in a committed chunk.
     #[must_use]
     pub fn len_bytes(&self) -> u64 {
         self.len_bytes
     }
 
-    /// The oldest log index that a live batch lies at; the log is needed from here on. Walks over
-    /// all streams that have a live batch.
+    /// Returns the lowest log index that holds a live batch. The log must be kept from there on.
+    /// This iterates over all streams that have a live batch.
     #[must_use]
     pub fn oldest_index(&self) -> Option<u64> {
         self.streams.values().map(|stream| stream.live.batch.index).min()
     }
 
-    /// Memory that the index takes. Unit: bytes.
+    /// Returns the memory usage of the index in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
@@ -331,7 +330,7 @@ impl Stream {
         self.unsealed.get_or_insert(border);
     }
 
-    /// Live batches from the one that holds `offset` on.
+    /// Returns the live batches, starting with the one that holds `offset`.
     fn borders(&self, offset: Offset) -> impl Iterator<Item = Border> + '_ {
         let offset = offset.max(self.live.batch.base);
         let later = self.blocks.partition_point(|block| block.first().base <= offset);
@@ -341,8 +340,8 @@ impl Stream {
             .skip_while(move |border| border.batch.next() <= offset)
     }
 
-    /// The first batch at or after `next`. A Seal and so a chunk ends at a border; the batch that
-    /// a wrong one would cut stays whole.
+    /// Returns the first batch at or after `next`. Seals and chunks end at batch boundaries. If an
+    /// invalid one did not, the batch that it splits would stay whole.
     fn border_at(&self, next: Offset) -> Option<Border> {
         let border = self.borders(next).next();
         debug_assert!(
@@ -356,11 +355,11 @@ impl Stream {
         self.unsealed = self.border_at(next);
     }
 
-    /// Forgets what lies below `next`. `false`: nothing is live any more.
+    /// Drops the batches below `next`. Returns `false` if no live batch remains.
     fn ship(&mut self, next: Offset) -> bool {
         let Some(live) = self.border_at(next) else { return false };
         self.live = live;
-        // The first block goes when the second one holds the first live batch.
+        // Drop a block once the first live batch is in a later one.
         while self.blocks.get(1).is_some_and(|block| block.first().base <= live.batch.base) {
             self.blocks.pop_front();
         }
@@ -377,7 +376,7 @@ impl Stream {
         })
     }
 
-    /// The range ends at the last border that `bytes_max` reaches; skip points find its block.
+    /// The range ends at the last boundary within `bytes_max`, whose block is found by skip points.
     fn seal_range(&self, bytes_max: u64) -> Option<SealRange> {
         let Border { batch: first, bytes_before } = self.unsealed?;
         let base = first.base;
@@ -427,7 +426,7 @@ impl Stream {
 
     fn memory_bytes(&self) -> usize {
         let rows: usize = match (self.blocks.front(), self.blocks.back()) {
-            // Full blocks are as long as their rows; an average stands for those in the middle.
+            // Estimate the blocks in the middle from the size of the first one.
             (Some(front), Some(back)) if self.blocks.len() > 1 => {
                 front.memory_bytes() * (self.blocks.len() - 1) + back.memory_bytes()
             }
@@ -438,12 +437,11 @@ impl Stream {
     }
 }
 
-// [`Block`]: a run of batches of one stream, packed.
 
-/// Batches per block: how many rows a lookup reads at most, and how many share a skip point.
+/// The number of batches per block, which bounds the rows that a lookup decodes.
 const BLOCK_LEN: u32 = 128;
 
-/// At most [`BLOCK_LEN`] batches: the first as it is, the others as rows. See the module above.
+/// Up to [`BLOCK_LEN`] batches of one stream: the first in full, the others as packed rows.
 #[derive(Clone, Debug, PartialEq)]
 struct Block {
     first: Border,
@@ -468,7 +466,7 @@ impl Block {
         self.count == BLOCK_LEN
     }
 
-    /// Adds `batch` behind `last`, which is the newest one here.
+    /// Appends `batch`. `last` must be the newest batch in this block.
     fn push(&mut self, last: &LiveBatch, batch: &LiveBatch) {
         let index_step = batch.index - last.index;
         let rows = Arc::make_mut(&mut self.rows);
@@ -502,7 +500,7 @@ impl Block {
         }
     }
 
-    /// `None` if the rows are not those of so many batches.
+    /// Returns `None` if the rows do not match the batch count.
     fn from_image(image: &LiveBlock) -> Option<Self> {
         let batch = LiveBatch {
             base: Offset::new(image.base_offset),
@@ -518,18 +516,18 @@ impl Block {
         (count == image.batch_count && count <= BLOCK_LEN).then_some(block)
     }
 
-    /// All batches, in order.
+    /// Returns all batches in order.
     fn borders(&self) -> Borders<'_> {
         Borders { next: Some(self.first), rows: &self.rows }
     }
 
-    /// What lies behind the block itself.
+    /// Returns the heap memory of the block.
     fn memory_bytes(&self) -> usize {
         size_of::<Vec<u8>>() + self.rows.capacity()
     }
 }
 
-/// The batches of a block.
+/// An iterator over the batches of a block.
 struct Borders<'a> {
     next: Option<Border>,
     rows: &'a [u8],
@@ -546,7 +544,7 @@ impl Iterator for Borders<'_> {
 }
 
 impl Borders<'_> {
-    /// Reads the batch behind `before`.
+    /// Decodes the batch that follows `before`.
     fn row(&mut self, before: &Border) -> Option<Border> {
         let rows = &mut self.rows;
         let last = &before.batch;
@@ -569,7 +567,7 @@ impl Borders<'_> {
     }
 }
 
-/// Writes a number as LEB128: seven bits a byte, the lowest first.
+/// Writes a number as LEB128: seven bits per byte, least significant first.
 fn put(rows: &mut Vec<u8>, mut number: u64) {
     loop {
         let [low, ..] = number.to_le_bytes();
@@ -582,7 +580,7 @@ fn put(rows: &mut Vec<u8>, mut number: u64) {
     }
 }
 
-/// Reads a number; `None` at the end of the rows, and if it has no end.
+/// Reads a LEB128 number. Returns `None` at the end of the rows or if it is unterminated.
 fn take(rows: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for shift in (0..u64::BITS).step_by(7) {
@@ -596,13 +594,10 @@ fn take(rows: &mut &[u8]) -> Option<u64> {
     None
 }
 
-// Images of the live index, for checkpoints.
-//
-// Only the blocks are written. Where the live and the unsealed batches begin follows from State, which
-// lies beside them.
 
 impl LiveIndex {
-    /// The image as messages.
+    /// Converts the index to protobuf messages for a checkpoint. Only the blocks are stored; the
+    /// first live and first unsealed batches are derived from the State in the same checkpoint.
     #[must_use]
     pub fn to_image(&self) -> Vec<stored::LiveStream> {
         let streams = self.streams.iter();
@@ -613,11 +608,11 @@ impl LiveIndex {
         images.collect()
     }
 
-    /// The index of an image that was taken together with `state`.
+    /// Restores the index from an image that was taken together with `state`.
     ///
     /// # Errors
     ///
-    /// If it is none, or one of another state.
+    /// Fails if the image is invalid or does not match `state`.
     pub fn from_image(images: Vec<stored::LiveStream>, state: &State) -> Result<Self, ImageError> {
         let mut index = Self::default();
         for image in images {
@@ -640,7 +635,7 @@ impl LiveIndex {
 }
 
 impl Stream {
-    /// All batches count as live and unsealed.
+    /// Decodes the blocks of a stream, treating all batches as live and unsealed.
     fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
         let blocks: VecDeque<Block> =
             images.iter().map(Block::from_image).collect::<Option<_>>()?;

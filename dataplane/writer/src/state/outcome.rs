@@ -1,352 +1,351 @@
-//! What became of an entry: the answers to its appends or its command, and what changed.
+//! The results of applying an entry: the outcomes of its appends or its command, and what changed.
 //!
-//! A refusal is an outcome like any other: every replica reaches the same one, and it changed
-//! nothing. The services turn outcomes into answers.
+//! A refusal is an ordinary outcome: every replica computes the same one, and it changes nothing.
+//! The services turn outcomes into responses.
 
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use crate::state::entry::LogId;
 
-/// All that `State::apply` has to say about one entry.
+/// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Which entry.
+    /// The id of the entry.
     pub at: LogId,
-    /// The entry was voided: its term is not its log term, or an entry before it was dropped.
-    /// It had no effect; its appends and its command are refused, and may be sent again.
+    /// Whether the entry was voided, because its stamp has another term than the log or an earlier
+    /// entry was dropped. Its appends or its command are then refused and may be resent.
     pub voided: bool,
-    /// One per append, in order. Empty unless the entry is a BATCH.
+    /// One outcome per append, in order. Empty unless the entry is a batch.
     pub outcomes: Vec<Outcome>,
-    /// Set if and only if the entry is a CONTROL.
+    /// The outcome of the command. Set if and only if this is a control entry.
     pub control: Option<ControlOutcome>,
-    /// The batches that this entry wrote, in order: what the live index holds.
+    /// The batches that this entry wrote, in order. The live index stores these.
     pub written: Vec<Written>,
-    /// The streams that grew, by id, each once: what wakes those who follow them.
+    /// The streams that grew, sorted by id and without duplicates. Used to wake their readers.
     pub grown: Vec<Grown>,
-    /// What else changed; at most one, because an entry has at most one command.
+    /// The change that the entry's command made, if any.
     pub change: Option<Change>,
 }
 
-/// What became of one append.
+/// The outcome of one append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Written by this entry.
+    /// This entry wrote the append.
     Appended(Appended),
-    /// Written by an entry before this one. `None`: too long ago for its place to be remembered.
+    /// An earlier entry wrote the append. `None` if its offsets are no longer remembered.
     Duplicate(Option<Appended>),
-    /// Not written.
+    /// The append was not written.
     Refused(Refused),
 }
 
-/// Where an append lies.
+/// The position of a written append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// Offset of its first record.
+    /// The offset of the first record.
     pub first: Offset,
-    /// Offset after its last record.
+    /// The offset after the last record.
     pub next: Offset,
-    /// The epoch of both, which is the present one.
+    /// The epoch of both offsets, which is the current epoch.
     pub epoch: u32,
-    /// Log time of the append. Unit: milliseconds since 1970 UTC.
+    /// The log time of the append, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
-/// Why an append was not written. In the order of the checks.
+/// The reason why an append was not written. The variants are in the order of the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// The whole entry was voided. The append may be sent again: `DROPPED`.
+    /// The whole entry was voided, and the append may be resent. Maps to `DROPPED`.
     Voided,
-    /// The stream was deleted after the door had found it: `STREAM_RECREATED` if its name is in
-    /// use again, else `NOT_FOUND`.
+    /// The stream was deleted after admission. Maps to `STREAM_RECREATED` if its name is in use
+    /// again, and otherwise to `NOT_FOUND`.
     NoStream,
-    /// The stream was closed or opened since the session's first append: `STALE_REVISION`.
+    /// The stream was closed or reopened since the session's first append. Maps to
+    /// `STALE_REVISION`.
     StaleRevision {
-        /// The revision now.
+        /// The current revision.
         revision: u32,
     },
-    /// `CLOSED`.
+    /// The stream is closed. Maps to `CLOSED`.
     Closed,
-    /// `UNKNOWN_PRODUCER`. Also an epoch that was never given out.
+    /// The producer id or its epoch was never issued. Maps to `UNKNOWN_PRODUCER`.
     UnknownProducer,
-    /// `FENCED`.
+    /// A newer epoch of the producer has taken over. Maps to `FENCED`.
     Fenced {
-        /// The epoch now.
+        /// The current epoch of the producer.
         epoch: u32,
     },
-    /// `OUT_OF_ORDER`.
+    /// The sequence is not the producer's next one. Maps to `OUT_OF_ORDER`.
     OutOfOrder {
         /// The sequence that is expected next.
         expected: u64,
     },
-    /// The producer has written other records with this sequence: `OUT_OF_ORDER`.
+    /// The producer has written other records with this sequence. Maps to `OUT_OF_ORDER`.
     OtherRecords {
         /// The sequence that is expected next.
         expected: u64,
     },
-    /// The expectation was read in an epoch that this Writer has not reached. Retry: `UNAVAILABLE`.
+    /// The expectation is from an epoch that this Writer has not reached. Maps to `UNAVAILABLE`.
     EpochAhead {
-        /// The epoch now.
+        /// The current epoch.
         epoch: u32,
     },
-    /// The expectation is of an older epoch and lies above what that epoch is good for:
+    /// The expectation is from an older epoch and is above its safe offset. Maps to
     /// `EPOCH_CHANGED`.
     EpochChanged {
-        /// Up to here it would be good.
+        /// The highest offset that is valid for that epoch.
         safe: Offset,
     },
-    /// `WRONG_OFFSET`.
+    /// The stream does not end at the expected offset. Maps to `WRONG_OFFSET`.
     WrongOffset {
-        /// Where the stream ends.
+        /// The next offset of the stream.
         next: Offset,
     },
-    /// Offsets or sequences would pass their largest value: `INVALID`.
+    /// An offset or a sequence would overflow. Maps to `INVALID`.
     UsedUp,
 }
 
 /// A batch that was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// The stream.
+    /// The id of the stream.
     pub stream_id: StreamId,
-    /// Place of the append in its entry.
+    /// The index of the append within its entry.
     pub op: u32,
-    /// Offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// At least 1.
+    /// The number of records, which is at least 1.
     pub record_count: u32,
-    /// Length of its record bytes.
+    /// The length of the encoded records.
     pub len_bytes: u32,
-    /// Log time of the append, for the batch and for age. Unit: milliseconds since 1970 UTC.
+    /// The log time of the append, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
 /// A stream that grew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grown {
-    /// The stream.
+    /// The id of the stream.
     pub stream_id: StreamId,
-    /// Where it ends now.
+    /// The new next offset.
     pub next: Offset,
 }
 
-/// What a command changed, for those who follow it. Commands that were refused, or found all as
-/// they want it, change nothing.
+/// A change that a command made, for notifying watchers. Refused commands and no-ops produce none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A stream is there.
+    /// A stream was created.
     StreamCreated {
-        /// Its id.
+        /// The id of the stream.
         stream_id: StreamId,
-        /// Its name.
+        /// The name of the stream.
         name: StreamName,
     },
-    /// A stream is gone, with its key, its open seals and its live batches.
+    /// A stream was deleted, with its key, open seals and live batches.
     StreamDeleted {
-        /// Its id.
+        /// The id of the stream.
         stream_id: StreamId,
-        /// Its name, free again.
+        /// The name, which may now be reused.
         name: StreamName,
     },
-    /// Settings, rights or whether it is closed.
+    /// The settings, permissions or closed flag of a stream changed.
     StreamChanged {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
     },
-    /// The first offset moved. This happens all the time to streams with a retention.
+    /// The first offset advanced. This is frequent for streams with a retention limit.
     Trimmed {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
     },
-    /// The stream's key object is stored: its seals may be shipped.
+    /// The stream's key object was stored, so its chunks may be committed.
     KeyStored {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
     },
-    /// A range is cut.
+    /// A range was sealed.
     Sealed {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
-        /// Log index of the Seal.
+        /// The log index of the seal.
         intent: u64,
-        /// All below is sealed.
+        /// The new sealed offset.
         next: Offset,
     },
-    /// A chunk is in the object store; its batches are live no more.
+    /// A chunk was committed, so its batches are no longer live.
     Shipped {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
-        /// All below is shipped.
+        /// The new shipped offset.
         next: Offset,
     },
-    /// Objects of a stream have left the object store: of a deleted one all.
+    /// Objects of a stream were deleted. For a deleted stream, this means all of them.
     ObjectsDeleted {
-        /// The stream.
+        /// The id of the stream.
         stream_id: StreamId,
     },
-    /// A subscription was put or removed.
+    /// A subscription was created, updated or deleted.
     Subscription {
-        /// Its name.
+        /// The name of the subscription.
         name: String,
     },
-    /// Identity or feature level of the cluster.
+    /// The cluster id or the feature level changed.
     Cluster,
 }
 
-/// What became of a command. "Done" always includes: it was so before.
+/// The outcome of a command. A command that finds its change already made also succeeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlOutcome {
-    /// `Bootstrap`: the cluster has this id.
+    /// The cluster is bootstrapped with the given id.
     Founded,
-    /// `CreateStream`.
+    /// The stream was created.
     Created,
-    /// `PutStream`.
+    /// The stream was updated.
     StreamPut,
-    /// `DeleteStream`.
+    /// The stream was deleted.
     Deleted,
-    /// `SetClosed`.
+    /// The stream was closed or reopened.
     ClosedSet {
-        /// The revision now.
+        /// The current revision.
         revision: u32,
     },
-    /// `Trim`.
+    /// The stream was trimmed.
     Trimmed {
-        /// The first offset now; above the one asked for if it was there before.
+        /// The current first offset, which may be above the requested one.
         first: Offset,
     },
-    /// `Seal`.
+    /// The range was sealed.
     Sealed {
-        /// Log index of this entry.
+        /// The log index of this entry.
         intent: u64,
     },
-    /// `ChunkCommitted`.
+    /// The chunk was committed.
     Committed,
-    /// `SealAbandoned`: the intents of a deleted stream are closed.
+    /// The open seals of a deleted stream were abandoned.
     Abandoned,
-    /// `StreamKeyStored`.
+    /// The stream has a key object.
     KeyStored {
-        /// The key object that counts: that of the first such command.
+        /// The key object in effect, which is the first one that was committed.
         r: u64,
     },
-    /// `UseKek`.
+    /// The given KEK is the active one.
     KekUsed,
-    /// `RewrapStreamKey`.
+    /// The stream key was rewrapped.
     KeyRewrapped,
-    /// `StreamObjectsDeleted`, `ChunksDeleted`, `KeyObjectDeleted`.
+    /// The deletion of chunks, a key object, or all objects of a stream was recorded.
     ObjectsDeleted,
-    /// `SnapshotPublished`.
+    /// The snapshot was recorded as the newest one.
     SnapshotPublished,
-    /// `InitProducer`.
+    /// The producer was created or taken over.
     ProducerReady(ProducerReady),
-    /// `PutSubscription`.
+    /// The subscription was created or updated.
     SubscriptionPut,
-    /// `DeleteSubscription`.
+    /// The subscription was deleted.
     SubscriptionDeleted,
-    /// `SetFeatureLevel`.
+    /// The feature level was set.
     FeatureLevelSet,
-    /// `SetIncarnation`.
+    /// The incarnation was set.
     IncarnationSet,
-    /// `SetTime`.
+    /// The clocks were advanced.
     TimeSet {
-        /// Log time now. Unit: milliseconds since 1970 UTC.
+        /// The current log time, in milliseconds since the Unix epoch.
         time_ms: u64,
     },
-    /// Nothing was done.
+    /// The command was refused and changed nothing.
     Refused(ControlRefused),
 }
 
-/// What a producer goes on with.
+/// The state from which an initialized producer continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerReady {
-    /// Its id.
+    /// The producer id.
     pub id: u64,
-    /// Its epoch; all older ones are fenced.
+    /// The new epoch, which fences all older ones.
     pub epoch: u32,
     /// The sequence that its next append must have.
     pub next_sequence: u64,
-    /// The name was held before.
+    /// Whether the name was already known.
     pub known: bool,
-    /// CRC-32C over all that it has ever written.
+    /// The CRC-32C over all records that the producer has ever written.
     pub written_crc32c: Option<u32>,
 }
 
-/// Why a command did nothing.
+/// The reason why a command was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlRefused {
     /// The whole entry was voided. Send the command again.
     Voided,
-    /// The command can never be right; its sender has a bug or let a user's mistake through.
+    /// The command is malformed. Its proposer has a bug or did not validate user input.
     Invalid {
-        /// What is wrong.
+        /// The invalid part of the command.
         what: &'static str,
     },
-    /// Only `Bootstrap` comes before `Bootstrap`.
+    /// The cluster has not been bootstrapped.
     NotFounded,
-    /// `Bootstrap`: the cluster has another id.
+    /// `Bootstrap`: the cluster already has a different id.
     Foreign,
-    /// No stream has this id (any more), or no subscription this name.
+    /// No stream has this id, or no subscription has this name.
     NotFound,
-    /// `CreateStream`: the name is in use; by this stream.
+    /// `CreateStream`: the name is in use.
     NameTaken {
         /// The stream with this name.
         stream_id: StreamId,
     },
-    /// `CreateStream`, `InitProducer`: the id that was drawn was used before. Draw another one.
+    /// `CreateStream`, `InitProducer`: the random id was used before. Generate another one.
     IdUsed,
-    /// `CreateStream`: another KEK wraps now than the one that has wrapped the stream's key. Wrap it
-    /// again.
+    /// `CreateStream`: the stream key is not wrapped by the active KEK. Wrap it again.
     OtherKek,
     /// `PutStream`, `PutSubscription`: a newer generation of the same object was put before.
     OlderGeneration {
-        /// The generation that is there.
+        /// The stored generation.
         generation: u64,
     },
-    /// `PutStream`: another object or generation than the expected one was put last. Read it again.
+    /// `PutStream`: the stream was last declared by an unexpected object or generation. Reread it.
     DeclaredSince,
-    /// `Trim`, `Seal`: the offset lies above the stream's end.
+    /// `Trim`, `Seal`: the offset is beyond the end of the stream.
     BeyondNext {
-        /// Where the stream ends.
+        /// The next offset of the stream.
         next: Offset,
     },
-    /// `Seal`: the range does not begin where the last one ends.
+    /// `Seal`: the range does not start where the previous one ends.
     NotContiguous {
-        /// Where the next seal begins.
+        /// The offset at which the next seal must start.
         sealed: Offset,
     },
     /// `ChunkCommitted`: the stream's key object is not stored yet. Store it first.
     KeyNotStored,
-    /// `RewrapStreamKey`: a key object was stored meanwhile, or the one that was replaced last is not
-    /// deleted. Look again.
+    /// `RewrapStreamKey`: a key object was stored concurrently, or the previously replaced one has
+    /// not been deleted. Retry with the current state.
     OtherKeyObject,
-    /// `ChunkCommitted`: the intent was committed before, or never made. Drop the chunk.
+    /// `ChunkCommitted`: the intent is unknown or already committed. Discard the chunk.
     IntentClosed,
-    /// `ChunkCommitted`: the chunk is not the range of its seal. Build it anew.
+    /// `ChunkCommitted`: the chunk does not match the range of its seal. Rebuild it.
     OtherRange,
-    /// `ChunkCommitted`: the chunk before is not committed yet. Wait for it.
+    /// `ChunkCommitted`: the previous chunk is not committed yet. Wait for it.
     AboveShipped {
-        /// All below is shipped.
+        /// The shipped offset of the stream.
         shipped: Offset,
     },
-    /// `ChunkCommitted`: the chunk does not continue the digest. Build it anew.
+    /// `ChunkCommitted`: the chunk does not continue the stream digest. Rebuild it.
     OtherDigest,
-    /// `SealAbandoned`, `StreamObjectsDeleted`: the stream is alive, so the range must be shipped and
-    /// its objects must stay.
+    /// `SealAbandoned`, `StreamObjectsDeleted`: the stream still exists, so its ranges must be
+    /// shipped and its objects kept.
     StreamAlive,
-    /// `SnapshotPublished`: one that is as new was published before. Drop this one.
+    /// `SnapshotPublished`: a snapshot at least as new was already published. Discard this one.
     OlderSnapshot {
-        /// The index of the newest.
+        /// The index of the newest snapshot.
         newest: u64,
     },
-    /// `InitProducer`: the caller has used this name before, and it is not held (any more).
+    /// `InitProducer`: the caller wants to resume a name that is unknown or was evicted.
     UnknownProducer,
-    /// `InitProducer`: no producer of the stream has been idle long enough to make room.
+    /// `InitProducer`: the stream is at its producer limit, and none is idle enough to evict.
     TooManyProducers,
-    /// `SetFeatureLevel`: the level is higher already.
+    /// `SetFeatureLevel`: the level is already higher.
     LowerLevel {
-        /// The level now.
+        /// The current level.
         level: u32,
     },
-    /// `SetIncarnation`: it does not follow the one that is there. Look again at both.
+    /// `SetIncarnation`: the incarnation does not follow the current one. Reread both.
     OtherIncarnation,
-    /// A counter would pass its largest value.
+    /// A counter would overflow.
     UsedUp,
 }

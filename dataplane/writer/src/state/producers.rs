@@ -1,4 +1,4 @@
-//! [`Producers`]: who appends to a stream, and what each wrote last.
+//! [`Producers`] tracks the idempotent producers of a stream and their recent appends.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,74 +13,74 @@ use crate::state::entry::{self, Op};
 /// The producers of one stream, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
-    /// Each shared until it changes, so that an append copies one of them at most.
+    /// Each producer is copy-on-write, so an append copies at most one of them.
     pub(super) by_id: BTreeMap<u64, Arc<Producer>>,
 }
 
 /// One producer of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
-    /// Whose name it is.
+    /// The identity that owns the producer name.
     pub identity: String,
-    /// Unique within its identity and stream.
+    /// The name, which is unique per identity and stream.
     pub name: String,
-    /// Raised by each `InitProducer`.
+    /// The epoch, which each `InitProducer` increments.
     pub epoch: u32,
     /// The sequence that its next append must have.
     pub next_sequence: u64,
-    /// CRC-32C over all its records, encoded, one behind the other. `None` if it has written some
-    /// before this was kept.
+    /// The CRC-32C over the concatenation of all its encoded records. `None` if the producer wrote
+    /// records before this checksum was tracked.
     pub written_crc32c: Option<u32>,
-    /// `State::running_ms` when it was initialised or wrote last: time without a leader is not idle
-    /// time. Unit: milliseconds.
+    /// The running time of its last init or append. Time without a leader does not count as idle.
     pub last_used_ms: u64,
-    /// The last [`PRODUCER_BATCHES_MAX`], oldest first, without gaps, up to `next_sequence`.
+    /// The last [`PRODUCER_BATCHES_MAX`] batches, oldest first and contiguous up to
+    /// `next_sequence`.
     pub batches: VecDeque<ProducerBatch>,
 }
 
-/// What State knows of an append before it looks at anything else.
+/// The result of the duplicate check, which precedes all other checks of an append.
 pub(super) enum Known {
-    /// Written before, here.
+    /// The append was already written as this batch.
     At(ProducerBatch),
-    /// Written before, too long ago for its place to be remembered.
+    /// The append was already written, too long ago for its offsets to be remembered.
     LongAgo,
-    /// Not known to be written.
+    /// The append is not a known duplicate.
     No,
 }
 
 impl Producers {
-    /// The producer with this id.
+    /// Returns the producer with this id.
     #[must_use]
     pub fn by_id(&self, id: u64) -> Option<&Producer> {
         self.by_id.get(&id).map(|producer| &**producer)
     }
 
-    /// Ids and producers, by id.
+    /// Returns all producers with their ids, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &Producer)> {
         self.by_id.iter().map(|(id, producer)| (*id, &**producer))
     }
 
-    /// How many.
+    /// Returns the number of producers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no producers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Whether an append was written before.
+    /// Checks whether an append is a duplicate.
     pub(super) fn known(&self, append: entry::Producer, op: &Op) -> Known {
         let Some(producer) = self.by_id.get(&append.id()) else {
             return Known::No;
         };
-        // The records must be the same ones. A program may give up an append without an answer that was
-        // written, and send other records with its sequence; and one that starts again may put other
-        // records together. The present epoch may send again what an earlier one has written. An earlier
-        // epoch learns only of its own appends.
+        // The records must match too. A client may abandon an append that was in fact written and
+        // reuse its sequence for other records, and a restarted client may batch differently. The
+        // current epoch may resend what an earlier epoch wrote, but an earlier epoch is only
+        // matched against its own appends.
         let is_present = append.epoch() == producer.epoch;
         let same = |batch: &&ProducerBatch| {
             is_place_of(batch, append, op)
@@ -90,7 +90,7 @@ impl Producers {
         if let Some(batch) = producer.batches.iter().find(same) {
             return Known::At(*batch);
         }
-        // An append that reaches into what is remembered, and is not it, was never written so.
+        // An append that overlaps the remembered batches without matching one is not a duplicate.
         let end = append.first_sequence().saturating_add(op.record_count.into());
         match producer.batches.front() {
             Some(oldest) if is_present && end <= oldest.first_sequence => Known::LongAgo,
@@ -98,7 +98,7 @@ impl Producers {
         }
     }
 
-    /// Whether an append that was not written before is the producer's next one.
+    /// Checks that an append which is not a duplicate is the producer's next one.
     pub(super) fn check(&self, append: entry::Producer, op: &Op) -> Result<(), Refused> {
         let producer = self.by_id.get(&append.id()).ok_or(Refused::UnknownProducer)?;
         if append.epoch() < producer.epoch {
@@ -111,7 +111,7 @@ impl Producers {
         if append.first_sequence() == expected {
             return Ok(());
         }
-        // It is not known, so the producer has written other records there.
+        // It is not a duplicate, so a batch at the same position holds other records.
         let is_used = producer.batches.iter().any(|batch| is_place_of(batch, append, op));
         Err(if is_used {
             Refused::OtherRecords { expected }
@@ -120,7 +120,7 @@ impl Producers {
         })
     }
 
-    /// Remembers a batch of the producer `id`; its sequence has been checked.
+    /// Records a batch of the producer `id`. The caller has checked its sequence.
     pub(super) fn remember(&mut self, id: u64, op: &Op, batch: ProducerBatch, running_ms: u64) {
         let Some(producer) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
         if producer.batches.len() == PRODUCER_BATCHES_MAX {
@@ -134,7 +134,7 @@ impl Producers {
         producer.batches.push_back(batch);
     }
 
-    /// Takes over the producer of this name, or makes it.
+    /// Takes over the producer with this name, or creates it.
     pub(super) fn init(
         &mut self,
         who: &Init<'_>,
@@ -183,7 +183,7 @@ impl Producers {
         })
     }
 
-    /// The one that has been idle longest, if that is long enough to drop it; the smaller id of two.
+    /// Returns the longest idle producer if it may be evicted. Ties go to the smaller id.
     fn longest_idle(&self, running_ms: u64) -> Option<u64> {
         let (id, producer) =
             self.by_id.iter().min_by_key(|(id, producer)| (producer.last_used_ms, **id))?;
@@ -191,7 +191,7 @@ impl Producers {
     }
 }
 
-/// Whether an append has the sequence and the number of records of a batch.
+/// Returns whether an append has the same sequence and record count as a batch.
 fn is_place_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> bool {
     (batch.first_sequence, batch.record_count) == (append.first_sequence(), op.record_count)
 }
@@ -199,12 +199,12 @@ fn is_place_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> bool 
 /// A new producer's epoch.
 const FIRST_EPOCH: u32 = 1;
 
-/// Who wants to become a producer.
+/// The arguments of `InitProducer`.
 pub(super) struct Init<'a> {
     pub(super) identity: &'a str,
     pub(super) name: &'a str,
     /// The caller has used the name before.
     pub(super) resumes: bool,
-    /// Used if the name is not held.
+    /// The id to assign if the name is unknown.
     pub(super) new_id: u64,
 }

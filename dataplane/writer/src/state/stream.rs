@@ -1,4 +1,4 @@
-//! [`Stream`]: all that State holds of one stream.
+//! The state of one [`Stream`], its list of [`Chunks`], and the sharded map of all streams.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -13,7 +13,7 @@ use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::producers::Producers;
 
-/// Length of a stream's running digest. Unit: bytes.
+/// The length of a stream's running digest in bytes.
 pub const DIGEST_LEN: usize = 32;
 
 /// The digest before the first batch.
@@ -22,81 +22,81 @@ pub const FIRST_DIGEST: [u8; DIGEST_LEN] = [0; DIGEST_LEN];
 /// The revision of a new stream.
 pub const FIRST_REVISION: u32 = 1;
 
-/// One stream.
+/// The replicated state of one stream.
 ///
-/// `first <= next` and `shipped <= sealed() <= next`. `first` may lie above `shipped`: a trimmed
-/// range of a living stream is shipped like any other.
+/// `first <= next` and `shipped <= sealed() <= next`. `first` may be above `shipped`, because a
+/// trimmed range is shipped like any other.
 ///
-/// Only `State::apply` changes a stream; whoever holds an `Arc` of one keeps what it was.
+/// Only `State::apply` changes a stream. An `Arc<Stream>` is an immutable snapshot.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stream {
-    /// Never used again.
+    /// The stream id, which is never reused.
     pub id: StreamId,
-    /// Unique among living streams.
+    /// The name, which is unique among existing streams.
     pub name: StreamName,
-    /// The object that declared it last.
+    /// The Kubernetes object that last declared the stream.
     pub object: ObjectRef,
     /// Whether appends are refused.
     pub closed: bool,
-    /// Rises when the stream is closed and when it is opened.
+    /// A counter that is incremented whenever the stream is closed or reopened.
     pub revision: u32,
-    /// Oldest kept record.
+    /// The offset of the oldest retained record.
     pub first: Offset,
     /// The offset that the next record gets.
     pub next: Offset,
-    /// All below is in committed chunks; all from here on is live.
+    /// Records below this offset are in committed chunks. All others are live.
     pub shipped: Offset,
-    /// Log time of the newest append; 0: none. Unit: milliseconds since 1970 UTC.
+    /// The log time of the newest append in milliseconds since the Unix epoch, or 0 if none.
     pub last_time_ms: u64,
-    /// How it is cut.
+    /// The chunking and retention settings.
     pub settings: StreamSettings,
-    /// Who may do what.
+    /// The access control lists.
     pub rights: Arc<StreamRights>,
-    /// The stream key under a KEK.
+    /// The stream key, wrapped by a KEK.
     pub wrapped_key: WrappedKey,
-    /// `r` of the stored key object; `None`: it must be stored before the first chunk.
+    /// The `r` of the key object. If `None`, it must be stored before the first chunk.
     pub key_object_r: Option<u64>,
-    /// Which KEK seals the key object; empty: the one that wraps the key.
+    /// The KEK that encrypts the key object. If empty, it is the KEK of `wrapped_key`.
     pub key_object_kek_id: String,
-    /// `r` of the key object that the present one has replaced, until it is deleted.
+    /// The `r` of the previous key object, until that object is deleted.
     pub replaced_key_r: Option<u64>,
-    /// Committed chunks.
+    /// The committed chunks.
     pub chunks: Chunks,
-    /// Those that lay below `first` as a whole, by base offset: nobody is told where they lie, and
-    /// they leave the object store.
+    /// The chunks that are entirely below `first` and await deletion, sorted by base offset.
+    /// Readers no longer get their locations.
     pub marked: Arc<Vec<MarkedChunk>>,
-    /// Cut and not committed yet: from `shipped` on, by base offset, without gaps.
+    /// The sealed ranges that are not committed yet. They are contiguous and start at `shipped`.
     pub open_seals: Vec<OpenSeal>,
-    /// Who appends exactly once.
+    /// The idempotent producers.
     pub producers: Arc<Producers>,
-    /// Digest after the newest chunk.
+    /// The stream digest after the newest chunk.
     pub last_digest: [u8; DIGEST_LEN],
-    /// Where the stream was cut by recoveries, by epoch.
+    /// The offsets at which recoveries have cut the stream, sorted by epoch.
     pub safe_offsets: Vec<SafeOffset>,
 }
 
 impl Stream {
-    /// All below is cut into chunks, shipped or not; the next seal begins here.
+    /// Returns the offset up to which the stream is sealed. The next seal starts there.
     #[must_use]
     pub fn sealed(&self) -> Offset {
         self.open_seals.last().map_or(self.shipped, |seal| Offset::new(seal.next_offset))
     }
 
-    /// Up to which offset a position that was read in `epoch` is good: the smallest safe offset
-    /// recorded since. `None`: no record was lost since, every position is good.
+    /// Returns the offset up to which a position from `epoch` is valid: the smallest safe offset
+    /// recorded since. `None` means that no record was lost since, so every position is valid.
     #[must_use]
     pub fn safe_since(&self, epoch: u32) -> Option<Offset> {
         let since = self.safe_offsets.iter().filter(|safe| safe.epoch > epoch);
         since.map(|safe| safe.offset).min().map(Offset::new)
     }
 
-    /// The open seal with this intent.
+    /// Returns the open seal with this intent.
     #[must_use]
     pub fn open_seal(&self, intent: u64) -> Option<&OpenSeal> {
         self.open_seals.iter().find(|seal| seal.intent == intent)
     }
 
-    /// Takes a chunk that was checked to be the first open seal's.
+    /// Commits a chunk. The caller has verified that it matches the first open seal.
     pub(super) fn commit(&mut self, chunk: ChunkRef, digest_after: [u8; DIGEST_LEN]) {
         self.open_seals.remove(0);
         self.shipped = Offset::new(chunk.next_offset);
@@ -105,24 +105,23 @@ impl Stream {
     }
 }
 
-// [`Chunks`]: a stream's chunks, cheap to hand out.
 
-/// Chunks per block: what a push copies at most when somebody else holds the list.
+/// The number of chunks per block, which bounds what `push` copies while the list is shared.
 const BLOCK_LEN: usize = 256;
 
-/// Committed chunks of one stream, by base offset and without gaps.
+/// The committed chunks of one stream, contiguous and sorted by base offset.
 ///
-/// A clone is two pointers wide and stays as it is, so a reader or an uploader can walk it while
-/// the stream goes on.
+/// A clone is cheap and immutable, so a reader or an uploader can iterate over it while the stream
+/// changes.
 #[derive(Clone, Debug, Default)]
 pub struct Chunks {
-    // None is empty.
+    // No block is empty.
     blocks: Arc<Vec<Arc<Vec<ChunkRef>>>>,
     count: usize,
     total_len: u64,
 }
 
-/// Where one block ends and the next begins does not count.
+/// Equality ignores block boundaries.
 impl PartialEq for Chunks {
     fn eq(&self, other: &Self) -> bool {
         self.count == other.count && self.iter().eq(other.iter())
@@ -132,31 +131,30 @@ impl PartialEq for Chunks {
 impl Eq for Chunks {}
 
 impl Chunks {
-    /// How many.
+    /// Returns the number of chunks.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no chunks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
 
-    /// Length of all their objects. Unit: bytes.
+    /// Returns the total size of the chunk objects in bytes.
     #[must_use]
     pub fn total_len(&self) -> u64 {
         self.total_len
     }
 
-    /// All of them, by base offset.
+    /// Returns all chunks in offset order.
     pub fn iter(&self) -> impl Iterator<Item = &ChunkRef> {
         self.blocks.iter().flat_map(|block| block.iter())
     }
 
-    /// Those that hold records at or after `offset`, by base offset; the first one may begin
-    /// before it.
+    /// Returns the chunks that hold records at or after `offset`. The first may start before it.
     pub fn from(&self, offset: Offset) -> impl Iterator<Item = &ChunkRef> {
         let ends_before = |chunk: &ChunkRef| chunk.next_offset <= offset.get();
         let skipped = self.blocks.partition_point(|block| block.last().is_some_and(ends_before));
@@ -167,13 +165,13 @@ impl Chunks {
             .skip_while(move |chunk| chunk.next_offset <= offset.get())
     }
 
-    /// The newest one.
+    /// Returns the newest chunk.
     #[must_use]
     pub fn last(&self) -> Option<&ChunkRef> {
         self.blocks.last().and_then(|block| block.last())
     }
 
-    /// Adds one behind the newest one.
+    /// Appends a chunk.
     pub(super) fn push(&mut self, chunk: ChunkRef) {
         self.count += 1;
         self.total_len = self.total_len.saturating_add(chunk.total_len);
@@ -184,7 +182,7 @@ impl Chunks {
         }
     }
 
-    /// Removes those that end at or below `offset`, and returns them.
+    /// Removes and returns the chunks that end at or below `offset`.
     pub(super) fn take_below(&mut self, offset: Offset) -> Vec<ChunkRef> {
         let ends_below = |chunk: &ChunkRef| chunk.next_offset <= offset.get();
         if !self.iter().next().is_some_and(ends_below) {
@@ -205,40 +203,39 @@ impl Chunks {
     }
 }
 
-// [`Shards`]: streams by id and by name, in 256 parts that are shared until they are changed.
 
-/// An image copies this many pointers; the first change of a part afterwards copies
-/// `1 / SHARDS` of all.
+/// The number of shards. A clone copies this many pointers, and the first change after it copies
+/// one shard.
 const SHARDS: u32 = 256;
 
-/// A deleted stream of which objects may be left in the object store.
+/// A deleted stream that may still have objects in the object store.
 ///
-/// Its deletion marks them: State has no chunk of it any more, so nobody is told where one lies.
+/// State no longer has its chunks, so no new reader gets their locations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deleting {
-    /// Log index of the deletion.
+    /// The log index of the deletion.
     pub index: u64,
-    /// [`State::running_ms`](super::State::running_ms) at the deletion. Unit: milliseconds.
+    /// The [running time](super::State::running_ms) at the deletion.
     pub deleted_ms: u64,
-    /// Chunks, marked ones too, and its key object: those that State knew of.
+    /// The number of objects that State knew of: committed and marked chunks, and the key object.
     pub object_count: u64,
-    /// An upload of one of its objects may have begun. If not, there is none, and no reader of one.
+    /// Whether an upload may have started. If not, the stream has no objects and no chunk readers.
     pub had_uploads: bool,
 }
 
-/// Streams, their names, and the ids that deleted streams had.
+/// All streams by id and by name, and the ids of deleted streams, in copy-on-write shards.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Shards(Vec<Arc<Shard>>);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Shard {
-    /// Those whose id belongs here.
+    /// The streams whose id maps to this shard.
     streams: BTreeMap<StreamId, Arc<Stream>>,
-    /// Ids of deleted streams that belong here.
+    /// The ids of deleted streams that map to this shard.
     deleted: BTreeSet<StreamId>,
-    /// Those of them of which objects may be left in the object store.
+    /// The subset of `deleted` that may still have objects.
     deleting: BTreeMap<StreamId, Deleting>,
-    /// Names that belong here, of streams of any shard.
+    /// The names that map to this shard. Their streams may be in any shard.
     names: BTreeMap<StreamName, StreamId>,
 }
 
@@ -253,7 +250,7 @@ impl Shards {
         self.of_id(id).streams.get(&id)
     }
 
-    /// The stream, for a change; copied if an image or a reader holds it.
+    /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.of_id_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
@@ -273,14 +270,14 @@ impl Shards {
         self.of_id_mut(id).streams.insert(id, Arc::new(stream));
     }
 
-    /// Removes a stream and remembers its id, and that it had objects.
+    /// Removes a stream, and records its id and whether it had objects.
     pub(super) fn delete(
         &mut self,
         id: StreamId,
         index: u64,
         deleted_ms: u64,
     ) -> Option<Arc<Stream>> {
-        // Looked up first, so that the refusal of an unknown id copies nothing.
+        // Look it up first, so that an unknown id does not copy the shard.
         self.stream(id)?;
         let stream = self.of_id_mut(id).streams.remove(&id)?;
         self.names_mut(&stream.name).remove(&stream.name);
@@ -301,9 +298,9 @@ impl Shards {
         self.of_id_mut(id).deleting.insert(id, deleting);
     }
 
-    /// No object of the deleted stream is left. Whether one was until now.
+    /// Records that all objects of a deleted stream are gone. Returns whether that is a change.
     pub(super) fn objects_deleted(&mut self, id: StreamId) -> bool {
-        // Looked up first, so that a repetition copies nothing.
+        // Look it up first, so that a repeated command does not copy the shard.
         self.deleting(id).is_some() && self.of_id_mut(id).deleting.remove(&id).is_some()
     }
 
@@ -311,7 +308,6 @@ impl Shards {
         self.of_id(id).deleting.get(&id)
     }
 
-    /// Deleted streams of which objects may be left, in no order that means anything.
     pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &Deleting)> {
         self.0.iter().flat_map(|shard| shard.deleting.iter().map(|(id, one)| (*id, one)))
     }
@@ -320,12 +316,10 @@ impl Shards {
         self.of_id_mut(id).deleted.insert(id);
     }
 
-    /// All streams, in no order that means anything.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.0.iter().flat_map(|shard| shard.streams.values())
     }
 
-    /// Ids of deleted streams, in no order that means anything.
     pub(super) fn deleted(&self) -> impl Iterator<Item = StreamId> {
         self.0.iter().flat_map(|shard| shard.deleted.iter().copied())
     }
@@ -334,13 +328,13 @@ impl Shards {
         self.0.iter().map(|shard| shard.streams.len()).sum()
     }
 
-    /// Streams whose names begin with `prefix` and come after `after`, by name.
+    /// Returns the streams whose names start with `prefix` and sort after `after`, in name order.
     pub(super) fn by_name(
         &self,
         prefix: &str,
         after: Option<&StreamName>,
     ) -> impl Iterator<Item = &Arc<Stream>> {
-        // A prefix that is no name is empty, or too odd for any name to begin with it.
+        // A prefix that is not a valid name is either empty or matches no name.
         let first: Option<StreamName> = prefix.parse().ok();
         let from = match (&first, after) {
             (Some(first), Some(after)) if after < first => Bound::Included(first),
@@ -385,7 +379,7 @@ impl Shards {
     }
 }
 
-/// Ids are random: their last bits are as good as a hash.
+/// Ids are random, so their low byte works as a hash.
 fn of_id(id: StreamId) -> usize {
     usize::from(id.get().to_le_bytes()[0])
 }
@@ -411,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_begin_in_the_chunk_that_holds_the_offset() {
+    fn iteration_starts_at_chunk_containing_offset() {
         for count in [0, 1, 255, 256, 257, 600] {
             let chunks = chunks(count);
             assert_eq!(chunks.len() as u64, count);
@@ -428,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_below_an_offset_is_taken_and_the_rest_is_as_if_it_had_always_been_alone() {
+    fn take_below_removes_only_whole_chunks() {
         for count in [0, 1, 255, 256, 257, 600] {
             for offset in [0, 9, 10, 11, 2549, 2550, 2560, 2570, 5990, 6000, 9000] {
                 let mut rest = chunks(count);
@@ -447,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_stays_as_it_is() {
+    fn clone_is_unaffected_by_later_changes() {
         let mut chunks = chunks(3);
         let before = chunks.clone();
         chunks.push(chunk(30));

@@ -1,4 +1,4 @@
-//! [`Subscriptions`]: by name, and by who may attach to them.
+//! [`Subscriptions`] indexes subscriptions by name and by the identities that may attach.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::{Grantee, SpiffeId, StreamName};
 
-/// All subscriptions. Their lists are sorted: each is looked up by halving.
+/// All subscriptions. The lists in each one are sorted, which allows binary search.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Subscriptions {
     by_name: BTreeMap<String, Arc<Subscription>>,
-    /// Grantee as it stands in the subscription, then name. Follows from `by_name`: a right is found without a look at the
-    /// subscriptions of everybody else.
+    /// An index over `by_name`, keyed by grantee and then by name. It lets a permission check skip
+    /// the subscriptions of other identities.
     by_identity: BTreeMap<String, BTreeMap<String, Arc<Subscription>>>,
 }
 
@@ -21,13 +21,13 @@ impl Subscriptions {
         self.by_name.get(name)
     }
 
-    /// With names after `after` (empty: all), by name.
+    /// Returns the subscriptions whose names sort after `after`, in name order.
     pub(super) fn after(&self, after: &str) -> impl Iterator<Item = &Arc<Subscription>> {
         let after = (Bound::Excluded(after), Bound::Unbounded);
         self.by_name.range::<str, _>(after).map(|(_, subscription)| subscription)
     }
 
-    /// Adds one, or changes the one of this name.
+    /// Adds a subscription, or replaces the one with the same name.
     pub(super) fn insert(&mut self, subscription: Subscription) {
         self.remove(&subscription.name);
         let subscription = Arc::new(subscription);
@@ -49,11 +49,11 @@ impl Subscriptions {
         }
     }
 
-    /// Whether a subscription that this identity may attach to gives it the right to read the stream:
-    /// the subscription names the stream and is of the stream's own namespace.
+    /// Returns whether a subscription allows this identity to read the stream. The identity must be
+    /// allowed to attach, and the subscription must name the stream and share its namespace.
     ///
-    /// A subscription of another namespace gives no right: the owner of the stream could not take it
-    /// away. The stream's own list of readers decides there.
+    /// A subscription in another namespace grants nothing, because the stream's owner could not
+    /// revoke it. In that case only the stream's own list of readers applies.
     pub(super) fn let_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
         let stream = stream.as_str();
         let names = |one: &Subscription| {
@@ -68,7 +68,7 @@ impl Subscriptions {
     }
 }
 
-/// The namespace in `namespace/name`. `None`: the name has none, as without Kubernetes.
+/// Returns the namespace of `namespace/name`. Outside Kubernetes a name may have none.
 fn namespace(name: &str) -> Option<&str> {
     name.split_once('/').map(|(namespace, _)| namespace)
 }
@@ -91,7 +91,7 @@ mod tests {
     const Y: &str = "spiffe://td/ns/a/sa/y";
     const OTHER: &str = "spiffe://td/ns/b/sa/x";
 
-    /// Which of the streams a to d an identity reads.
+    /// Returns which of the streams a to d an identity may read.
     fn reads(all: &Subscriptions, identity: &str) -> String {
         let identity = identity.parse().unwrap();
         let names = ["a", "b", "c", "d"];
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_reads_what_its_subscriptions_name_while_they_do() {
+    fn subscription_grants_read_access_while_it_exists() {
         let mut all = Subscriptions::default();
         all.insert(subscription("s", &["a", "b"], &[X, Y]));
         all.insert(subscription("t", &["b", "c"], &[X]));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subscription_gives_no_right_to_streams_of_other_namespaces() {
+    fn subscription_grants_nothing_across_namespaces() {
         let mut all = Subscriptions::default();
         all.insert(subscription("a/s", &["a/own", "b/other", "none"], &[X]));
         let identity = X.parse().unwrap();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_namespace_reads_what_its_subscriptions_name_while_they_do() {
+    fn namespace_wildcard_grants_read_access() {
         let mut all = Subscriptions::default();
         all.insert(subscription("s", &["a"], &["spiffe://td/ns/a/sa/*"]));
         all.insert(subscription("t", &["b"], &[X]));

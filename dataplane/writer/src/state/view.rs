@@ -1,8 +1,9 @@
-//! What is applied, as everybody in this process sees it, and who waits for more.
+//! [`View`] shares the applied state within the process, and notifies tasks that wait for changes.
 //!
-//! One writer, the state machine; many readers, for a moment each. After an entry is applied, the
-//! streams that grew are marked in each subscriber that waits for them: a set and one wake slot. No
-//! queue of records per reader exists, so a slow reader holds nothing and a wake cannot be lost.
+//! The state machine is the only writer, and readers hold the lock briefly. After an entry is
+//! applied, each subscriber of a stream that grew gets the stream added to its set and is woken.
+//! There is no per-reader queue of records, so a slow reader pins no memory and a wakeup cannot be
+//! lost.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -16,11 +17,11 @@ use crate::state::entry::{Entry, LogId};
 use crate::state::live_index::LiveIndex;
 use crate::state::{Applied, Change, State};
 
-/// Changes of the configuration that the view remembers. A follower that missed more of them looks at
-/// everything again.
+/// The number of configuration changes that the view remembers. A watcher that misses more than
+/// this rescans everything.
 const RECENT_MAX: usize = 1024;
 
-/// The applied state, shared.
+/// The applied state, shared between tasks.
 pub struct View {
     applied: RwLock<Contents>,
     subscribers: Mutex<Subscribers>,
@@ -32,41 +33,41 @@ pub struct View {
 
 type Subscribers = HashMap<StreamId, Vec<Arc<Subscriber>>>;
 
-/// The newest changes of the configuration.
+/// The most recent configuration changes.
 #[derive(Default)]
 struct RecentChanges {
-    /// How many there were in all.
+    /// The total number of changes since startup.
     count: u64,
-    /// At most [`RECENT_MAX`], oldest first.
+    /// The last [`RECENT_MAX`] changes, oldest first.
     newest: VecDeque<Configured>,
 }
 
-/// What a change of the configuration concerns.
+/// The scope of a configuration change.
 enum Configured {
     /// A stream that was created, deleted or changed.
     Stream(StreamId, StreamName),
-    /// Any stream: a subscription lets its pushers read.
+    /// Any stream may be affected, because subscriptions grant read access.
     Any,
 }
 
 struct Contents {
     state: State,
     live: LiveIndex,
-    /// The snapshot that this replica began with; State may not have heard of it yet.
+    /// The snapshot that this replica started from, which State may not refer to yet.
     installed: Option<Arc<SnapshotDescriptor>>,
     changed_index: Option<u64>,
 }
 
-/// All that is applied, at one moment.
+/// A point-in-time copy of the applied state.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
-    /// What the log has decided.
+    /// The replicated state.
     pub state: State,
-    /// Where batches lie in the log that are in no committed chunk.
+    /// The log positions of the batches that are not in a committed chunk yet.
     pub live: LiveIndex,
-    /// The newest snapshot that was published or installed here.
+    /// The newest snapshot that was published, or installed on this replica.
     pub snapshot: Option<Arc<SnapshotDescriptor>>,
-    /// The newest entry that changed what users see.
+    /// The index of the last entry with a user-visible change.
     pub changed_index: Option<u64>,
 }
 
@@ -77,7 +78,7 @@ struct Subscriber {
 }
 
 impl View {
-    /// Of a state that may hold something already.
+    /// Creates a view that starts from `image`.
     #[must_use]
     pub fn new(image: Image) -> Self {
         let Image { state, live, snapshot: installed, changed_index } = image;
@@ -92,7 +93,8 @@ impl View {
         }
     }
 
-    /// Applies the next entry and wakes who waits for it. Only the state machine calls this.
+    /// Applies the next entry and wakes the tasks that wait for it. Only the state machine calls
+    /// this.
     pub fn apply(&self, at: LogId, entry: &Entry) -> Applied {
         let (applied, configured) = {
             let mut contents = self.applied.write().unwrap_or_else(PoisonError::into_inner);
@@ -119,14 +121,14 @@ impl View {
         applied
     }
 
-    /// Looks at the state. Short and without I/O: no entry is applied during it. Longer work takes
-    /// [`View::image`].
+    /// Calls `inspect` with the current state. It blocks apply, so it must be short and do no I/O.
+    /// Use [`View::image`] for longer work.
     pub fn read<T>(&self, look: impl FnOnce(&State, &LiveIndex) -> T) -> T {
         let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
         look(&contents.state, &contents.live)
     }
 
-    /// All that is applied. Cheap: it shares what does not change.
+    /// Returns a copy of the applied state. This is cheap, because unchanged parts are shared.
     #[must_use]
     pub fn image(&self) -> Image {
         let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
@@ -139,41 +141,42 @@ impl View {
         }
     }
 
-    /// The newest snapshot that was published or installed here.
+    /// Returns the newest snapshot that was published, or installed on this replica.
     #[must_use]
     pub fn snapshot(&self) -> Option<Arc<SnapshotDescriptor>> {
         let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
         newest(&contents.state, contents.installed.as_ref())
     }
 
-    /// The newest entry that changed what users see.
+    /// Returns the index of the last entry with a user-visible change.
     #[must_use]
     pub fn changed_index(&self) -> Option<u64> {
         self.applied.read().unwrap_or_else(PoisonError::into_inner).changed_index
     }
 
-    /// The log id applied last, and its changes.
+    /// Watches the id of the last applied entry.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Option<LogId>> {
         self.progress.subscribe()
     }
 
-    /// Counts changes of what is configured: streams made, deleted, closed or given other rights,
-    /// subscriptions.
+    /// Watches the number of configuration changes: streams that were created, deleted, closed or
+    /// given other permissions, and subscription changes.
     #[must_use]
     pub fn configuration(&self) -> watch::Receiver<u64> {
         self.configuration.subscribe()
     }
 
-    /// Changes of [`View::configuration`] that may give or take the right to read any stream. Those of one
-    /// stream wake its [`Subscription`]s: a new stream does not wake all readers.
+    /// Watches the configuration changes that may grant or revoke read access to any stream. A
+    /// change to a single stream wakes only its [`Subscription`]s, so creating a stream does not
+    /// wake all readers.
     #[must_use]
     pub fn subscriptions(&self) -> watch::Receiver<()> {
         self.subscriptions.subscribe()
     }
 
-    /// The streams that were created, deleted or changed since [`View::configuration`] had this value.
-    /// `None`: any stream may look different to a caller.
+    /// Returns the streams that were created, deleted or changed since [`View::configuration`] had
+    /// this value. `None` means that any stream may be affected.
     #[must_use]
     pub fn configured_since(&self, count: u64) -> Option<Vec<(StreamId, StreamName)>> {
         let recent = self.recent();
@@ -190,7 +193,7 @@ impl View {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to wait for growth of streams. Look at the state after this call, not before.
+    /// Subscribes to changes of these streams. To miss none, read the state after this call.
     #[must_use]
     pub fn subscribe(self: &Arc<Self>, streams: BTreeSet<StreamId>) -> Subscription {
         let subscriber = Arc::new(Subscriber::default());
@@ -218,7 +221,7 @@ impl View {
 }
 
 impl RecentChanges {
-    /// Adds a change. Returns how many there were in all.
+    /// Adds a change and returns the total number of changes.
     fn push(&mut self, configured: Configured) -> u64 {
         if self.newest.len() == RECENT_MAX {
             self.newest.pop_front();
@@ -237,7 +240,7 @@ fn newest(
     known.max_by_key(|snapshot| (snapshot.epoch, snapshot.index)).cloned()
 }
 
-/// Whether an entry is more than the Writer's own bookkeeping: what an idle Writer writes is none.
+/// Returns whether an entry is more than bookkeeping. An idle Writer writes only bookkeeping.
 fn is_change(entry: &Entry) -> bool {
     match entry {
         Entry::Batch { .. } => true,
@@ -248,8 +251,8 @@ fn is_change(entry: &Entry) -> bool {
     }
 }
 
-/// What followers of the configuration must look at again. A trim is not part of it: one for each stream
-/// with a retention, again and again, would keep all pushers busy.
+/// Returns what configuration watchers must reread. Trims are excluded, because they recur for
+/// every stream with a retention limit and would keep all pushers busy.
 fn configured(change: &Change, state: &State) -> Option<Configured> {
     match change {
         Change::StreamCreated { stream_id, name } | Change::StreamDeleted { stream_id, name } => {
@@ -268,7 +271,7 @@ fn configured(change: &Change, state: &State) -> Option<Configured> {
     }
 }
 
-/// The stream whose readers and shipper must look again.
+/// Returns the stream whose readers and shipper must be woken.
 fn changed_stream(change: &Change) -> Option<StreamId> {
     match change {
         Change::StreamCreated { stream_id, .. }
@@ -277,7 +280,7 @@ fn changed_stream(change: &Change) -> Option<StreamId> {
         | Change::KeyStored { stream_id }
         | Change::Sealed { stream_id, .. }
         | Change::Shipped { stream_id, .. } => Some(*stream_id),
-        // A reader that waits is at the end of its stream, which no trim moves.
+        // A waiting reader is at the end of its stream, which a trim does not move.
         Change::Trimmed { .. }
         | Change::ObjectsDeleted { .. }
         | Change::Subscription { .. }
@@ -285,7 +288,7 @@ fn changed_stream(change: &Change) -> Option<StreamId> {
     }
 }
 
-/// Waits for growth of some streams. Dropping it ends that.
+/// A subscription to the changes of a set of streams. Dropping it unsubscribes.
 pub struct Subscription {
     view: Arc<View>,
     subscriber: Arc<Subscriber>,
@@ -293,7 +296,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Also waits for growth of this stream. Look at the state after this call, not before.
+    /// Adds a stream to the subscription. To miss no change, read the state after this call.
     pub fn add(&mut self, stream: StreamId) {
         if self.streams.insert(stream) {
             let subscribers = self.view.subscribers.lock();
@@ -302,7 +305,7 @@ impl Subscription {
         }
     }
 
-    /// Does not wait for growth of this stream any more.
+    /// Removes a stream from the subscription.
     pub fn remove(&mut self, stream: StreamId) {
         if self.streams.remove(&stream) {
             let subscribers = self.view.subscribers.lock();
@@ -311,11 +314,11 @@ impl Subscription {
         }
     }
 
-    /// The streams that changed since the last call; waits for one. Not empty.
+    /// Waits until at least one stream has changed since the last call, and returns those streams.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost when dropped.
+    /// No change is lost if the future is dropped.
     pub async fn changed(&self) -> BTreeSet<StreamId> {
         loop {
             let grown = std::mem::take(
@@ -368,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trim_wakes_neither_pushers_nor_readers() {
+    fn trim_wakes_neither_pushers_nor_readers() {
         let mut log = Log::with_orders(3);
         let view = view_of(&log);
         let (configuration, growth) = (view.configuration(), view.subscribe([id(ORDERS)].into()));
@@ -382,13 +385,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_stream_wakes_no_readers_of_others() {
+    fn new_stream_does_not_wake_other_readers() {
         let mut log = Log::empty();
         let view = view_of(&log);
         let subscriptions = view.subscriptions();
         let growth = view.subscribe([id(ORDERS)].into());
         apply(&mut log, &view, bootstrap(7));
-        assert!(subscriptions.has_changed().unwrap(), "it may concern any stream");
+        assert!(subscriptions.has_changed().unwrap(), "the change may affect any stream");
         let subscriptions = view.subscriptions();
         apply(&mut log, &view, create("second", 12));
         assert!(!subscriptions.has_changed().unwrap());
@@ -396,11 +399,11 @@ mod tests {
     }
 
     #[test]
-    fn changes_name_their_streams_until_too_many_were_missed() {
+    fn changes_are_listed_until_too_many_were_missed() {
         let mut log = Log::empty();
         let view = view_of(&log);
         apply(&mut log, &view, bootstrap(7));
-        assert_eq!(view.configured_since(0), None, "it may concern any stream");
+        assert_eq!(view.configured_since(0), None, "the change may affect any stream");
         let (orders, second) = ((id(ORDERS), "orders"), (id(12), "second"));
         apply(&mut log, &view, create(orders.1, ORDERS));
         apply(&mut log, &view, create(second.1, 12));

@@ -34,7 +34,7 @@ async fn info(writer: &mut Writer) -> pb::GetInfoResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_replica_waits_and_is_founded_once() {
+async fn empty_replica_waits_and_bootstraps_once() {
     let folder = Folder::new();
     let mut writer = folder.start(&[]).await;
     let empty = info(&mut writer).await;
@@ -70,13 +70,13 @@ async fn an_empty_replica_waits_and_is_founded_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_starts_is_never_called_empty() {
+async fn starting_replica_is_never_reported_as_empty() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
     writer.stop().await;
     let mut config = folder.config(&[]);
-    // It never stands for election.
+    // With these timeouts the replica never starts an election.
     config.timing.election_min = DEADLINE * 10;
     config.timing.election_max = DEADLINE * 20;
     for config in [config, folder.config(&[])] {
@@ -101,7 +101,7 @@ async fn a_replica_that_starts_is_never_called_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_is_declared_again_and_never_by_an_older_object() {
+async fn stream_put_refuses_older_generation() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let mut streams = vec![put("a", "u", 5), put("b", "v", 1), put("", "w", 1), put("c", "", 1)];
@@ -131,7 +131,7 @@ async fn a_stream_is_declared_again_and_never_by_an_older_object() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_stream_frees_its_name_and_never_its_id() {
+async fn deleted_stream_frees_its_name_but_not_its_id() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let old = writer.put_stream("a").await.stream_id;
@@ -144,7 +144,7 @@ async fn a_deleted_stream_frees_its_name_and_never_its_id() {
     };
     let other = writer.put_stream("b").await.stream_id;
     let wrong = refusal(writer.admin.delete_stream(delete(other)).await.unwrap_err());
-    assert_eq!(wrong.reason(), Reason::StreamRecreated, "the id of a stream of another name");
+    assert_eq!(wrong.reason(), Reason::StreamRecreated, "the id belongs to a stream with another name");
     let wrong = refusal(writer.admin.delete_stream(delete(0)).await.unwrap_err());
     assert_eq!(wrong.reason(), Reason::Invalid);
     let admin = writer.admin.clone();
@@ -153,11 +153,11 @@ async fn a_deleted_stream_frees_its_name_and_never_its_id() {
         deleted.map(|deleted| deleted.into_inner().objects_left).map_err(refusal)
     };
     let unused = (1..).find(|id| ![old, other].contains(id)).unwrap();
-    assert_eq!(left(unused).await, Ok(0), "no such stream ever was");
+    assert_eq!(left(unused).await, Ok(0), "the stream never existed");
     assert_eq!(left(old).await, Ok(0), "none of its records was shipped");
     assert_eq!(left(old).await, Ok(0));
     let anew = writer.put_stream("a").await;
-    assert_eq!(left(old).await, Ok(0), "the name is of another stream by now, which stays");
+    assert_eq!(left(old).await, Ok(0), "the new stream with this name is unaffected");
     assert_ne!(anew.stream_id, old);
     assert_eq!((anew.first_offset, anew.next_offset), (0, 0));
     assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (0, 1));
@@ -170,7 +170,7 @@ async fn a_deleted_stream_frees_its_name_and_never_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_declaration_is_read_changed_and_put_back_unless_somebody_was_faster() {
+async fn conditional_put_detects_concurrent_change() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let object = |uid: &str, generation| pb::ObjectRef {
@@ -226,7 +226,7 @@ async fn config_page(writer: &mut Writer, after: &str, limit: u32) -> pb::ListCo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_configuration_comes_in_pages_with_a_hash_of_what_was_declared() {
+async fn config_listing_is_paged_and_hashes_declarations() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     for name in ["b", "a/x", "c"] {
@@ -292,7 +292,7 @@ async fn the_configuration_comes_in_pages_with_a_hash_of_what_was_declared() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscription_that_cannot_be_served_is_refused() {
+async fn invalid_subscription_is_refused() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let many: Vec<String> = (0..1025).map(|number| number.to_string()).collect();
@@ -316,9 +316,9 @@ async fn a_subscription_that_cannot_be_served_is_refused() {
     writer.stop().await;
 }
 
-/// A stream that is kept when its object goes is the next object's of its name.
+/// A stream that is retained after its object is deleted passes to the next object with its name.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_stream_is_taken_over_by_another_object_and_opened() {
+async fn new_object_adopts_and_reopens_closed_stream() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let id = put_streams(&mut writer, vec![put("a", "old", 7)]).await.remove(0).unwrap().0;
@@ -326,19 +326,19 @@ async fn a_closed_stream_is_taken_over_by_another_object_and_opened() {
     writer.set_closed("a", true).await;
     let late = put_streams(&mut writer, vec![put("a", "old", 8)]).await;
     assert_eq!(late, [Ok((id, false))]);
-    assert!(writer.info("a").await.closed, "the object that is gone comes late");
+    assert!(writer.info("a").await.closed, "a late put of the old object must not reopen it");
 
     let new = vec![put("a", "new", 1)];
     assert_eq!(put_streams(&mut writer, new.clone()).await, [Ok((id, false))]);
     let info = writer.info("a").await;
     assert_eq!((info.closed, info.stream_id, info.next_offset), (false, id, 1));
     assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (1, 2));
-    // Generations are those of one uid.
+    // Generations are compared per uid.
     assert_eq!(put_streams(&mut writer, vec![put("a", "new", 2)]).await, [Ok((id, false))]);
     let older = put_streams(&mut writer, new).await.remove(0).unwrap_err();
     assert_eq!(older.reason(), Reason::AlreadyExists);
 
-    // Who has read it first changes what it has read, and opens nothing.
+    // A conditional put changes the declaration but does not reopen the stream.
     writer.set_closed("a", true).await;
     let expected = Some(pb::ObjectRef { uid: "new".into(), generation: 2, ..Default::default() });
     let changed = pb::PutStream { expected, ..put("a", "third", 1) };
@@ -348,7 +348,7 @@ async fn a_closed_stream_is_taken_over_by_another_object_and_opened() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_that_does_not_lead_any_more_changes_nothing() {
+async fn operator_with_stale_term_is_fenced() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let call = async |writer: &mut Writer, term: u64, name: &str| {

@@ -1,4 +1,4 @@
-//! Append sessions: order, checks at the door and in apply, and what breaks a session.
+//! Append sessions: ordering, validation, broken sessions, and idempotent producers.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -26,7 +26,7 @@ fn expecting(stream: &str, values: &[&str], next_offset: u64) -> pb::AppendReque
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_come_in_the_order_of_the_requests() {
+async fn responses_are_in_request_order() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let streams = ["a", "b", "c"];
@@ -55,7 +55,7 @@ async fn answers_come_in_the_order_of_the_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expectation_is_met_or_nothing_is_written() {
+async fn failed_expectation_writes_nothing() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -78,7 +78,7 @@ async fn an_expectation_is_met_or_nothing_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_behind_an_expectation_wait_for_it() {
+async fn appends_wait_for_an_earlier_expectation() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -101,7 +101,7 @@ async fn appends_behind_an_expectation_wait_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_stream_id_than_the_named_streams_is_refused() {
+async fn mismatched_stream_id_is_refused() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let id = writer.put_stream("a").await.stream_id;
@@ -116,7 +116,7 @@ async fn another_stream_id_than_the_named_streams_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_stays_with_the_stream_that_it_began_with() {
+async fn session_does_not_follow_a_recreated_stream() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -139,7 +139,7 @@ async fn a_session_stays_with_the_stream_that_it_began_with() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_created_later_does_not_mend_a_broken_session() {
+async fn creating_the_stream_does_not_repair_a_session() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("there").await;
@@ -155,7 +155,7 @@ async fn a_stream_created_later_does_not_mend_a_broken_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_was_closed_and_opened_needs_a_new_session() {
+async fn reopened_stream_needs_a_new_session() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -183,7 +183,7 @@ fn raw(record: pb::Record) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_can_never_be_right_is_refused_at_the_door() {
+async fn invalid_appends_are_refused_on_admission() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -222,7 +222,7 @@ async fn what_can_never_be_right_is_refused_at_the_door() {
         assert_eq!(verdict(answer), (Reason::Invalid, Effect::NoEffect, false), "{request:?}");
         let again = verdict(session.append(request.clone()).await);
         assert_eq!(again, BROKEN);
-        assert!(session.append(append("b", &["x"])).await.is_ok(), "the session goes on");
+        assert!(session.append(append("b", &["x"])).await.is_ok(), "the session stays open");
     }
     assert_eq!(writer.info("a").await.next_offset, 0);
     let crc32c = Some(records(&["x"]).crc32c());
@@ -232,7 +232,7 @@ async fn what_can_never_be_right_is_refused_at_the_door() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_is_too_large_ends_the_session_after_the_answers_before_it() {
+async fn oversized_message_closes_session_after_earlier_responses() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -254,7 +254,7 @@ async fn a_message_that_is_too_large_ends_the_session_after_the_answers_before_i
     writer.stop().await;
 }
 
-/// The Writer has ended the session, and has written nothing that it has not answered.
+/// Asserts that the Writer closed the session without writing any unacknowledged append.
 async fn ends_without_effect(session: &mut Session) {
     let end = timeout(DEADLINE, session.answers.message()).await.unwrap().unwrap_err();
     let end = Refusal::from_trailer(&end).unwrap();
@@ -265,11 +265,11 @@ fn append_bytes(stream: &str, len: usize) -> pb::AppendRequest {
     pb::AppendRequest { records: vec![0; len].into(), ..append(stream, &["x"]) }
 }
 
-/// Kubernetes waits longer before it kills a pod.
+/// A limit below the grace period after which Kubernetes kills a pod.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_answers_what_a_session_has_sent() {
+async fn shutdown_responds_to_appends_in_flight() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -305,7 +305,7 @@ async fn a_stop_answers_what_a_session_has_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_append_to_another_stream_overtakes_one_that_is_held_back() {
+async fn held_back_append_does_not_block_other_streams() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -329,7 +329,7 @@ async fn an_append_to_another_stream_overtakes_one_that_is_held_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_that_are_held_back_take_memory_from_later_requests() {
+async fn held_back_appends_count_against_memory() {
     let machine = Machine::new();
     let mut config = machine.folder.config(&[]);
     config.memory.calls = 1300 << 10;
@@ -338,12 +338,12 @@ async fn appends_that_are_held_back_take_memory_from_later_requests() {
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
     session.send(expecting("a", &["0"], 0)).await;
-    // Two of them fit.
+    // Only two of these fit in memory.
     let large = append("a", &[&"x".repeat(400_000)]);
     for _ in 0..3 {
         session.send(large.clone()).await;
     }
-    // When the clock moves, the Writer has read all that it takes.
+    // The paused clock advances only after the Writer has read all that it accepts.
     sleep(Duration::from_secs(1)).await;
     machine.disk.set_stalled(false);
     for offset in 0..3 {
@@ -355,7 +355,7 @@ async fn appends_that_are_held_back_take_memory_from_later_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_that_hold_back_others_share_flushes_with_other_streams() {
+async fn held_back_appends_share_flushes_across_streams() {
     const STREAMS: u64 = 200;
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
@@ -371,14 +371,14 @@ async fn appends_that_hold_back_others_share_flushes_with_other_streams() {
         assert_eq!(offsets(session.answer().await), (0, 1));
         assert_eq!(offsets(session.answer().await), (1, 2));
     }
-    // On this machine a flush takes a millisecond.
+    // On the simulated machine a flush takes one millisecond.
     let took = began.elapsed();
     assert!(took < Duration::from_millis(STREAMS / 2), "{took:?} for {STREAMS} streams");
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_refuses_what_is_held_back_without_effect() {
+async fn shutdown_refuses_held_back_appends_without_effect() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -387,7 +387,7 @@ async fn a_stop_refuses_what_is_held_back_without_effect() {
     session.send(expecting("a", &["0"], 0)).await;
     session.send(append("a", &["1"])).await;
     session.send(append("a", &["2"])).await;
-    // When the clock moves, the Writer has read all of them, and later it has begun to stop.
+    // The first sleep lets the Writer read all requests, and the second lets it start to shut down.
     sleep(Duration::from_millis(10)).await;
     let stopped = writer.begin_stop();
     sleep(Duration::from_millis(10)).await;
@@ -402,9 +402,9 @@ async fn a_stop_refuses_what_is_held_back_without_effect() {
     timeout(DEADLINE, async { tokio::join!(stopped, answers) }).await.unwrap();
 }
 
-// After a refusal a session writes nothing more to the same stream, also what was sent already.
+// After a refusal, a session writes nothing more to that stream, even if it was already sent.
 
-/// An append of `count` records from a producer.
+/// Returns a producer's append of `count` records.
 fn numbered(
     stream: &str,
     (id, epoch): (u64, u32),
@@ -415,8 +415,8 @@ fn numbered(
     pb::AppendRequest { producer, ..append(stream, &vec!["x"; count]) }
 }
 
-/// Why an append to `stream` is refused, the append, and one that the stream would take instead. The
-/// stream has one record, and a producer in its second epoch that has written nothing.
+/// Returns test cases: a reason, an append that is refused for it, and a valid append. The stream
+/// must have one record, and a producer in its second epoch that has written nothing.
 fn refusals(
     stream: &str,
     stream_id: u64,
@@ -476,7 +476,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_in_other_batches_leaves_no_hole() {
+async fn retry_with_different_batching_leaves_no_gap() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -499,7 +499,7 @@ async fn a_retry_in_other_batches_leaves_no_hole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_stream_stays_refused_when_the_cause_is_gone() {
+async fn session_stays_broken_after_the_cause_is_gone() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     for stream in ["plain", "numbered", "deleted"] {
@@ -529,18 +529,17 @@ async fn a_refused_stream_stays_refused_when_the_cause_is_gone() {
     writer.stop().await;
 }
 
-// The client library gives up a call while the disk stalls, and the Writer reads it to its end later.
+// The client library abandons a call while the disk stalls, and the Writer drains the call later.
 
-/// The files of the log have room for large entries, and no chunk is full: all records stay live.
+/// Segments fit large entries, and no chunk fills up, so all records stay live.
 const FLAGS: [&str; 4] = ["--segment-bytes", "16777216", "--chunk-bytes", "67108864"];
 
 const STREAMS: [&str; 4] = ["a", "b", "c", "d"];
 
-/// Appends of 1 MB: more than the Writer reads of a session without answers, and HTTP/2 lets a client
-/// send ahead.
+/// The number of 1 MB appends that exceeds what the Writer reads ahead plus the HTTP/2 window.
 const FILLING: usize = 30;
 
-/// An append on its way. No other append to its stream has this value.
+/// An append in flight. Its value is unique within its stream.
 struct Sent {
     stream: &'static str,
     value: String,
@@ -564,7 +563,7 @@ async fn send(
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_append_that_was_reported_as_not_sent_is_never_written() {
+async fn append_reported_as_unsent_is_never_written() {
     let machine = Machine::new();
     let config = machine.folder.config(&FLAGS);
     let (mut writer, tenants) = machine.found_for_many(config).await;
@@ -587,7 +586,7 @@ async fn an_append_that_was_reported_as_not_sent_is_never_written() {
     sent.extend(send(&session, "a", 0..1, "").await);
     sent.extend(send(&session, "b", 0..FILLING, &large).await);
     sent.extend(send(&session, "c", 0..3, "").await);
-    // These have time for another call when the ones before them run out of it.
+    // These appends still have time for a new call when the earlier ones time out.
     sleep(Duration::from_secs(1)).await;
     sent.extend(send(&session, "d", 0..3, "").await);
     sent.extend(send(&session, "b", FILLING..FILLING + 4, &large).await);
@@ -626,9 +625,9 @@ async fn an_append_that_was_reported_as_not_sent_is_never_written() {
     writer.stop().await;
 }
 
-// What a producer is told whose append is not taken: the text says what to do.
+// Refusal messages explain what to do.
 
-/// The record bytes of `count` records with a value of `len` bytes.
+/// Encodes `count` records, each with a value of `len` bytes.
 fn encoded(count: usize, len: usize) -> Bytes {
     let value = [&[0x0a][..], &varint(len), &vec![b'x'; len]].concat();
     [&[0x2a][..], &varint(value.len()), &value].concat().repeat(count).into()
@@ -641,7 +640,7 @@ fn varint(number: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_refusal_of_an_append_says_what_to_do() {
+async fn append_refusals_include_advice() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -699,7 +698,7 @@ async fn each_refusal_of_an_append_says_what_to_do() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_producer_too_many_is_told_how_to_do_without() {
+async fn producer_limit_refusal_includes_advice() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -708,9 +707,9 @@ async fn one_producer_too_many_is_told_how_to_do_without() {
     }
     let refusal = writer.init_producer("a", "one more", None).await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::TooManyProducers);
-    assert!(refusal.message.contains("its limit of 1024 producers"), "{refusal:?}");
-    assert!(refusal.message.contains("; reuse a producer name, or append without"), "{refusal:?}");
-    assert!(writer.init_producer("a", "7", None).await.is_ok(), "a name that is there");
+    assert!(refusal.message.contains("has 1024 producers, which is the most"), "{refusal:?}");
+    assert!(refusal.message.contains("; use their names again, or append without"), "{refusal:?}");
+    assert!(writer.init_producer("a", "7", None).await.is_ok(), "an existing name still works");
     writer.append("a", &["without a producer"]).await;
     writer.stop().await;
 }
@@ -728,7 +727,7 @@ fn from_producer(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_is_known_goes_on_in_a_new_epoch() {
+async fn known_producer_name_resumes_in_a_new_epoch() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -765,7 +764,7 @@ async fn a_name_that_is_known_goes_on_in_a_new_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_that_is_not_held_is_never_begun_silently() {
+async fn unknown_producer_is_never_created_implicitly() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -791,7 +790,7 @@ async fn a_producer_that_is_not_held_is_never_begun_silently() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retry_gets_the_answer_of_the_first_attempt_also_after_a_restart() {
+async fn retry_gets_original_response_even_after_restart() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -811,7 +810,7 @@ async fn a_retry_gets_the_answer_of_the_first_attempt_also_after_a_restart() {
     writer.set_closed("a", true).await;
     let again =
         writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
-    assert_eq!(again, retried, "a closed stream still knows what was written");
+    assert_eq!(again, retried, "a closed stream still detects duplicates");
     let answer = writer.session().await.append(from_producer(&producer, 2, &["z"])).await;
     assert_eq!(verdict(answer), (Reason::Closed, Effect::NoEffect, false));
     assert_eq!(writer.info("a").await.next_offset, 2);
@@ -819,7 +818,7 @@ async fn a_retry_gets_the_answer_of_the_first_attempt_also_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gap_or_a_step_back_is_refused_with_the_expected_sequence() {
+async fn sequence_gap_or_rewind_reports_expected_sequence() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -865,7 +864,7 @@ async fn the_last_sixteen_appends_are_remembered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_producer_waits_for_the_one_before_it() {
+async fn append_does_not_overtake_a_refused_producer_append() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -883,7 +882,6 @@ async fn another_producer_waits_for_the_one_before_it() {
     writer.stop().await;
 }
 
-// The machine of a replica loses its power directly after an answer.
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_record_survives_power_cut() {
@@ -892,7 +890,7 @@ async fn acknowledged_record_survives_power_cut() {
     writer.put_stream("a").await;
     for records in 1..=3 {
         writer.append("a", &["x"]).await;
-        // The clock has not moved since the answer, so nothing is written later than that.
+        // The clock has not advanced since the response, so nothing was flushed after it.
         let disk = machine.disk.after_power_cut(|_| false);
         // Tasks of the old process may outlive it for a moment.
         machine.disk.crash_at(machine.disk.operations());

@@ -1,4 +1,4 @@
-//! Watch and Attach: what a pusher hears of its streams.
+//! The Watch and Attach calls, through which a pusher learns about its streams and leases.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::harness::{CLUSTER, DEADLINE, Folder, Writer, eventually, refusal, sub
 use crate::machine::Machine;
 
 async fn heard(watch: &mut Streaming<pb::WatchResponse>) -> Vec<(String, Option<(u64, u64)>)> {
-    let answer = timeout(DEADLINE, watch.message()).await.expect("an answer comes");
-    let streams = answer.unwrap().expect("the watch goes on").streams;
+    let answer = timeout(DEADLINE, watch.message()).await.expect("a response arrives");
+    let streams = answer.unwrap().expect("the watch stays open").streams;
     let next = |next: Option<pb::Position>| next.map(|next| (next.stream_id, next.offset));
     streams.into_iter().map(|watched| (watched.stream, next(watched.next))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_tells_all_at_first_and_then_what_is_new() {
+async fn watch_sends_all_streams_and_then_changes() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
@@ -34,7 +34,7 @@ async fn a_watch_tells_all_at_first_and_then_what_is_new() {
     assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 2))), ("b".into(), None)]);
     writer.append("a", &["z"]).await;
     assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 3)))]);
-    // None of these is news of a or b.
+    // None of these changes the next offset of a or b.
     writer.append("c", &["x"]).await;
     writer.seal("a").await;
     writer.put_stream("d").await;
@@ -51,7 +51,7 @@ async fn a_watch_tells_all_at_first_and_then_what_is_new() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_of_the_longest_names_fits_in_one_request_and_one_answer() {
+async fn watch_of_longest_names_fits_in_one_message() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let longest = |number: usize| format!("{number:05}{}", "n".repeat(STREAM_NAME_BYTES_MAX - 5));
@@ -64,14 +64,14 @@ async fn a_watch_of_the_longest_names_fits_in_one_request_and_one_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_names_at_most_so_many_streams() {
+async fn watch_stream_count_is_limited() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     let mut streams = vec!["a".to_owned(); WATCH_STREAMS_MAX];
     let request = pb::WatchRequest { streams: streams.clone() };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
-    assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 0)))], "each is told once");
+    assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 0)))], "each stream is reported once");
     streams.push("a".into());
     let refused = writer.calls.watch(pb::WatchRequest { streams }).await.unwrap_err();
     let refusal = pb::Refusal::from_status(&refused);
@@ -80,7 +80,7 @@ async fn a_watch_names_at_most_so_many_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_calls_share_a_limit_of_memory() {
+async fn watch_calls_share_a_memory_limit() {
     let folder = Folder::new();
     let mut config = folder.config(&[]);
     config.memory.reads = 4 << 20;
@@ -89,7 +89,7 @@ async fn watch_calls_share_a_limit_of_memory() {
     let streams: Vec<String> = (0..WATCH_STREAMS_MAX).map(|number| number.to_string()).collect();
     let mut open = Vec::new();
     let refused = loop {
-        assert!(open.len() < 100, "none is refused");
+        assert!(open.len() < 100, "no watch was refused");
         let request = pb::WatchRequest { streams: streams.clone() };
         match writer.calls.watch(request).await {
             Ok(watch) => open.push(watch),
@@ -99,9 +99,9 @@ async fn watch_calls_share_a_limit_of_memory() {
     assert_eq!((refused.reason(), refused.retry), (Reason::ResourceExhausted, true));
     assert!(!open.is_empty());
     writer.put_stream("a").await;
-    writer.append("a", &["others still have room"]).await;
+    writer.append("a", &["appends still have memory"]).await;
     drop(open);
-    eventually("a place for another one", || {
+    eventually("accepting another watch", || {
         let (mut calls, streams) = (writer.calls.clone(), streams.clone());
         async move { calls.watch(pb::WatchRequest { streams }).await.ok() }
     })
@@ -132,7 +132,7 @@ impl Pusher {
     }
 
     pub(crate) async fn hears(&mut self) -> Option<FromWriter> {
-        let answer = timeout(DEADLINE, self.from.message()).await.expect("an answer comes");
+        let answer = timeout(DEADLINE, self.from.message()).await.expect("a response arrives");
         answer.unwrap().map(|answer| answer.message.unwrap())
     }
 
@@ -157,7 +157,7 @@ fn report_on(stream: &str) -> ToWriter {
     ToWriter::Report(pb::AttachReport { streams: vec![report] })
 }
 
-/// The streams that pushers have reported, as soon as this one is among them.
+/// Waits until a pusher has reported `stream`, and returns all reported streams.
 async fn reported(writer: &mut Writer, stream: &str) -> Vec<String> {
     let request = pb::WatchStatsRequest { interval_ms: 100 };
     let mut answers = writer.admin.watch_stats(request).await.unwrap().into_inner();
@@ -190,7 +190,7 @@ fn assigned(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_assignment_follows_streams_and_subscription() {
+async fn assignment_follows_streams_and_subscription() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
@@ -231,7 +231,7 @@ async fn an_assignment_follows_streams_and_subscription() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_report_ends_when_its_stream_leaves_the_subscription() {
+async fn report_is_dropped_when_stream_leaves_subscription() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a", "b"])).await.unwrap();
@@ -240,7 +240,7 @@ async fn a_report_ends_when_its_stream_leaves_the_subscription() {
     pusher.say(report_on("a")).await;
     assert_eq!(reported(&mut writer, "a").await, ["a"]);
     writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
-    // It crosses the new assignment on its way.
+    // This report races with the new assignment.
     pusher.say(report_on("a")).await;
     pusher.hears().await;
     pusher.say(report_on("b")).await;
@@ -249,7 +249,7 @@ async fn a_report_ends_when_its_stream_leaves_the_subscription() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pusher_says_hello_once_and_first() {
+async fn hello_must_be_first_and_sent_once() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let mut pusher = Pusher::hello(&mut writer).await;
@@ -267,7 +267,7 @@ async fn a_pusher_says_hello_once_and_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pusher_names_its_trust_bundle_by_a_hash_or_not_at_all() {
+async fn trust_bundle_hash_must_be_valid_or_empty() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
@@ -294,7 +294,7 @@ async fn a_pusher_names_its_trust_bundle_by_a_hash_or_not_at_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pusher_is_told_that_the_writer_stops() {
+async fn pusher_is_notified_of_shutdown() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
@@ -305,7 +305,7 @@ async fn a_pusher_is_told_that_the_writer_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_watches_what_pushers_say_and_how_far_streams_reach() {
+async fn stats_include_pusher_reports_and_stream_offsets() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -324,7 +324,7 @@ async fn an_operator_watches_what_pushers_say_and_how_far_streams_reach() {
             }
         }
     });
-    let told = told.await.expect("the report is told");
+    let told = told.await.expect("the stats include the report");
     assert_eq!((told.stream_count, told.open_seals), (1, 0));
     assert!(told.live_bytes > 0 && told.wal_bytes > 0, "{told:?}");
     let pushers: Vec<_> =
@@ -342,12 +342,12 @@ async fn an_operator_watches_what_pushers_say_and_how_far_streams_reach() {
     writer.stop().await;
 }
 
-// Leases of Exclusive subscriptions, over a whole replica.
+// Leases of Exclusive subscriptions.
 
 /// How long a lease lasts.
 const LEASE: Duration = Duration::from_secs(3);
 
-/// A takeover is seen within this: the rest of a lease, and the time until the next message.
+/// The longest takeover time: the rest of a lease plus the time until the next message.
 const TAKEOVER_MAX: Duration = Duration::from_secs(5);
 
 fn exclusive(generation: u64, streams: &[&str]) -> pb::PutSubscription {
@@ -364,8 +364,8 @@ async fn attach(writer: &mut Writer, pod: &str) -> Pusher {
 }
 
 impl Pusher {
-    /// The next assignment: each stream that it has, with the life of its lease. Answered with a
-    /// report, which renews it.
+    /// Receives the next assignment and renews its leases with a report. Returns the leased streams
+    /// with their lease durations.
     async fn told(&mut self) -> Vec<(String, u32)> {
         let Some(FromWriter::Assignment(told)) = self.hears().await else {
             panic!("no assignment")
@@ -382,7 +382,7 @@ impl Pusher {
         leased.map(|stream| (stream.stream, stream.lease_ms)).collect()
     }
 
-    /// Reports until it holds exactly these streams.
+    /// Keeps reporting until the pusher holds the leases of exactly these streams.
     async fn holds(&mut self, streams: &str) {
         let held = async {
             loop {
@@ -393,14 +393,14 @@ impl Pusher {
                 }
             }
         };
-        let told = timeout(DEADLINE, held).await.expect("it gets its leases in time");
+        let told = timeout(DEADLINE, held).await.expect("the pusher gets its leases in time");
         for (name, lease_ms) in told {
             assert!((1..=3_000).contains(&lease_ms), "{name} for {lease_ms} ms");
         }
     }
 }
 
-/// Keeps some pushers talking while another one waits.
+/// Keeps one pusher reporting while `other` runs.
 async fn while_talking<T>(talking: &mut Pusher, other: impl Future<Output = T>) -> T {
     let talk = async {
         loop {
@@ -408,13 +408,13 @@ async fn while_talking<T>(talking: &mut Pusher, other: impl Future<Output = T>) 
         }
     };
     tokio::select! {
-        () = talk => unreachable!("it talks for ever"),
+        () = talk => unreachable!("the loop never ends"),
         done = other => done,
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_pusher_has_the_lease_and_another_gets_it_when_it_stops_or_falls_silent() {
+async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     let machine = Machine::new();
     let founded = Instant::now();
     let mut writer = machine.found(&[]).await;
@@ -423,26 +423,26 @@ async fn one_pusher_has_the_lease_and_another_gets_it_when_it_stops_or_falls_sil
     let mut first = attach(&mut writer, "pod-1").await;
     let mut second = attach(&mut writer, "pod-2").await;
     while_talking(&mut second, first.holds("a")).await;
-    assert!(founded.elapsed() >= LEASE, "the leases of a leader before may still be held");
+    assert!(founded.elapsed() >= LEASE, "leases of a previous leader may still be valid");
     for _ in 0..2 {
         let told = while_talking(&mut first, second.told()).await;
-        assert_eq!(told, [], "it stands by while the first one is heard");
+        assert_eq!(told, [], "the second pusher stands by while the first reports");
     }
 
-    // Said, it is free at once.
+    // A clean disconnect releases the lease immediately.
     let stopped = Instant::now();
     drop(first.to);
     second.holds("a").await;
     assert!(stopped.elapsed() < LEASE / 2, "{:?}", stopped.elapsed());
 
-    // Silent, although its connection is there.
+    // The second pusher goes silent but stays connected.
     let mut third = attach(&mut writer, "pod-3").await;
     let silent = Instant::now();
     third.holds("a").await;
-    // The last word of the second one came after the first one had stopped.
+    // The second pusher last reported after the first one had stopped.
     assert!(stopped.elapsed() >= LEASE, "{:?}", stopped.elapsed());
     assert!(silent.elapsed() < TAKEOVER_MAX, "{:?}", silent.elapsed());
-    // It speaks again, and stands by.
+    // The second pusher resumes reporting, and stands by.
     while_talking(&mut third, second.holds("")).await;
     drop(third);
     let dropped = Instant::now();
@@ -452,7 +452,7 @@ async fn one_pusher_has_the_lease_and_another_gets_it_when_it_stops_or_falls_sil
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_are_spread_and_follow_the_subscription() {
+async fn leases_are_balanced_and_follow_the_subscription() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     for name in ["a", "b", "c"] {
@@ -477,6 +477,6 @@ async fn streams_are_spread_and_follow_the_subscription() {
             }
         }
     };
-    assert!(!timeout(DEADLINE, broadcast).await.expect("it is told"), "leases are of Exclusive");
+    assert!(!timeout(DEADLINE, broadcast).await.expect("the mode changes"), "Broadcast has no leases");
     writer.stop().await;
 }

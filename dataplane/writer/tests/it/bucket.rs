@@ -1,4 +1,4 @@
-//! Whose the objects are: other Writers, other volumes, other buckets.
+//! Ownership of the bucket: conflicts with other Writers, copied volumes and wrong stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::harness::{CLUSTER, Writer, eventually};
 use crate::machine::Machine;
 
-/// A start that need not wait for another Writer takes less, and one that does takes more.
+/// Separates a start that waits for a challenge to time out from one that does not.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
 /// The object store does not answer.
@@ -27,7 +27,7 @@ const AWAY: FaultRates = FaultRates {
     delay: 0,
 };
 
-/// Objects that no record needs go within seconds.
+/// Flags that make unreferenced objects eligible for deletion within seconds.
 const SHORT_AGES: [&str; 4] = ["--url-life-seconds", "1", "--orphan-age-seconds", "1"];
 
 fn names() -> ObjectNames {
@@ -53,7 +53,7 @@ async fn try_start_with(machine: &Machine, flags: &[&str]) -> Result<(), replica
     machine.try_start(machine.folder.config(flags)).await.map(drop)
 }
 
-/// A new cluster with a record in the stream `a`.
+/// Bootstraps a cluster with one record in the stream `a`.
 async fn found(machine: &Machine) -> Writer {
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -61,43 +61,43 @@ async fn found(machine: &Machine) -> Writer {
     writer
 }
 
-/// Exit code and what the program would print.
+/// Returns the exit code and the message that the binary would print.
 fn told(ended: Result<(), replica::Error>) -> (u8, String) {
-    let error = ended.expect_err("it ends with an error");
+    let error = ended.expect_err("the replica fails");
     (error.exit_code(), error_chain(&error))
 }
 
-/// What a Writer says that must not use the objects.
+/// Returns the failure of a Writer whose objects another running Writer uses.
 fn in_use() -> (u8, String) {
     let text = format!(
-        "use the object store: another Writer uses these objects, as {} says; copy the objects to \
-         another --object-prefix, or stop that Writer for good; then start this one with \
-         --take-over: without it each start is refused from now on, also while the other Writer is \
-         stopped",
+        "use the object store: another Writer uses these objects, according to {}; copy the \
+         objects to another --object-prefix, or stop that Writer permanently; then start this one \
+         with --take-over; without it every start is refused from now on, even while the other \
+         Writer is stopped",
         names().cluster_file()
     );
     (76, text)
 }
 
-/// The same while the Writer that has used them is stopped.
+/// Returns the failure of a Writer whose objects another, now stopped Writer has used.
 fn superseded() -> (u8, String) {
     let text = format!(
-        "use the object store: another Writer has used these objects since this volume did, as {} \
-         says, so the volume lacks what was written since; bring back the newer volume, or copy \
-         the objects to another --object-prefix if this is a copy; a start with --take-over gives \
-         up what the volume lacks",
+        "use the object store: another Writer has used these objects since this volume did, \
+         according to {}, so the volume lacks the newer data; restore the newer volume, or copy \
+         the objects to another --object-prefix if this is a copy; starting with --take-over \
+         discards the newer data",
         names().cluster_file()
     );
     (75, text)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_is_founded_twice_belongs_to_the_writer_that_runs() {
+async fn second_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
     let (first, second) = (Machine::with_store(&store), Machine::with_store(&store));
     let mut writer = found(&first).await;
     let file = cluster_file_of(&store);
-    // The same cluster once more, before anything but cluster.json is stored.
+    // Bootstrap the same cluster again, while the store holds only cluster.json.
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
     assert_eq!(told(other.ended().await), in_use());
@@ -109,7 +109,7 @@ async fn a_cluster_that_is_founded_twice_belongs_to_the_writer_that_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_of_a_running_writer_refuses_to_start_and_deletes_nothing() {
+async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
     let machine = Machine::new();
     let mut writer = machine.found(&SHORT_AGES).await;
     for stream in ["a", "b"] {
@@ -119,11 +119,11 @@ async fn a_copy_of_a_running_writer_refuses_to_start_and_deletes_nothing() {
     }
     let copy = machine.copy();
     assert_eq!(told(try_start_with(&copy, &SHORT_AGES).await), in_use());
-    // The copy was asked for nothing, and does not know this chunk.
+    // The copy does not know this chunk, and would consider it an orphan.
     writer.append("a", &["after"]).await;
     writer.seal("a").await;
     assert_eq!(told(try_start_with(&copy, &SHORT_AGES).await), in_use());
-    // A deletion makes snapshots, and only what is older than a snapshot can be an orphan.
+    // A deletion triggers snapshots, and only objects older than a snapshot can be orphans.
     writer.delete_stream("b").await;
     sleep(Duration::from_secs(60)).await;
     let expected = [(0, "before".to_owned()), (1, "after".to_owned())];
@@ -132,7 +132,7 @@ async fn a_copy_of_a_running_writer_refuses_to_start_and_deletes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_copy_stays_refused_while_the_other_writer_is_stopped_or_killed() {
+async fn refused_copy_stays_refused_after_original_stops() {
     for (is_killed, refusal) in [(false, superseded()), (true, in_use())] {
         let mut machine = Machine::new();
         let mut writer = found(&machine).await;
@@ -157,7 +157,7 @@ async fn a_refused_copy_stays_refused_while_the_other_writer_is_stopped_or_kille
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_writer_answers_a_copy_over_a_slow_line() {
+async fn challenge_gets_a_response_over_a_slow_network() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     let copy = machine.copy();
@@ -173,7 +173,7 @@ async fn a_running_writer_answers_a_copy_over_a_slow_line() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_writer_answers_a_copy_while_its_log_is_slow() {
+async fn challenge_gets_a_response_while_the_log_is_slow() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -186,7 +186,7 @@ async fn a_running_writer_answers_a_copy_while_its_log_is_slow() {
     .await;
     let copy = machine.copy();
     machine.disk.set_stalled(true);
-    // The entry that the Writer appends at its next read takes more than 10 s, and so does each later one.
+    // The entry that the Writer appends at its next check takes over 10 s, as do all later ones.
     let slow_log = async {
         sleep(Duration::from_millis(15_500)).await;
         machine.disk.set_stalled(false);
@@ -202,11 +202,11 @@ async fn a_running_writer_answers_a_copy_while_its_log_is_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_has_lost_its_volume_leaves_its_objects_to_the_next_one() {
+async fn writer_that_lost_its_volume_yields_its_objects() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
-    // Until the log has written all that it writes by itself.
+    // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;
     // The volume is attached to another machine, and this one still reaches the object store.
     let next = machine.copy();
@@ -224,7 +224,7 @@ async fn a_writer_that_has_lost_its_volume_leaves_its_objects_to_the_next_one() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_for_an_answer_starts_again_after_an_outage_of_the_object_store() {
+async fn challenge_timer_restarts_after_store_outage() {
     let mut machine = Machine::new();
     let writer = found(&machine).await;
     let before = incarnation(&machine.store).await;
@@ -249,7 +249,7 @@ async fn a_wait_for_an_answer_starts_again_after_an_outage_of_the_object_store()
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_reads_that_fail_do_not_prolong_the_wait_for_an_answer() {
+async fn sporadic_read_failures_do_not_restart_challenge_timer() {
     let mut machine = Machine::new();
     let writer = found(&machine).await;
     machine.kill(writer).await;
@@ -265,7 +265,7 @@ async fn single_reads_that_fail_do_not_prolong_the_wait_for_an_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_stopped_writer_and_its_copy_the_first_one_to_start_gets_the_objects() {
+async fn first_to_start_of_stopped_writer_and_copy_wins() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -278,7 +278,7 @@ async fn of_a_stopped_writer_and_its_copy_the_first_one_to_start_gets_the_object
     writer.append("a", &["1"]).await;
     writer.seal("a").await;
     writer.stop().await;
-    // Also when the other one has stopped: its log has records that this one lacks.
+    // The original is refused even after the copy stops, because the copy has newer records.
     assert_eq!(told(try_start(&machine).await), superseded());
     let mut writer = copy.start(&[]).await;
     assert_eq!(writer.values("a", 0).await.len(), 2);
@@ -286,7 +286,7 @@ async fn of_a_stopped_writer_and_its_copy_the_first_one_to_start_gets_the_object
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_killed_writer_starts_again_at_once_and_waits_on_another_machine() {
+async fn killed_writer_waits_only_when_moved_to_another_machine() {
     let mut machine = Machine::new();
     let writer = found(&machine).await;
     machine.kill(writer).await;
@@ -295,7 +295,7 @@ async fn a_killed_writer_starts_again_at_once_and_waits_on_another_machine() {
     assert!(began.elapsed() < AT_ONCE, "{:?}", began.elapsed());
     machine.kill(writer).await;
 
-    // The machine is lost, and its volume gets to another one.
+    // The machine is lost, and its volume is attached to another one.
     machine.disk = machine.disk.copy(1);
     let began = Instant::now();
     let mut writer = machine.start(&[]).await;
@@ -306,8 +306,8 @@ async fn a_killed_writer_starts_again_at_once_and_waits_on_another_machine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_to_any_change_of_cluster_json_is_made_up_for() {
-    // The challenge, the next incarnation, and the end of the Writer.
+async fn lost_response_to_cluster_file_write_is_tolerated() {
+    // The three writes are the challenge, the new incarnation, and the release on shutdown.
     for changes_before in 0..3 {
         let mut machine = Machine::new();
         let writer = found(&machine).await;
@@ -329,7 +329,7 @@ async fn a_lost_answer_to_any_change_of_cluster_json_is_made_up_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_to_a_challenge_and_to_its_removal_changes_no_holder() {
+async fn lost_challenge_responses_do_not_change_the_holder() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     let copy = machine.copy();
@@ -343,7 +343,7 @@ async fn a_lost_answer_to_a_challenge_and_to_its_removal_changes_no_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_take_over_stops_the_writer_that_runs() {
+async fn takeover_stops_the_running_writer() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -359,7 +359,7 @@ async fn a_take_over_stops_the_writer_that_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_gets_its_objects_back_from_a_copy_that_has_used_them() {
+async fn takeover_reclaims_objects_from_a_copy() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -379,7 +379,7 @@ async fn a_writer_gets_its_objects_back_from_a_copy_that_has_used_them() {
         writer.append("a", &[value]).await;
         writer.seal("a").await;
         writer.stop().await;
-        // Once is enough.
+        // Only the first start needs --take-over.
         writer = machine.start(&[]).await;
     }
     let values = [(0, "0".to_owned()), (1, "1".to_owned()), (2, "2".to_owned())];
@@ -389,12 +389,12 @@ async fn a_writer_gets_its_objects_back_from_a_copy_that_has_used_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_with_objects_of_its_own_starts_with_take_over() {
+async fn copy_with_its_own_bucket_starts_with_takeover() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
     let mut copy = machine.copy();
-    // The objects are copied later.
+    // The objects are copied later than the volume.
     writer.append("a", &["original"]).await;
     publish_snapshot(&mut writer, &machine.store).await;
     copy.store = Arc::new(MemoryStore::new());
@@ -408,7 +408,7 @@ async fn a_copy_with_objects_of_its_own_starts_with_take_over() {
         writer.seal("a").await;
         other.seal("a").await;
         other.stop().await;
-        // Once is enough.
+        // Only the first start needs --take-over.
         other = copy.start(&[]).await;
     }
     let values = [(0, "0".to_owned()), (1, "1".to_owned()), (2, "2".to_owned())];
@@ -419,7 +419,7 @@ async fn a_copy_with_objects_of_its_own_starts_with_take_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_volume_does_not_take_over_the_objects_of_one_that_is_missing() {
+async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let store = Arc::new(MemoryStore::new());
     let (first, second) = (Machine::with_store(&store), Machine::with_store(&store));
     let mut writer = found(&first).await;
@@ -429,9 +429,10 @@ async fn a_new_volume_does_not_take_over_the_objects_of_one_that_is_missing() {
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
     let (code, text) = told(other.ended().await);
-    let begin = "use the object store: the log on this volume knows nothing of ";
+    let begin = "use the object store: the log on this volume does not know ";
     let end =
-        "the volume that belongs to it is missing; bring it back, or recover what was shipped";
+        "the original volume is missing; restore it, or recover the shipped records from the \
+         object store";
     assert!(code == 75 && text.starts_with(begin) && text.ends_with(end), "{code}: {text}");
     assert_eq!(told(try_start(&second).await), (code, text));
 
@@ -441,7 +442,7 @@ async fn a_new_volume_does_not_take_over_the_objects_of_one_that_is_missing() {
     writer.stop().await;
 }
 
-/// As the Writer does that publishes a snapshot of all that it has applied.
+/// Simulates publishing a snapshot of everything that the Writer has applied.
 async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
     let info = writer.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
     let key = names().snapshot(info.epoch, info.applied_index, info.term, 7);
@@ -450,17 +451,17 @@ async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_volume_that_was_set_back_stops_its_writer_and_a_newer_snapshot_of_its_own_does_not() {
+async fn newer_snapshot_stops_only_a_rolled_back_volume() {
     let mut machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
     writer.stop().await;
 
-    // All that it publishes is newer than what its log held when it was opened.
+    // Every snapshot that a Writer publishes is newer than its log was at startup.
     let (mut key, mut backup) = (String::new(), machine.disk.after_kill());
     for value in ["1", "2", "3"] {
         let mut writer = machine.start(&[]).await;
-        // An older one would not know the last start.
+        // An older backup would not know the incarnation of the last start.
         backup = machine.disk.after_kill();
         writer.append("a", &[value]).await;
         key = publish_snapshot(&mut writer, &machine.store).await;
@@ -470,14 +471,14 @@ async fn a_volume_that_was_set_back_stops_its_writer_and_a_newer_snapshot_of_its
     machine.disk = backup;
     let (code, text) = told(try_start(&machine).await);
     let begin = format!(
-        "use the object store: the volume was set back: the object store holds {key}, which is newer \
-         than the log on this volume was when it was opened (it ended at entry "
+        "use the object store: the volume was rolled back: the object store holds {key}, which is \
+         newer than the log on this volume was at startup (it ended at entry "
     );
-    let then = " of epoch 0); bring back the newer volume, or copy the objects ";
+    let then = " of epoch 0); restore the newer volume, or copy the objects ";
     assert!(code == 75 && text.starts_with(&begin) && text.contains(then), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 
-    // An operator gives up what is missing.
+    // The administrator accepts the loss.
     machine.start(&["--take-over"]).await.stop().await;
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 0).await.len(), 3);
@@ -485,7 +486,7 @@ async fn a_volume_that_was_set_back_stops_its_writer_and_a_newer_snapshot_of_its
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_its_object_store_a_writer_serves_and_looks_before_its_first_upload() {
+async fn rollback_check_is_deferred_while_store_is_down() {
     let mut machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -499,7 +500,7 @@ async fn without_its_object_store_a_writer_serves_and_looks_before_its_first_upl
     let began = Instant::now();
     let mut writer = machine.start(&[]).await;
     assert!(began.elapsed().as_secs() >= 5, "{:?}", began.elapsed());
-    // It may have been set back before the last snapshot, which nobody can see now.
+    // The Writer cannot detect the rollback while the store is down.
     for value in ["x", "y", "z"] {
         writer.append("a", &[value]).await;
     }
@@ -507,16 +508,16 @@ async fn without_its_object_store_a_writer_serves_and_looks_before_its_first_upl
     let objects = machine.store.objects();
     writer.stop().await;
 
-    // What it has written since does not hide it.
+    // The entries written since then do not hide the rollback.
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 1).await.len(), 3);
     machine.store.clear_faults();
     let (code, text) = told(writer.ended().await);
-    assert!(code == 75 && text.contains("the volume was set back"), "{code}: {text}");
+    assert!(code == 75 && text.contains("the volume was rolled back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 }
 
-/// What the Writer says is in the way of shipping.
+/// Returns the shipping error that `GetInfo` reports.
 async fn shipping_error(writer: &Writer) -> String {
     let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap();
     info.into_inner().shipping_error
@@ -527,7 +528,7 @@ async fn complains(writer: &Writer, of: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_for_another_writer_is_not_reported_as_trouble_of_the_object_store() {
+async fn pending_challenge_is_not_reported_as_store_error() {
     let mut machine = Machine::new();
     let writer = found(&machine).await;
     let before = incarnation(&machine.store).await;
@@ -539,16 +540,16 @@ async fn a_wait_for_another_writer_is_not_reported_as_trouble_of_the_object_stor
     machine.store.clear_faults();
     for _ in 0..60 {
         let error = shipping_error(&writer).await;
-        assert!(!error.contains("wait for an answer"), "{error}");
+        assert!(!error.contains("wait for a response"), "{error}");
         sleep(Duration::from_secs(1)).await;
     }
-    assert_ne!(incarnation(&machine.store).await, before, "it has the objects");
+    assert_ne!(incarnation(&machine.store).await, before, "the Writer has taken over");
     assert_eq!(shipping_error(&writer).await, "");
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_writer_reports_that_cluster_json_is_missing_until_it_is_back() {
+async fn missing_cluster_file_is_reported_until_restored() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -556,13 +557,13 @@ async fn a_running_writer_reports_that_cluster_json_is_missing_until_it_is_back(
     machine.store.lose(&key);
     let missing = "the object store has no cluster.json";
     complains(&writer, missing).await;
-    // Chunks are stored all the same.
+    // Chunks are still shipped.
     writer.append("a", &["1"]).await;
     writer.seal("a").await;
     let error = shipping_error(&writer).await;
     assert!(error.contains(missing), "{error}");
     machine.store.tamper(&key, file);
-    eventually("the end of the trouble", || async {
+    eventually("clearing the error", || async {
         shipping_error(&writer).await.is_empty().then_some(())
     })
     .await;
@@ -570,7 +571,7 @@ async fn a_running_writer_reports_that_cluster_json_is_missing_until_it_is_back(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_deletion_ends_when_cluster_json_is_gone() {
+async fn long_deletion_stops_when_cluster_file_is_gone() {
     const CHUNKS: usize = 50;
     let machine = Machine::new();
     let mut writer = machine.found(&SHORT_AGES).await;
@@ -584,7 +585,7 @@ async fn a_long_deletion_ends_when_cluster_json_is_gone() {
         keys.filter(|(key, _)| names().parse_chunk(key).is_some()).count()
     };
     assert_eq!(left(), CHUNKS);
-    // A few are deleted at once.
+    // Slow down the DELETEs. Only a few run concurrently.
     for _ in 0..1_000 {
         machine.store.fail_next(Call::Delete, Fault::Delay(Duration::from_secs(10)));
     }
@@ -593,7 +594,7 @@ async fn a_long_deletion_ends_when_cluster_json_is_gone() {
     let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
     machine.store.lose(&key);
     sleep(Duration::from_secs(100)).await;
-    assert!(left() > 0, "they may belong to another Writer");
+    assert!(left() > 0, "the chunks may belong to another Writer");
     machine.store.tamper(&key, file);
     machine.store.clear_faults();
     eventually("the other deletions", || async { (left() == 0).then_some(()) }).await;
@@ -601,7 +602,7 @@ async fn a_long_deletion_ends_when_cluster_json_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_cluster_file_of_this_cluster_is_left_alone_and_records_wait() {
+async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
     let machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -629,7 +630,7 @@ async fn what_is_no_cluster_file_of_this_cluster_is_left_alone_and_records_wait(
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_bucket_in_place_of_the_one_with_the_chunks_stays_empty() {
+async fn wrong_empty_bucket_stays_empty() {
     let mut machine = Machine::new();
     let mut writer = found(&machine).await;
     writer.seal("a").await;
@@ -650,13 +651,13 @@ async fn an_empty_bucket_in_place_of_the_one_with_the_chunks_stays_empty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bit_that_changes_on_its_way_does_not_look_like_another_writer() {
+async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     let machine = Machine::new();
     found(&machine).await.stop().await;
     let file = cluster_file_of(&machine.store);
     let own = incarnation(&machine.store).await;
     let start = file.windows(32).position(|part| part == own.as_bytes()).unwrap();
-    // The lowest bit of such a digit gives another digit.
+    // Flipping the lowest bit of a decimal digit yields another valid digit.
     let digit = own.bytes().position(|digit| digit.is_ascii_digit()).expect("a decimal digit");
     let bit = u64::try_from((start + digit) * 8).unwrap();
     machine.store.fail_next(Call::Get, Fault::WrongBit { bit });

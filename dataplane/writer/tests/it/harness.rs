@@ -1,4 +1,4 @@
-//! A whole replica in a temporary folder, over real sockets, real disk and real files.
+//! The test harness: a complete replica in a temporary directory, with real sockets and files.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -34,17 +34,17 @@ use tonic::transport::Channel;
 
 use crate::ops::OpsPort;
 
-/// Ends a wait without hope. However slow a machine is, nothing here takes this long.
+/// The timeout for all waits. No test takes this long, even on a slow machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Between two polls of something that a test waits for.
+/// The interval at which tests poll for a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Size of the files of the log: each replica fills three of them. Unit: bytes.
+/// The WAL segment size. It is small because each replica preallocates three segments.
 const SEGMENT_BYTES: u64 = 2 << 20;
 
-/// Flags for the smallest files of the log that the program takes: for directories that it uses as well,
-/// and for tests that are about sizes.
+/// Flags for the smallest segment size that the binary accepts. Used for directories that the
+/// binary also opens, and for tests of sizes.
 pub(crate) const PROGRAM_SEGMENTS: [&str; 2] = ["--segment-bytes", "16777216"];
 
 pub(crate) const CLUSTER: [u8; 16] = [7; 16];
@@ -86,7 +86,7 @@ impl Folder {
         if !flags.contains(&PROGRAM_SEGMENTS[0]) {
             config.segment_bytes = SEGMENT_BYTES;
         }
-        // Alone, a replica may stand for election at once.
+        // A single replica can start its election immediately.
         config.timing = Timing {
             heartbeat: Duration::from_millis(20),
             election_min: Duration::from_millis(40),
@@ -95,7 +95,7 @@ impl Folder {
         config
     }
 
-    /// Starts a replica and waits until it serves, or waits to be founded.
+    /// Starts a replica and waits until it serves or is waiting for bootstrap.
     pub(crate) async fn start(&self, flags: &[&str]) -> Writer {
         self.try_start(flags).await.expect("the replica starts")
     }
@@ -104,7 +104,7 @@ impl Folder {
         self.try_start_with(self.config(flags), |_| {}).await
     }
 
-    /// Starts a replica with other settings and parts than those of the flags.
+    /// Starts a replica with a custom configuration and environment.
     pub(crate) async fn try_start_with(
         &self,
         config: Config,
@@ -114,13 +114,13 @@ impl Folder {
         writer.started(served).await
     }
 
-    /// Spawns a replica, and does not wait until it serves.
+    /// Spawns a replica without waiting until it serves.
     pub(crate) async fn begin_start(&self, config: Config) -> Writer {
         self.spawn(config, |_| {}).await.expect("the replica starts").0
     }
 
-    /// Starts a replica of a new cluster. Its callers over sockets are local ones; others connect in
-    /// memory, and each says who it is.
+    /// Bootstraps a new cluster. Socket clients are local users, and [`Tenants`] opens in-memory
+    /// connections with any identity.
     pub(crate) async fn found_for_many(&self) -> (Writer, Tenants) {
         let (tenants, writers, admins) = Tenants::new();
         let started = self.try_start_with(self.config(&[]), |parts| {
@@ -154,14 +154,14 @@ impl Folder {
         Ok(Writer::spawn(config, environment, address, clients, ops))
     }
 
-    /// Starts a replica of a new cluster.
+    /// Starts a replica and bootstraps a new cluster.
     pub(crate) async fn found(&self, flags: &[&str]) -> Writer {
         let mut writer = self.start(flags).await;
         writer.bootstrap(CLUSTER).await.unwrap();
         writer
     }
 
-    /// Starts a replica of a new cluster whose chunks go to `store`.
+    /// Starts a replica whose chunks go to `store`, and bootstraps a new cluster.
     pub(crate) async fn found_on(&self, store: &Arc<MemoryStore>, flags: &[&str]) -> Writer {
         let mut writer = self.start_on(store, flags).await;
         writer.bootstrap(CLUSTER).await.unwrap();
@@ -177,8 +177,8 @@ impl Folder {
 }
 
 impl Writer {
-    /// Spawns a replica that these clients reach. What is returned with it is sent once the
-    /// replica serves, or waits to be founded.
+    /// Spawns a replica that `clients` connect to. The returned receiver fires once the replica
+    /// serves or is waiting for bootstrap.
     pub(crate) fn spawn(
         config: Config,
         environment: Environment,
@@ -191,7 +191,7 @@ impl Writer {
         let stop = shutdown.clone();
         #[expect(clippy::disallowed_methods, reason = "the test awaits it in `stop`")]
         let running = tokio::spawn(async move {
-            // A test that does not wait has dropped the other end.
+            // A test that does not wait has dropped the receiver.
             let serving = move || serving.send(()).unwrap_or_default();
             replica::run(config, environment, serving, stop).await
         });
@@ -199,7 +199,7 @@ impl Writer {
         (Self { address, calls, admin, ops, running, shutdown }, served)
     }
 
-    /// Waits until it serves, or waits to be founded.
+    /// Waits until the replica serves or is waiting for bootstrap.
     pub(crate) async fn started(
         self,
         served: oneshot::Receiver<()>,
@@ -257,7 +257,7 @@ impl Writer {
         response.results.remove(0).refused.map_or(Ok(()), Err)
     }
 
-    /// Why a session cannot be begun.
+    /// Returns the reason why opening an append session is refused.
     pub(crate) async fn session_refusal(&mut self) -> Reason {
         let requests = tokio_stream::empty::<pb::AppendRequest>();
         match self.calls.append(requests).await {
@@ -266,17 +266,17 @@ impl Writer {
         }
     }
 
-    /// Ends a replica that has stopped, or stops, by itself.
+    /// Waits for the replica to exit on its own.
     pub(crate) async fn ended(self) -> Result<(), replica::Error> {
         drop((self.calls, self.admin));
-        timeout(DEADLINE, self.running).await.expect("the replica ends").unwrap()
+        timeout(DEADLINE, self.running).await.expect("the replica exits").unwrap()
     }
 
     pub(crate) async fn stop(self) {
         self.begin_stop().await;
     }
 
-    /// Stops it; to be awaited for the end.
+    /// Starts a shutdown. The returned future completes when the replica has exited.
     pub(crate) fn begin_stop(self) -> impl Future<Output = ()> {
         self.shutdown.cancel();
         async { self.ended().await.expect("a clean stop") }
@@ -294,7 +294,7 @@ impl Writer {
         self.put(name, settings, pb::StreamRights::default()).await
     }
 
-    /// Creates a stream with these rights, or gives them to one that exists.
+    /// Creates a stream with these permissions, or updates those of an existing stream.
     pub(crate) async fn put_rights(
         &mut self,
         name: &str,
@@ -338,7 +338,7 @@ impl Writer {
         self.admin.delete_subscription(request).await.unwrap();
     }
 
-    /// Puts many streams at once.
+    /// Creates many streams in one request.
     pub(crate) async fn put_streams(&mut self, names: &[String]) {
         let streams = names.iter().map(|name| pb::PutStream {
             object: Some(pb::ObjectRef {
@@ -365,7 +365,7 @@ impl Writer {
         Session::open(&mut self.calls).await
     }
 
-    /// Appends in a session of its own.
+    /// Appends in a new session.
     pub(crate) async fn append(&mut self, stream: &str, values: &[&str]) -> pb::Appended {
         let mut session = self.session().await;
         session.append(append(stream, values)).await.unwrap()
@@ -380,7 +380,7 @@ impl Writer {
         read
     }
 
-    /// All values from an offset on.
+    /// Returns all values from an offset onwards.
     pub(crate) async fn values(&mut self, stream: &str, from: u64) -> Vec<(u64, String)> {
         let items = self.read(read(stream, from)).await;
         items.iter().flat_map(values).collect()
@@ -475,25 +475,25 @@ pub(crate) fn refusal(status: tonic::Status) -> Refusal {
     Refusal::from_status(&status)
 }
 
-/// Reason, whether anything may have been written, whether to retry: what a program acts on.
+/// Returns the parts of a refusal that a client acts on: reason, effect and retry flag.
 pub(crate) fn verdict(answer: Result<pb::Appended, Refusal>) -> (Reason, Effect, bool) {
-    let refusal = answer.expect_err("it is refused");
+    let refusal = answer.expect_err("the append is refused");
     assert!(!refusal.message.is_empty());
     (refusal.reason(), refusal.effect(), refusal.retry)
 }
 
-/// Where an append that was written lies.
+/// Returns the first and next offset of a successful append.
 pub(crate) fn offsets(answer: Result<pb::Appended, Refusal>) -> (u64, u64) {
-    let appended = answer.expect("it is written");
+    let appended = answer.expect("the append is written");
     (appended.first_offset.unwrap(), appended.next_offset.unwrap())
 }
 
-/// Grows, because what takes minutes of a paused clock would be polled thousands of times.
+/// Returns a growing interval, so that minutes on a paused clock do not take thousands of polls.
 fn poll_interval(began: Instant) -> Duration {
     POLL_INTERVAL.max(began.elapsed() / 20)
 }
 
-/// Polls until there is something; fails after the deadline.
+/// Polls until `poll` returns a value. Panics after the deadline.
 pub(crate) async fn eventually<T, F>(what: &str, mut poll: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
@@ -510,7 +510,7 @@ where
     timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("{what} did not happen in time"))
 }
 
-// A session of appends, as a client has it.
+// The client side of an append session.
 
 pub(crate) struct Session {
     pub(crate) requests: mpsc::Sender<pb::AppendRequest>,
@@ -537,22 +537,22 @@ impl Session {
     }
 
     pub(crate) async fn answer(&mut self) -> Result<pb::Appended, Refusal> {
-        let answer = timeout(DEADLINE, self.answers.message()).await.expect("an answer comes");
-        match answer.unwrap().expect("the session goes on").answer.unwrap() {
+        let answer = timeout(DEADLINE, self.answers.message()).await.expect("a response arrives");
+        match answer.unwrap().expect("the session stays open").answer.unwrap() {
             Answer::Appended(appended) => Ok(appended),
             Answer::Refused(refusal) => Err(refusal),
         }
     }
 }
 
-// Callers with identities: connections in memory, each of which says who is at its other end.
+// In-memory connections that carry a client identity.
 
-/// Bytes on their way in one direction of a connection.
+/// The buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 1 << 16;
 
 type Knock = (DuplexStream, Option<SpiffeId>);
 
-/// The operator of these tests' trust domain.
+/// The identity of the operator in the test trust domain.
 pub(crate) const OPERATOR: &str = "spiffe://td/operator";
 
 /// Opens connections to one replica.
@@ -561,7 +561,7 @@ pub(crate) struct Tenants {
     admin: mpsc::Sender<Knock>,
 }
 
-/// One of them, on its own connections.
+/// The clients of one identity.
 #[derive(Clone)]
 pub(crate) struct Tenant {
     pub(crate) calls: WriterClient<Channel>,
@@ -569,19 +569,19 @@ pub(crate) struct Tenant {
 }
 
 impl Tenants {
-    /// With what the doors of both ports are made of.
+    /// Also returns the receivers of incoming connections for the Writer and Admin ports.
     pub(crate) fn new() -> (Self, mpsc::Receiver<Knock>, mpsc::Receiver<Knock>) {
         let (writer, writers) = mpsc::channel(16);
         let (admin, admins) = mpsc::channel(16);
         (Self { writer, admin }, writers, admins)
     }
 
-    /// Somebody with this identity.
+    /// Connects with this identity.
     pub(crate) fn tenant(&self, identity: &str) -> Tenant {
         self.connect(Some(&identity.parse().unwrap()))
     }
 
-    /// Somebody without TLS.
+    /// Connects as a local user, without TLS.
     pub(crate) fn local(&self) -> Tenant {
         self.connect(None)
     }
@@ -603,7 +603,7 @@ impl Tenants {
     }
 }
 
-/// What takes connections in memory, and what opens them without an identity.
+/// Returns an in-memory listener, and a connector for it that has no identity.
 pub(crate) fn pipes() -> (Door, Arc<dyn Connect>) {
     let (door, knocks) = mpsc::channel(16);
     (Door::new(Box::new(Nobody), knocks), Arc::new(Pipe { door, identity: None }))
@@ -624,7 +624,7 @@ impl Connect for Pipe {
     }
 }
 
-/// Takes connections of sockets and those in memory.
+/// A listener that accepts both socket and in-memory connections.
 pub(crate) struct Door {
     sockets: Box<dyn Accept>,
     pipes: Mutex<mpsc::Receiver<Knock>>,
@@ -650,7 +650,7 @@ impl Accept for Door {
     }
 }
 
-/// Takes no connection.
+/// A listener that never accepts a connection.
 pub(crate) struct Nobody;
 
 #[tonic::async_trait]
@@ -660,9 +660,8 @@ impl Accept for Nobody {
     }
 }
 
-// TLS directories for the real program and for its clients.
 
-/// TLS directories of a Writer and of a user.
+/// Issues TLS directories for a Writer and for a user.
 pub(crate) fn certificates(folder: &Folder) -> [PathBuf; 2] {
     let life = Duration::from_secs(3600);
     let authority = Authority::generate("td", 2 * life, &SystemClock).unwrap();

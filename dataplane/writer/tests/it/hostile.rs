@@ -1,4 +1,4 @@
-//! Clients that attack both ports. They are such as may do everything: worse than any stranger.
+//! Clients that attack both ports. They have all permissions, which is the worst case.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,20 +30,20 @@ const READ: &str = "/pyramid.v1.Writer/Read";
 const GET_STREAM: &str = "/pyramid.v1.Writer/GetStream";
 const GET_INFO: &str = "/pyramid.v1.Admin/GetInfo";
 
-/// What an attack may cost for good. Without limits each of them takes far more.
+/// The memory growth that an attack may cause. Without limits, each one would cause far more.
 const GROWN_KIB_MAX: u64 = 256 << 10;
 
 /// The error `ENHANCE_YOUR_CALM`.
 const CALM: [u8; 4] = [0, 0, 0, 11];
 
-/// The status 200 of an answer, as HPACK has it.
+/// The HPACK encoding of `:status 200`.
 const STATUS_200: u8 = 0x88;
 
 fn calm(raw: &Raw) -> bool {
     raw.first(GOAWAY, 0).is_some_and(|frame| frame.payload.get(4..8) == Some(&CALM))
 }
 
-/// Asks with one empty message on a stream; `more` headers besides. Whether an answer came with 200.
+/// Sends a request with one empty message and extra headers. Returns whether the status was 200.
 async fn asks(raw: &mut Raw, path: &str, stream: u32, more: &[u8]) -> bool {
     let mut headers = call(path);
     headers.extend(more);
@@ -61,13 +61,13 @@ async fn asks(raw: &mut Raw, path: &str, stream: u32, more: &[u8]) -> bool {
             || raw.first(HEADERS, stream).is_some()
             || raw.first(RST_STREAM, stream).is_some()
     };
-    raw.until("an answer", done).await;
+    raw.until("a response", done).await;
     raw.first(HEADERS, stream).is_some_and(|headers| headers.payload.first() == Some(&STATUS_200))
 }
 
-/// Row A17: calls that are opened and taken back at once, by the thousand.
+/// Row A17: thousands of calls that are opened and reset immediately.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_resets_its_calls_by_the_thousand_is_closed() {
+async fn rapid_reset_closes_the_connection() {
     const RESETS: u32 = 50_000;
     let folder = Folder::new();
     let program = Program::start(&folder).await;
@@ -81,7 +81,7 @@ async fn a_connection_that_resets_its_calls_by_the_thousand_is_closed() {
             };
             (from..to).flat_map(one).collect()
         };
-        // A few are nothing bad.
+        // A few resets are harmless.
         let mut raw = Raw::open(address, &[]).await;
         assert!(raw.send(&resets(0, 10)).await);
         raw.ping().await;
@@ -102,9 +102,9 @@ async fn a_connection_that_resets_its_calls_by_the_thousand_is_closed() {
     program.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: headers without end, in one list or in frame after frame.
+/// Row A17: unbounded headers, as one list or as a flood of frames.
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_have_a_limit_and_so_have_their_frames() {
+async fn header_size_and_frame_count_are_limited() {
     let folder = Folder::new();
     let program = Program::start(&folder).await;
     for (address, path) in [(&program.writer, GET_STREAM), (&program.admin, GET_INFO)] {
@@ -128,7 +128,7 @@ async fn headers_have_a_limit_and_so_have_their_frames() {
                 sent += 1;
             }
             raw.ended().await;
-            assert!(sent < 100_000, "it was closed by count");
+            assert!(sent < 100_000, "the frame limit closes the connection");
             let mut raw = Raw::open(address, &[]).await;
             raw.send(&frame(HEADERS, 0, 1, &call(path))).await;
             let mut sent = 0;
@@ -136,16 +136,16 @@ async fn headers_have_a_limit_and_so_have_their_frames() {
                 sent += 1;
             }
             raw.ended().await;
-            assert!(sent < 100_000, "empty ones count, too");
+            assert!(sent < 100_000, "empty frames count too");
         };
         program.under("CONTINUATION flood", attack).await;
     }
     program.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: a connection has at most 4,096 calls at once; ten thousand are refused beyond that.
+/// Row A17: a connection may have at most 4,096 concurrent calls.
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_calls_of_one_connection_are_refused_beyond_four_thousand() {
+async fn calls_beyond_4096_per_connection_are_refused() {
     const CALLS_MAX: usize = 4_096;
     let folder = Folder::new();
     let program = Program::start(&folder).await;
@@ -172,14 +172,14 @@ async fn ten_thousand_calls_of_one_connection_are_refused_beyond_four_thousand()
     program.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: readers that take nothing hold nothing but what is on its way to them.
+/// Row A17: a stalled reader pins only the data that is in flight to it.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_that_take_nothing_stop_nobody() {
+async fn stalled_readers_do_not_block_other_clients() {
     let folder = Folder::new();
     let mut program = Program::start(&folder).await;
     let mut session = Session::open(&mut program.calls).await;
     let value = "x".repeat(10_000);
-    // Too few for a chunk: all of it is read from the log.
+    // This is less than a chunk, so all reads are served from the log.
     for _ in 0..6 {
         for _ in 0..100 {
             session.send(append("bystander", &[&value])).await;
@@ -206,9 +206,9 @@ async fn readers_that_take_nothing_stop_nobody() {
             assert!(raw.send(&calls(count)).await);
             raw.ping().await;
             let answered = usize::try_from(count).unwrap();
-            raw.until("answers begin", |raw| raw.answered() >= answered).await;
+            raw.until("all responses start", |raw| raw.answered() >= answered).await;
             let data = if window == 0 { 0 } else { 1 };
-            raw.until("as much as there is room for", |raw| raw.count(DATA) >= data).await;
+            raw.until("the window is filled", |raw| raw.count(DATA) >= data).await;
             connections.push(raw);
         }
         connections
@@ -219,9 +219,9 @@ async fn readers_that_take_nothing_stop_nobody() {
     program.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: requests of the largest size whose last byte never comes.
+/// Row A17: maximum-size requests whose last byte never arrives.
 #[tokio::test(flavor = "multi_thread")]
-async fn half_requests_are_refused_and_take_only_what_has_arrived() {
+async fn partial_requests_are_refused_and_use_only_received_bytes() {
     /// Together they would need 400 MiB.
     const CALLS: u32 = 100;
     let folder = Folder::new();
@@ -243,7 +243,7 @@ async fn half_requests_are_refused_and_take_only_what_has_arrived() {
         short.until("all are refused", |raw| raw.answered() >= calls).await;
         let mut appends = Raw::open(&program.writer, &[]).await;
         assert!(appends.send(&half_requests(APPEND)).await);
-        // When the memory for calls is full, a connection that has never used a right is closed.
+        // When the memory for calls is full, a connection without an authorized call is closed.
         let refused = |raw: &Raw| raw.count(DATA) >= calls || raw.has_ended();
         appends.until("all are refused, too", refused).await;
         (short, appends)
@@ -255,7 +255,7 @@ async fn half_requests_are_refused_and_take_only_what_has_arrived() {
 
 /// Row A17: calls that stay open after a large request.
 #[tokio::test(flavor = "multi_thread")]
-async fn open_calls_do_not_keep_the_memory_of_their_requests() {
+async fn open_calls_release_request_memory() {
     const CALLS: usize = 100;
     /// All calls together send 400 MB.
     const REQUEST_BYTES: usize = 4_000_000;
@@ -279,15 +279,15 @@ async fn open_calls_do_not_keep_the_memory_of_their_requests() {
     drop(sessions);
 }
 
-/// Row A17: requests of calls whose answers are not taken. The Writer does not read them then.
+/// Row A17: calls whose responses the client does not read, so the Writer stops reading requests.
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_are_not_read_take_their_share_of_the_memory_and_no_more() {
+async fn unread_requests_stay_within_their_memory_share() {
     const CONNECTIONS: usize = 40;
     const CALLS: u32 = 15;
-    /// Of each call: almost as much as HTTP/2 lets a client send. All calls together send 140,000 KiB.
+    /// Each call nearly fills its HTTP/2 window. All calls together send 140,000 KiB.
     const FRAMES: usize = 15;
     const FRAME_BYTES: usize = 16_000;
-    /// Their share is 36 MiB, and an allocator keeps more.
+    /// The share is 36 MiB, and the allocator retains more.
     const SHARE_KIB_MAX: u64 = 100 << 10;
     let folder = Folder::new();
     let program = Program::start(&folder).await;
@@ -310,11 +310,11 @@ async fn requests_that_are_not_read_take_their_share_of_the_memory_and_no_more()
             raw.send(&calls).await;
             let begun = usize::try_from(CALLS).unwrap();
             let have_begun = |raw: &Raw| raw.answered() >= begun || raw.has_ended();
-            raw.until("all calls have begun", have_begun).await;
+            raw.until("all calls have started", have_begun).await;
             if raw.send(&more).await && raw.send(&frame(PING, 0, 0, &[7; 8])).await {
                 let is_taken =
                     |raw: &Raw| raw.count(PING) + raw.count(GOAWAY) > 0 || raw.has_ended();
-                raw.until("all is taken", is_taken).await;
+                raw.until("all frames are processed", is_taken).await;
             }
             connections.push(raw);
         }
@@ -326,7 +326,7 @@ async fn requests_that_are_not_read_take_their_share_of_the_memory_and_no_more()
     drop(connections);
 }
 
-/// Row A19: random bytes, from the first one on or behind a proper beginning.
+/// Row A19: random bytes, from the start of the connection or after a valid preface.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_bytes_do_no_harm() {
     let folder = Folder::new();
@@ -344,7 +344,7 @@ async fn random_bytes_do_no_harm() {
                 let begin: Vec<u8> = match number % 3 {
                     0 => vec![],
                     1 => [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat(),
-                    // One frame with a proper head, of a random kind.
+                    // One frame of a random type with a valid header.
                     _ => {
                         let (kind, flags) = (random.random_range(0..12), random.random());
                         let body = frame(kind, flags, random.random_range(0..4), &bytes);
@@ -371,7 +371,7 @@ async fn random_bytes_do_no_harm() {
 const WRITER_PROTO: &str = include_str!("../../../protocol/proto/pyramid/v1/writer.proto");
 const ADMIN_PROTO: &str = include_str!("../../../protocol/proto/pyramid/v1/admin.proto");
 
-/// The paths of all methods that a file declares, so that none is forgotten here.
+/// Returns the paths of all methods in a .proto file, so that the tests miss none.
 fn methods(proto: &str) -> Vec<String> {
     let named = |keyword| {
         proto.lines().filter_map(move |line| {
@@ -385,7 +385,7 @@ fn methods(proto: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_methods_under_attack_are_those_that_are_declared() {
+fn attacked_methods_match_the_proto_files() {
     let (writer, admin) = (methods(WRITER_PROTO), methods(ADMIN_PROTO));
     for (all, known) in [
         (&writer, [APPEND, READ, GET_STREAM]),
@@ -397,7 +397,7 @@ fn the_methods_under_attack_are_those_that_are_declared() {
     assert_eq!(admin.len(), ADMIN_PROTO.matches(" returns (").count());
 }
 
-/// A well-formed protobuf message with fields of random numbers and types, and values at the edges.
+/// Returns a well-formed protobuf message with random field numbers and types, and edge values.
 fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..random.random_range(0..5) {
@@ -439,7 +439,7 @@ fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
     bytes
 }
 
-/// Row A19: random well-formed messages on every method, one or several in a call.
+/// Row A19: random well-formed messages on every method, one or more per call.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_messages_on_every_method_do_no_harm() {
     const MESSAGES: u32 = 50;
@@ -461,10 +461,10 @@ async fn random_messages_on_every_method_do_no_harm() {
                     bytes.extend(frame(DATA, 0, stream, &body));
                 }
                 bytes.extend(frame(DATA, END_STREAM, stream, &[]));
-                assert!(raw.send(&bytes).await, "{path} goes on");
+                assert!(raw.send(&bytes).await, "{path} keeps the connection open");
             }
             let calls = usize::try_from(MESSAGES).unwrap();
-            raw.until("all are answered", |raw| raw.answered() >= calls).await;
+            raw.until("all calls get a response", |raw| raw.answered() >= calls).await;
             assert!(!raw.has_ended(), "{path}");
         };
         let attack = async { timeout(2 * DEADLINE, attack).await.expect("in time") };
@@ -473,15 +473,15 @@ async fn random_messages_on_every_method_do_no_harm() {
     program.check(GROWN_KIB_MAX);
 }
 
-// The real program, which ends when anything in it panics, and somebody who uses it meanwhile.
+// The real binary, which aborts on any panic, and a bystander that uses it during attacks.
 
-/// What the bystander uses.
+/// The stream that the bystander uses.
 const STREAM: &str = "bystander";
 
-/// Rounds that the bystander makes at least while it is attacked.
+/// The minimum number of rounds that the bystander completes during an attack.
 const ROUNDS_MIN: u32 = 3;
 
-/// A founded replica with a stream for the bystander. Killed when dropped.
+/// A bootstrapped Writer process with a stream for the bystander. Dropping it kills the process.
 pub(crate) struct Program {
     child: Child,
     errors: PathBuf,
@@ -509,8 +509,8 @@ impl Program {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let ready = timeout(DEADLINE, lines.next_line()).await.expect("it is ready in time");
-        let ready = ready.unwrap().expect("it says where it listens");
+        let ready = timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
+        let ready = ready.unwrap().expect("the Writer prints its addresses");
         let address = |key: &str| -> String {
             let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
             found.unwrap_or_else(|| panic!("{key} in {ready}")).to_owned()
@@ -531,7 +531,8 @@ impl Program {
         Self { child, errors, writer, admin, calls, rss_before_kib }
     }
 
-    /// Attacks while somebody else appends and reads, and goes on with it afterwards.
+    /// Runs an attack while the bystander appends and reads, and checks that it still can
+    /// afterwards.
     pub(crate) async fn under<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
         let rounds = AtomicU32::new(0);
         let attacked = AtomicU32::new(0);
@@ -553,16 +554,16 @@ impl Program {
         };
         let (result, ()) = tokio::join!(attack, using);
         let (rounds, grown_kib) = (rounds.into_inner(), self.grown_kib());
-        crate::tell(&format!("{what}: {rounds} rounds meanwhile, {grown_kib} KiB more"));
+        crate::tell(&format!("{what}: {rounds} bystander rounds, memory grew by {grown_kib} KiB"));
         result
     }
 
-    /// How much more memory it has than before all attacks.
+    /// Returns the growth of the resident memory since before the first attack.
     pub(crate) fn grown_kib(&self) -> u64 {
         rss_kib(&self.child).saturating_sub(self.rss_before_kib)
     }
 
-    /// It lives, nothing has panicked, and it has not grown by more than this.
+    /// Asserts that the process is alive, has not panicked, and has grown by at most this much.
     pub(crate) fn check(mut self, grown_kib_max: u64) {
         let grown = self.grown_kib();
         assert_eq!(self.child.try_wait().unwrap(), None, "{}", errors(&self.errors));
@@ -589,17 +590,17 @@ async fn round(calls: &mut WriterClient<Channel>) {
         }
         panic!("the record is not read");
     };
-    timeout(DEADLINE, once).await.expect("appends and reads go on");
+    timeout(DEADLINE, once).await.expect("appends and reads still work");
 }
 
 fn rss_kib(child: &Child) -> u64 {
-    let status = format!("/proc/{}/status", child.id().expect("it lives"));
+    let status = format!("/proc/{}/status", child.id().expect("the process is running"));
     let status = std::fs::read_to_string(status).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-// HTTP/2 by hand, so that it can be done wrong.
+// A hand-written HTTP/2 client that can violate the protocol.
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
@@ -614,10 +615,10 @@ pub(crate) const END_HEADERS: u8 = 4;
 
 pub(crate) const INITIAL_WINDOW_SIZE: u16 = 4;
 
-/// What begins every HTTP/2 connection.
+/// The HTTP/2 connection preface.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A frame that came.
+/// A received frame.
 #[derive(Clone, Debug)]
 pub(crate) struct Frame {
     pub(crate) kind: u8,
@@ -625,14 +626,14 @@ pub(crate) struct Frame {
     pub(crate) payload: Vec<u8>,
 }
 
-/// What came, and whether the server has ended the connection.
+/// The received frames, and whether the server has closed the connection.
 #[derive(Default)]
 struct Heard {
     frames: Vec<Frame>,
     ended: bool,
 }
 
-/// One connection.
+/// A raw HTTP/2 connection.
 pub(crate) struct Raw {
     io: OwnedWriteHalf,
     heard: Arc<Mutex<Heard>>,
@@ -640,7 +641,7 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
-    /// Connects and says nothing.
+    /// Connects without sending anything.
     pub(crate) async fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -666,7 +667,7 @@ impl Raw {
         Self { io, heard, _reading: reading }
     }
 
-    /// Connects and says hello with these settings.
+    /// Connects and sends the preface with these settings.
     pub(crate) async fn open(address: &str, settings: &[(u16, u32)]) -> Self {
         let mut raw = Self::connect(address).await;
         let mut payload = Vec::new();
@@ -680,8 +681,7 @@ impl Raw {
         raw
     }
 
-    /// Whether the server has taken the bytes. It need not take more after it has announced the end
-    /// of the connection.
+    /// Returns whether the server accepted the bytes. It need not accept any after a GOAWAY.
     pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
         if self.has_ended() {
             return false;
@@ -710,25 +710,25 @@ impl Raw {
         self.heard.lock().unwrap().ended
     }
 
-    /// How many frames of this kind have come.
+    /// Returns the number of received frames of this type.
     pub(crate) fn count(&self, kind: u8) -> usize {
         self.heard.lock().unwrap().frames.iter().filter(|frame| frame.kind == kind).count()
     }
 
-    /// On how many streams an answer has begun.
+    /// Returns the number of streams on which a response has started.
     pub(crate) fn answered(&self) -> usize {
         let heard = self.heard.lock().unwrap();
         let begun = heard.frames.iter().filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
         begun.map(|frame| frame.stream).collect::<BTreeSet<_>>().len()
     }
 
-    /// The first frame of this kind on this stream, if it has come.
+    /// Returns the first received frame of this type on this stream.
     pub(crate) fn first(&self, kind: u8, stream: u32) -> Option<Frame> {
         let heard = self.heard.lock().unwrap();
         heard.frames.iter().find(|frame| (frame.kind, frame.stream) == (kind, stream)).cloned()
     }
 
-    /// Waits for something that can be seen in what came.
+    /// Waits until the received frames satisfy a condition.
     pub(crate) async fn until(&self, what: &str, look: impl Fn(&Self) -> bool) {
         let seen = async {
             while !look(self) {
@@ -739,16 +739,16 @@ impl Raw {
         timeout(DEADLINE, seen).await.unwrap_or_else(|_| panic!("{}", what()));
     }
 
-    /// Waits until the server has ended the connection.
+    /// Waits until the server has closed the connection.
     pub(crate) async fn ended(&self) {
         self.until("the end of the connection", Self::has_ended).await;
     }
 
-    /// Waits until the server has answered a ping: all that was sent before is taken.
+    /// Waits for a ping response, which proves that the server has processed all earlier frames.
     pub(crate) async fn ping(&mut self) {
         let before = self.count(PING);
         assert!(self.send(&frame(PING, 0, 0, &[7; 8])).await);
-        self.until("the answer to a ping", |raw| raw.count(PING) > before).await;
+        self.until("the ping response", |raw| raw.count(PING) > before).await;
     }
 }
 
@@ -760,11 +760,11 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     bytes
 }
 
-/// A header as HPACK has it without a table.
+/// Encodes a header as an HPACK literal without indexing.
 pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
     let mut bytes = vec![0];
     for text in [name, value] {
-        // The length, in seven bits and more.
+        // The length is an integer with a 7-bit prefix.
         let mut len = text.len();
         if len < 127 {
             bytes.push(u8::try_from(len).unwrap());
@@ -782,7 +782,7 @@ pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
     bytes
 }
 
-/// The headers of a gRPC call.
+/// Encodes the headers of a gRPC call.
 pub(crate) fn call(path: &str) -> Vec<u8> {
     let headers = [
         (":method", "POST"),
@@ -795,7 +795,7 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
     headers.iter().flat_map(|(name, value)| header(name, value)).collect()
 }
 
-/// A message as gRPC frames it.
+/// Adds the gRPC length prefix to a message.
 pub(crate) fn message(bytes: &[u8]) -> Vec<u8> {
     let mut framed = vec![0];
     framed.extend(u32::try_from(bytes.len()).unwrap().to_be_bytes());

@@ -1,4 +1,4 @@
-//! What happens when too much comes: bytes in flight, and the log's budget.
+//! Behavior under overload: limits on bytes in flight, the WAL budget, and a full disk.
 
 use std::io;
 use std::ops::Range;
@@ -24,11 +24,11 @@ use crate::machine::Machine;
 use crate::ops::shows;
 use crate::rights::{A, rights};
 
-/// A budget of less than one file of the log.
+/// Flags for a WAL budget that is smaller than one segment.
 const SMALL_BUDGET: [&str; 4] = ["--wal-bytes-max", "3000000", "--segment-bytes", "16777216"];
 
-/// Sends appends without waiting for answers, in one session after another, until one is refused
-/// with this text. Nothing else may be refused, but what comes behind it in its session.
+/// Pipelines appends in successive sessions until one is refused with this text. The only other
+/// refusals allowed are those that follow it in the same session.
 async fn refused_in_flight(writer: &mut Writer, value: &str, text: &str) -> Refusal {
     let search = async {
         loop {
@@ -51,7 +51,7 @@ async fn refused_in_flight(writer: &mut Writer, value: &str, text: &str) -> Refu
             }
         }
     };
-    timeout(DEADLINE, search).await.expect("one is refused")
+    timeout(DEADLINE, search).await.expect("an append is refused")
 }
 
 fn check_slow_down(refusal: &Refusal) {
@@ -62,7 +62,7 @@ fn check_slow_down(refusal: &Refusal) {
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
 }
 
-/// Starts a Writer that takes so many bytes in flight, in all and of one stream.
+/// Starts a Writer with these limits on bytes in flight, per process and per stream.
 async fn limited(machine: &Machine, flags: &[&str], process: usize, stream: usize) -> Writer {
     let limits = Limits { process_bytes_max: process, stream_bytes_max: stream };
     let config = Config { admission: limits, ..machine.folder.config(flags) };
@@ -72,7 +72,7 @@ async fn limited(machine: &Machine, flags: &[&str], process: usize, stream: usiz
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_much_in_flight_is_refused_and_later_taken() {
+async fn excess_bytes_in_flight_are_refused_then_accepted() {
     for (process, stream, text) in
         [(3_000, 100_000, "the Writer is at"), (100_000, 3_000, "the stream is at")]
     {
@@ -81,16 +81,16 @@ async fn too_much_in_flight_is_refused_and_later_taken() {
         let refusal = refused_in_flight(&mut writer, &"x".repeat(1_000), text).await;
         check_slow_down(&refusal);
         let next = writer.info("a").await.next_offset;
-        // Alone, and larger than the budget.
+        // A lone append is accepted even if it exceeds the limit.
         let appended = writer.append("a", &[&"x".repeat(200_000)]).await;
         assert!(appended.first_offset.unwrap() >= next);
         writer.stop().await;
     }
 }
 
-/// A pusher reads each of its streams with a call of its own.
+/// A pusher reads each of its streams with a separate call.
 #[tokio::test(start_paused = true)]
-async fn thousands_of_reads_of_one_account_leave_room_for_its_appends() {
+async fn thousands_of_reads_do_not_starve_appends() {
     const PODS: usize = 3;
     const READS: usize = 1_000;
     let machine = Machine::new();
@@ -124,12 +124,12 @@ async fn wal_percent(writer: &mut Writer) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_fills_up_slows_producers_down_before_it_refuses_them() {
+async fn filling_log_throttles_before_it_refuses() {
     let machine = Machine::new();
     let flags = ["--wal-bytes-max", "4000000", "--segment-bytes", "16777216"];
-    // Two appends fit into the whole budget, one into the part of it that is left.
+    // Two appends fit in the full limit, but only one fits once the limit is throttled.
     let mut writer = limited(&machine, &flags, 12_000, 100_000).await;
-    // What is shipped would leave the log.
+    // Block shipping, which would free log space.
     machine.store.fail_at_random(FaultRates { fail_before: 1_000, ..FaultRates::default() }, 1);
     while wal_percent(&mut writer).await < 78 {
         writer.append("a", &[&"x".repeat(100_000)]).await;
@@ -137,7 +137,7 @@ async fn a_log_that_fills_up_slows_producers_down_before_it_refuses_them() {
     let refusal = refused_in_flight(&mut writer, &"x".repeat(5_000), "filling up").await;
     check_slow_down(&refusal);
     assert!(wal_percent(&mut writer).await < 90);
-    assert!(writer.append("a", &["one at a time goes on"]).await.first_offset.is_some());
+    assert!(writer.append("a", &["a single append still works"]).await.first_offset.is_some());
     writer.stop().await;
 }
 
@@ -147,16 +147,16 @@ fn check_full(refusal: &Refusal) {
         (Reason::WalFull, Effect::NoEffect, true)
     );
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
-    assert!(refusal.message.contains("--wal-bytes-max"), "it says what to do: {refusal:?}");
+    assert!(refusal.message.contains("--wal-bytes-max"), "no advice in {refusal:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_budget_of_less_than_a_file_of_the_log_is_free_again_once_all_is_shipped() {
+async fn budget_below_one_segment_is_freed_by_shipping() {
     let machine = Machine::new();
     let mut writer = machine.found(&SMALL_BUDGET).await;
     writer.put_stream("a").await;
     let large = "x".repeat(250_000);
-    // Three times the budget.
+    // Append three times the budget.
     for _ in 0..36 {
         let taken = async {
             while let Err(refusal) = writer.session().await.append(append("a", &[&large])).await {
@@ -164,13 +164,13 @@ async fn a_budget_of_less_than_a_file_of_the_log_is_free_again_once_all_is_shipp
                 sleep(Duration::from_millis(refusal.retry_after_ms.into())).await;
             }
         };
-        timeout(DEADLINE, taken).await.expect("the log is free again and again");
+        timeout(DEADLINE, taken).await.expect("shipping keeps freeing the log");
     }
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
+async fn full_log_accepts_only_commands_that_free_space() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&SMALL_BUDGET).await;
@@ -211,7 +211,7 @@ async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
     assert!(store.faults_injected() > 0, "the store fails");
     writer.stop().await;
 
-    // A restart does not make it worse; a larger budget, or a store that works, mends it.
+    // A restart changes nothing. A larger budget or a working store fixes it.
     let mut writer = machine.start(&SMALL_BUDGET).await;
     check_full(&writer.session().await.append(append("a", &["x"])).await.unwrap_err());
     assert_eq!(writer.values("a", 0).await, expected);
@@ -231,23 +231,23 @@ async fn a_full_log_refuses_what_grows_and_goes_on_with_what_frees() {
     writer.stop().await;
 }
 
-// The disk of the log has no room for another file.
+// The disk has no space for another WAL segment.
 
-/// What an append costs in the budget of bytes in flight, besides its records.
+/// The admission overhead of an append, in addition to its record bytes.
 const ADMITTED_OVERHEAD_BYTES: usize = 512;
 
-/// Whether there is room for a file that the log makes ahead.
+/// Whether the disk has space for a spare WAL segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Room {
-    /// Whoever makes one waits.
+    /// Creating a spare segment blocks until the test decides.
     Unknown,
     Enough,
     None,
-    /// Enough, but the volume does not answer how much.
+    /// There is enough space, but queries for the free space block.
     Silent,
 }
 
-/// What the test decides.
+/// The test's control over the disk space.
 #[derive(Clone, Debug)]
 struct Ahead(Arc<(Mutex<Room>, Condvar)>);
 
@@ -270,14 +270,14 @@ impl Ahead {
         }
     }
 
-    /// Waits until the volume answers.
+    /// Blocks while the volume is unresponsive.
     fn answer(&self) {
         let (room, changed) = &*self.0;
         drop(changed.wait_while(room.lock().unwrap(), |room| *room == Room::Silent));
     }
 }
 
-/// A disk with room for all but, maybe, another file of the log.
+/// A disk that has space for everything except, optionally, another WAL segment.
 #[derive(Debug)]
 struct Narrow(Arc<dyn Disk>, Ahead);
 
@@ -382,7 +382,8 @@ async fn start(folder: &Folder, ahead: &Ahead) -> Writer {
     started.await.expect("the replica starts")
 }
 
-/// Appends values of this length in sessions of their own until one is refused; how many were not.
+/// Appends values of this length, each in a new session, until one is refused. Returns the number
+/// of accepted appends.
 async fn append_until_refused(writer: &mut Writer, value_bytes: usize) -> u64 {
     let value = "x".repeat(value_bytes);
     for count in 0.. {
@@ -391,16 +392,16 @@ async fn append_until_refused(writer: &mut Writer, value_bytes: usize) -> u64 {
             return count;
         }
     }
-    unreachable!("a disk without an end")
+    unreachable!("the disk is finite")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_without_room_for_another_file_refuses_appends_and_does_all_else() {
+async fn log_without_space_for_a_segment_refuses_only_appends() {
     let (folder, ahead) = (Folder::new(), Ahead::new(Room::Unknown));
     let mut writer = start(&folder, &ahead).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
-    // The only file has 16 MiB, of which appends leave one.
+    // The only segment has 16 MiB, of which 1 MiB is reserved for commands.
     let large = append("a", &[&"x".repeat(1_000_000)]);
     let mut session = writer.session().await;
     for _ in 0..20 {
@@ -433,12 +434,12 @@ async fn a_log_without_room_for_another_file_refuses_appends_and_does_all_else()
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(DEADLINE, goes_on).await.expect("appends are taken again");
+    timeout(DEADLINE, goes_on).await.expect("appends are accepted again");
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chunk_without_room_gets_that_of_spare_files() {
+async fn spare_segments_are_released_for_a_chunk() {
     let (folder, ahead) = (Folder::new(), Ahead::new(Room::Enough));
     let mut disk = None;
     let started = folder.try_start_with(folder.config(&[]), |parts| {
@@ -466,7 +467,7 @@ async fn a_chunk_without_room_gets_that_of_spare_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_volume_that_does_not_answer_delays_neither_get_info_nor_appends() {
+async fn unresponsive_volume_delays_neither_info_nor_appends() {
     let (folder, ahead) = (Folder::new(), Ahead::new(Room::Enough));
     let mut writer = start(&folder, &ahead).await;
     writer.bootstrap(CLUSTER).await.unwrap();
@@ -474,28 +475,28 @@ async fn a_volume_that_does_not_answer_delays_neither_get_info_nor_appends() {
     ahead.is(Room::Silent);
     let info = timeout(DEADLINE, writer.admin.get_info(GetInfoRequest {})).await;
     let appended = timeout(DEADLINE, writer.append("a", &["x"])).await;
-    // First, so that a failure ends the test.
+    // Unblock the volume before asserting, so that a failure does not hang the test.
     ahead.is(Room::Enough);
-    let info = info.expect("the Writer answers").unwrap().into_inner();
+    let info = info.expect("GetInfo responds").unwrap().into_inner();
     assert!(info.free_disk_bytes > 0);
-    appended.expect("the append is answered");
+    appended.expect("the append is acknowledged");
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_drops_an_entry_that_a_full_volume_refuses() {
+async fn shutdown_drops_entry_blocked_by_full_volume() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
-    // Until the log has written all that it writes by itself.
+    // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;
     machine.disk.copy_on_write();
     machine.disk.set_capacity(Some(0));
     let mut session = writer.session().await;
     session.send(append("a", &["y"])).await;
     let answered = timeout(Duration::from_secs(1), session.answer()).await;
-    assert!(answered.is_err(), "the entry waits for room: {answered:?}");
+    assert!(answered.is_err(), "the entry should wait for space: {answered:?}");
     writer.stop().await;
 
     machine.disk.set_capacity(None);
@@ -505,7 +506,7 @@ async fn a_stop_drops_an_entry_that_a_full_volume_refuses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_drops_a_vote_that_a_full_volume_refuses() {
+async fn shutdown_drops_vote_blocked_by_full_volume() {
     let machine = Machine::new();
     machine.found(&[]).await.stop().await;
     let disk = &machine.disk;
@@ -514,11 +515,11 @@ async fn a_stop_drops_a_vote_that_a_full_volume_refuses() {
         disk.lose(&format!("wal/{spare}")).unwrap();
     }
     disk.copy_on_write();
-    // A start writes the last block again, without the zeros at its end. The next one does not fit.
+    // Startup rewrites the last block without its trailing zeros. The next block does not fit.
     let Volume { total_bytes, free_bytes } = disk.volume().unwrap();
     disk.set_capacity(Some(total_bytes - free_bytes + 4095));
     let (writer, _served, _tenants) = machine.spawn(machine.folder.config(&[]));
     sleep(Duration::from_secs(1)).await;
-    assert!(!writer.running.is_finished(), "it waits for its vote");
+    assert!(!writer.running.is_finished(), "the replica should wait for its vote");
     writer.stop().await;
 }

@@ -1,8 +1,8 @@
-//! A simulated machine for one replica: its disk, its object store and all connections are in memory,
-//! and all its tasks are on the runtime of the test.
+//! A simulated machine for one replica. Its disk, object store and connections are in memory, and
+//! all its tasks run on the test's runtime.
 //!
-//! For tests with `#[tokio::test(start_paused = true)]`: the clock moves only while no task can run. So a
-//! wait takes no time, and its length does not depend on the speed of the real machine.
+//! Use it with `#[tokio::test(start_paused = true)]`. The clock then advances only while all tasks
+//! are idle, so waits take no real time and do not depend on the speed of the host.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,10 +20,10 @@ use tokio::time::Instant;
 use crate::harness::{CLUSTER, Door, Folder, Nobody, Tenants, Writer, pipes};
 use crate::ops::OpsPort;
 
-/// Wall clock when a test begins, since 1970.
+/// The wall clock time at the start of a test, since the Unix epoch.
 const BEGAN: Duration = Duration::from_secs(1_800_000_000);
 
-/// A wall clock that moves with the clock of the runtime, and may be ahead.
+/// A wall clock that follows the runtime's clock, with an optional skew.
 struct RuntimeClock {
     began: Instant,
     ahead_ms: AtomicU64,
@@ -36,9 +36,9 @@ impl Clock for RuntimeClock {
     }
 }
 
-/// What a replica runs on, and what it leaves there.
+/// The environment of a replica, which outlives the replica.
 pub(crate) struct Machine {
-    /// Has the key file.
+    /// The directory that holds the key file.
     pub(crate) folder: Folder,
     pub(crate) disk: SimDisk,
     pub(crate) store: Arc<MemoryStore>,
@@ -50,7 +50,7 @@ impl Machine {
         Self::with_store(&Arc::default())
     }
 
-    /// A machine whose object store others may use as well.
+    /// Creates a machine whose object store may be shared with other machines.
     pub(crate) fn with_store(store: &Arc<MemoryStore>) -> Self {
         Self {
             folder: Folder::new(),
@@ -60,12 +60,12 @@ impl Machine {
         }
     }
 
-    /// Sets the wall clock so much ahead of the right time.
+    /// Skews the wall clock forward by `by`.
     pub(crate) fn set_clock_ahead(&self, by: Duration) {
         self.clock.ahead_ms.store(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
     }
 
-    /// Another machine with a copy of this disk, the same keys and the same object store.
+    /// Returns another machine with a copy of this disk, the same keys and the same object store.
     pub(crate) fn copy(&self) -> Self {
         let folder = Folder::new();
         std::fs::copy(self.folder.path().join("kek"), folder.path().join("kek")).unwrap();
@@ -73,24 +73,24 @@ impl Machine {
         Self { folder, disk: self.disk.copy(1), store, clock }
     }
 
-    /// Kills a replica of this machine, as kill -9 does.
+    /// Kills a replica on this machine, like `kill -9`.
     pub(crate) async fn kill(&mut self, writer: Writer) {
         writer.running.abort();
         assert!(writer.running.await.unwrap_err().is_cancelled());
         self.disk = self.disk.after_kill();
     }
 
-    /// Starts a replica on what the disk holds, and waits until it serves, or waits to be founded.
+    /// Starts a replica on this disk and waits until it serves or is waiting for bootstrap.
     pub(crate) async fn start(&self, flags: &[&str]) -> Writer {
         self.try_start(self.folder.config(flags)).await.expect("the replica starts").0
     }
 
-    /// Starts a replica of a new cluster.
+    /// Starts a replica and bootstraps a new cluster.
     pub(crate) async fn found(&self, flags: &[&str]) -> Writer {
         self.found_for_many(self.folder.config(flags)).await.0
     }
 
-    /// The same, with a source of connections for named callers.
+    /// Bootstraps a new cluster, and also returns a connector for clients with identities.
     pub(crate) async fn found_for_many(&self, config: Config) -> (Writer, Tenants) {
         let (mut writer, tenants) = self.try_start(config).await.expect("the replica starts");
         writer.bootstrap(CLUSTER).await.unwrap();
@@ -105,7 +105,7 @@ impl Machine {
         Ok((writer.started(served).await?, tenants))
     }
 
-    /// Spawns a replica, and does not wait until it serves. See [`Writer::spawn`].
+    /// Spawns a replica without waiting until it serves. See [`Writer::spawn`].
     pub(crate) fn spawn(&self, config: Config) -> (Writer, oneshot::Receiver<()>, Tenants) {
         let (tenants, writers, admins) = Tenants::new();
         let (ops, connect) = pipes();

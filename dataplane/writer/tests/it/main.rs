@@ -24,10 +24,10 @@ mod rights;
 mod shipping;
 mod wal;
 
-/// Tells what a test has counted, also when it passes.
+/// Prints a test's statistics to standard error, bypassing the output capture.
 fn tell(text: &str) {
     use std::io::Write;
 
-    // There is nobody to tell that standard error is closed.
+    // A closed standard error cannot be reported anywhere.
     drop(writeln!(std::io::stderr(), "{text}"));
 }

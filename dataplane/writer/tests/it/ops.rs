@@ -1,4 +1,4 @@
-//! Health and metrics of a whole replica, over the port that kubelet and Prometheus use.
+//! Health checks and metrics of a replica, through the port that the kubelet and Prometheus use.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +26,7 @@ use crate::harness::{
 };
 use crate::machine::Machine;
 
-/// How the port of health and metrics is reached.
+/// A connector for the health and metrics port.
 pub(crate) struct OpsPort {
     connect: Arc<dyn Connect>,
     address: String,
@@ -46,7 +46,7 @@ impl OpsPort {
     }
 }
 
-/// Status and body.
+/// Sends a GET request, and returns the status and the body.
 pub(crate) async fn get(port: &OpsPort, path: &str) -> Option<(u16, String)> {
     ask(port.connect().await.ok()?, path).await
 }
@@ -60,10 +60,10 @@ async fn ask(mut connection: BoxIo, path: &str) -> Option<(u16, String)> {
         let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
     };
-    timeout(DEADLINE, asked).await.expect("an answer comes")
+    timeout(DEADLINE, asked).await.expect("a response arrives")
 }
 
-/// Started, alive, ready; and why it is not ready.
+/// Returns the statuses of the startup, liveness and readiness probes, and the readiness message.
 async fn health(writer: &Writer) -> ([u16; 3], String) {
     let mut answers = Vec::new();
     for path in ["/startupz", "/healthz", "/readyz"] {
@@ -73,7 +73,7 @@ async fn health(writer: &Writer) -> ([u16; 3], String) {
     ([answers[0].0, answers[1].0, answers[2].0], why)
 }
 
-/// All series, by name and labels without the prefix.
+/// Returns all series, keyed by name and labels without the metric prefix.
 async fn scrape(writer: &Writer) -> BTreeMap<String, f64> {
     let (status, text) = get(&writer.ops, "/metrics").await.unwrap();
     assert_eq!(status, 200);
@@ -86,7 +86,7 @@ async fn scrape(writer: &Writer) -> BTreeMap<String, f64> {
     series.collect()
 }
 
-/// Waits until a series has a value.
+/// Waits until a series has the expected value, and returns all series.
 pub(crate) async fn shows(writer: &Writer, series: &str, expected: f64) -> BTreeMap<String, f64> {
     eventually(&format!("{series} is {expected}"), || async {
         let all = scrape(writer).await;
@@ -95,7 +95,7 @@ pub(crate) async fn shows(writer: &Writer, series: &str, expected: f64) -> BTree
     .await
 }
 
-/// Bytes of the records of one append.
+/// Returns the encoded length of the records of one append.
 fn encoded_len(values: &[&str]) -> f64 {
     records(values).bytes().len() as f64
 }
@@ -105,7 +105,7 @@ fn values<const N: usize>(all: &BTreeMap<String, f64>, names: [&str; N]) -> [f64
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_is_ready_from_when_it_serves_until_it_stops() {
+async fn replica_is_ready_only_while_serving() {
     let machine = Machine::new();
     let mut writer = machine.start(&[]).await;
     let waits = "no: waiting for Admin.Bootstrap; the replica has no data\n";
@@ -113,11 +113,11 @@ async fn a_replica_is_ready_from_when_it_serves_until_it_stops() {
     assert_eq!(scrape(&writer).await["serving"], 0.0);
     writer.bootstrap(CLUSTER).await.unwrap();
     assert_eq!(health(&writer).await, ([200, 200, 200], "ok\n".to_owned()));
-    // What was collected a moment ago is answered again.
+    // A recent scrape is served from the cache, so poll.
     shows(&writer, "serving", 1.0).await;
-    // Opened before the replica stops to take connections.
+    // Open a connection before the replica stops accepting them.
     let connection = writer.ops.connect().await.unwrap();
-    // Connections are taken in their order: with this one, the one before is.
+    // Connections are accepted in order, so this request proves that the earlier one was accepted.
     get(&writer.ops, "/healthz").await.unwrap();
     let stopping = writer.begin_stop();
     let answer = ask(connection, "/readyz").await;
@@ -139,7 +139,7 @@ async fn has_status(client: &HealthClient<Channel>, expected: ServingStatus) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn grpc_health_is_that_of_the_writer_and_does_not_delay_its_stop() {
+async fn grpc_health_tracks_writer_and_does_not_delay_shutdown() {
     let folder = Folder::new();
     let mut writer = folder.start(&[]).await;
     let mut client = HealthClient::new(channel(Arc::new(TcpConnect), &writer.address).unwrap());
@@ -147,10 +147,10 @@ async fn grpc_health_is_that_of_the_writer_and_does_not_delay_its_stop() {
     writer.bootstrap(CLUSTER).await.unwrap();
     has_status(&client, ServingStatus::Serving).await;
     let mut statuses = client.watch(of_writer_service()).await.unwrap().into_inner();
-    let first = statuses.message().await.unwrap().expect("the present status comes at once");
+    let first = statuses.message().await.unwrap().expect("the current status is sent first");
     assert_eq!(first.status(), ServingStatus::Serving);
     writer.stop().await;
-    // It has ended by itself, and was not cut off.
+    // The stream ends cleanly instead of being aborted.
     assert_eq!(statuses.message().await.unwrap(), None);
 }
 
@@ -196,7 +196,7 @@ async fn appends_and_reads_are_counted() {
     let indexes = values(&after, ["committed_index", "applied_index"]);
     assert!(indexes[0] >= 3.0 && indexes[1] >= 3.0, "{indexes:?}");
 
-    // The calls before end in their own time.
+    // The earlier calls close asynchronously.
     shows(&writer, "open_calls{call=\"append\"}", 1.0).await;
     writer.trim("missing", 1).await.unwrap_err();
     shows(&writer, "refusals_total{call=\"other\",reason=\"NOT_FOUND\"}", 1.0).await;
@@ -206,17 +206,17 @@ async fn appends_and_reads_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shipping_is_counted_and_so_is_its_trouble() {
+async fn uploads_and_their_failures_are_counted() {
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
     let mut writer = folder.found_on(&store, &["--chunk-age-ms", "3600000"]).await;
     writer.put_stream("a").await;
     writer.append("a", &["one", "two"]).await;
     let before = scrape(&writer).await;
-    // The first call fails, then all goes well.
+    // Only the first put fails.
     store.fail_next(Call::Put, Fault::FailBefore);
     writer.seal("a").await;
-    // Counted last.
+    // This metric is updated last.
     let shipped = shows(&writer, "upload_latency_seconds_count", 1.0).await;
     let names = [
         "uploads_total",
@@ -231,10 +231,10 @@ async fn shipping_is_counted_and_so_is_its_trouble() {
     assert_eq!(values(&shipped, names), [2.0, 1.0, 1.0, 0.0, 0.0, 0.0, 0.0, 1.0]);
     assert!(shipped["state_memory_bytes"] > before["state_memory_bytes"], "the chunk is counted");
     let batch = encoded_len(&["one", "two"]) + FIXED_LEN as f64;
-    // With its tag and its length.
+    // The 2 extra bytes are the protobuf tag and length.
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
     assert!(shipped["chunks_shipped_stored_bytes_total"] > 224.0);
-    // cluster.json, the key object, the chunk.
+    // The three puts are cluster.json, the key object and the chunk.
     assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 3.0);
     assert!(shipped["store_sent_bytes_total"] > shipped["chunks_shipped_stored_bytes_total"]);
 
@@ -247,7 +247,7 @@ async fn shipping_is_counted_and_so_is_its_trouble() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_to_be_shipped_is_seen_to_get_older() {
+async fn age_of_unshipped_records_grows() {
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
     let mut writer = folder.found_on(&store, &["--chunk-age-ms", "3600000"]).await;
@@ -256,19 +256,19 @@ async fn what_waits_to_be_shipped_is_seen_to_get_older() {
     store.fail_next(Call::Put, Fault::Hang);
     writer.seal_only("a").await;
     shows(&writer, "open_seals", 1.0).await;
-    eventually("the ages show", || async {
+    eventually("reporting the ages", || async {
         let all = scrape(&writer).await;
         let ages = values(&all, ["open_seal_age_max_seconds", "unshipped_age_max_seconds"]);
         ages.iter().all(|age| *age > 0.0).then_some(())
     })
     .await;
-    // A store that is away is no reason to move clients or to restart.
+    // An unavailable store is not a reason to move clients or to restart the pod.
     assert_eq!(health(&writer).await.0, [200, 200, 200]);
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_jumps_ahead_makes_no_sealed_range_older() {
+async fn clock_jump_does_not_age_open_seals() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -286,7 +286,7 @@ async fn a_clock_that_jumps_ahead_makes_no_sealed_range_older() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lag_is_shown_of_each_attached_pusher() {
+async fn lag_is_reported_per_pusher() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let info = writer.put_stream("a").await;
@@ -333,7 +333,7 @@ async fn closed_streams_are_listed_with_id_and_size() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn above_a_thousand_streams_only_totals_are_shown() {
+async fn per_stream_series_stop_above_1000_streams() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     let of_streams = |all: &BTreeMap<String, f64>| {
@@ -366,14 +366,14 @@ async fn metrics_reference_is_current() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handshakes_are_counted_and_refused_ones_by_reason() {
+async fn handshakes_and_their_failures_are_counted() {
     let folder = Folder::new();
     let [writer_directory, user_directory] = certificates(&folder);
     let writer = folder.start(&["--tls", writer_directory.to_str().unwrap()]).await;
     shows(&writer, "handshakes_total", 0.0).await;
     let user = Tls::open(&user_directory, Arc::new(SystemClock)).unwrap();
     let connection = user.connect(Arc::new(TcpConnect)).connect(&writer.address).await;
-    drop(connection.expect("the user is let in"));
+    drop(connection.expect("the handshake succeeds"));
     let mut plain = TcpStream::connect(&writer.address).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let all = shows(&writer, r#"handshakes_refused_total{reason="not_tls"}"#, 1.0).await;

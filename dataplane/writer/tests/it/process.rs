@@ -1,4 +1,4 @@
-//! Starts that must not succeed, and ends: the exit code and the one line that says what to do.
+//! The Writer as a process: startup failures, exit codes, signals, mounted Secrets and logging.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, Read};
@@ -37,7 +37,7 @@ use crate::harness::{
 };
 use crate::ops::{OpsPort, get};
 
-/// The real program.
+/// Returns a command that runs the Writer binary.
 fn program(folder: &Path, flags: &[&str]) -> Command {
     let path = |name: &str| folder.join(name).display().to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
@@ -52,10 +52,10 @@ fn program(folder: &Path, flags: &[&str]) -> Command {
     command
 }
 
-/// Exit code and what it printed, for a program that ends by itself.
+/// Runs a process that fails at startup, and returns its exit code and standard error.
 async fn ends(mut command: Command) -> (Option<i32>, String) {
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    assert_eq!(output.stdout, b"", "it was never ready");
+    assert_eq!(output.stdout, b"", "the Writer must not become ready");
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
@@ -64,7 +64,7 @@ fn line(text: impl std::fmt::Display) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_keys_nothing_starts() {
+async fn missing_key_file_prevents_startup() {
     let folder = Folder::new();
     let kek = folder.path().join("kek");
     fs::remove_file(&kek).unwrap();
@@ -80,7 +80,7 @@ async fn without_keys_nothing_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_of_another_cluster_are_refused_at_the_start() {
+async fn keys_of_another_cluster_prevent_startup() {
     let folder = Folder::new();
     let kek = folder.path().join("kek");
     let right = fs::read(&kek).unwrap();
@@ -94,7 +94,7 @@ async fn keys_of_another_cluster_are_refused_at_the_start() {
         assert_eq!(error.exit_code(), 78);
         assert_eq!(error.to_string(), format!("--kek-file {}", kek.display()));
     }
-    // A newer key besides the old one is how keys are changed.
+    // Keys are rotated by adding a newer one next to the old one.
     let newer = Keks::generate("kek-2", &SystemEntropy);
     fs::write(&kek, [&right[..], newer.as_bytes()].concat()).unwrap();
     let mut writer = folder.start(&[]).await;
@@ -103,7 +103,7 @@ async fn keys_of_another_cluster_are_refused_at_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_has_one_process() {
+async fn data_directory_is_locked_to_one_process() {
     let folder = Folder::new();
     let writer = folder.found(&[]).await;
     let error = folder.try_start(&[]).await.map(|_| ()).unwrap_err();
@@ -119,7 +119,7 @@ async fn a_directory_has_one_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_object_store_is_named() {
+async fn invalid_object_store_url_is_reported() {
     let folder = Folder::new();
     for url in ["gs://bucket", "file:"] {
         let (code, printed) = ends(program(folder.path(), &["--object-store", url])).await;
@@ -129,7 +129,7 @@ async fn what_is_no_object_store_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clients_certificate_is_none_for_a_writer() {
+async fn client_certificate_is_rejected_for_serving() {
     let folder = Folder::new();
     let [writer, user] = certificates(&folder);
     let (code, printed) = ends(program(folder.path(), &["--tls", user.to_str().unwrap()])).await;
@@ -142,7 +142,7 @@ async fn a_clients_certificate_is_none_for_a_writer() {
     folder.start(&["--tls", writer.to_str().unwrap()]).await.stop().await;
 }
 
-/// A stopped replica whose log has a block of 4 KiB for each of ten appends at its end.
+/// Returns a stopped replica whose log ends with ten appends, each in its own 4 KiB block.
 async fn stopped() -> Folder {
     let folder = Folder::new();
     let mut writer = folder.found(&PROGRAM_SEGMENTS).await;
@@ -160,10 +160,10 @@ fn segment(folder: &Folder) -> File {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_of_what_was_acknowledged_is_quarantined() {
+async fn damaged_acknowledged_data_prevents_startup() {
     let folder = stopped().await;
     let segment = segment(&folder);
-    // In the middle of the records of one of the appends.
+    // Corrupt a byte in the middle of one append's records.
     let mut bytes = vec![0; 1 << 20];
     segment.read_exact_at(&mut bytes, 0).unwrap();
     let at = bytes.windows(1_000).position(|run| run == [b'x'; 1_000]).unwrap() + 500;
@@ -178,11 +178,11 @@ async fn damage_of_what_was_acknowledged_is_quarantined() {
     let mut after = vec![0; 1 << 20];
     segment.read_exact_at(&mut after, 0).unwrap();
     bytes[at] = b'y';
-    assert!(bytes == after, "the files were left as they are");
+    assert!(bytes == after, "the files must not be modified");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_of_another_replica_is_refused() {
+async fn log_of_another_replica_is_refused() {
     let (folder, other) = (stopped().await, stopped().await);
     let wal = |folder: &Folder| folder.path().join("data/wal/0000000000000000.wal");
     fs::copy(wal(&other), wal(&folder)).unwrap();
@@ -195,7 +195,7 @@ async fn a_log_of_another_replica_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_of_an_older_format_is_refused() {
+async fn directory_with_older_format_is_refused() {
     let folder = stopped().await;
     let path = folder.path().join("data/identity");
     let mut identity = fs::read(&path).unwrap();
@@ -212,7 +212,7 @@ async fn a_directory_of_an_older_format_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_fails_ends_the_replica_and_no_acknowledged_record() {
+async fn disk_failure_stops_replica_and_loses_no_acked_record() {
     let folder = Folder::new();
     let disk = SimDisk::new();
     let on = |disk: &SimDisk| {
@@ -224,12 +224,12 @@ async fn a_disk_that_fails_ends_the_replica_and_no_acknowledged_record() {
     writer.put_stream("a").await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["kept"])).await), (0, 1));
-    // Several, because an idle block may be written between this look and the first fault.
+    // Fail a range of operations, because an idle block may be written before the faults are set.
     let next = disk.operations();
     for operation in next..next + 100 {
         disk.fail_at(operation, io::ErrorKind::Other);
     }
-    // The next block fails: that of an append, or the idle one before it.
+    // The next block fails, whether it holds an append or is an idle block.
     let mut acknowledged = 1;
     let requests = async { while session.requests.send(append("a", &["x"])).await.is_ok() {} };
     let answers = async {
@@ -256,19 +256,19 @@ async fn a_disk_that_fails_ends_the_replica_and_no_acknowledged_record() {
     writer.stop().await;
 }
 
-/// Ends the program with the test, whatever becomes of the test.
+/// Kills the process when the test ends, even if the test fails.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It has ended already when the test went well.
+        // The process may have exited already.
         self.0.kill().unwrap_or_default();
         self.0.wait().map(|_| ()).unwrap_or_default();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_signal_stops_the_program_cleanly_and_nothing_is_lost() {
+async fn sigterm_shuts_down_cleanly() {
     let folder = stopped().await;
     let mut running = Running(program(folder.path(), &[]).spawn().unwrap());
     let mut out = BufReader::new(running.0.stdout.take().unwrap());
@@ -295,10 +295,10 @@ async fn a_signal_stops_the_program_cleanly_and_nothing_is_lost() {
     writer.stop().await;
 }
 
-// The real program as a pod runs it: keys and certificates mounted as Secrets, TLS on both ports,
-// founded by the operator, stopped by a signal.
+// The binary as it runs in a pod: keys and certificates are mounted as Secrets, both ports use TLS,
+// the operator bootstraps it, and a signal stops it.
 
-/// A mounted Secret, as the kubelet makes it and changes it.
+/// A mounted Secret, with the symlink layout that the kubelet uses for atomic updates.
 struct Secret {
     path: PathBuf,
     version: u32,
@@ -340,8 +340,8 @@ struct Pod {
     tls: Secret,
     admin: AdminClient<Channel>,
     user: WriterClient<Channel>,
-    /// On a connection of its own: answers on their way are lost when a connection ends while its client
-    /// still sends.
+    /// Uses a separate connection, because responses in flight are lost if a connection closes
+    /// while its client is still sending.
     appender: WriterClient<Channel>,
     ops: OpsPort,
 }
@@ -366,7 +366,7 @@ fn files<'a>(issued: &'a Issued, authority: &'a Authority) -> [(&'static str, &'
     ]
 }
 
-/// A connection as somebody.
+/// Connects with a certificate for this identity.
 fn connect(folder: &Folder, authority: &Authority, identity: SpiffeId, address: &str) -> Channel {
     let name = identity.as_str().replace('/', "-");
     let directory = folder.path().join(name);
@@ -397,8 +397,8 @@ impl Pod {
             .spawn()
             .unwrap();
         let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap()).lines();
-        let ready = timeout(DEADLINE, lines.next_line()).await.expect("it is ready in time");
-        let ready = ready.unwrap().expect("it says where it listens");
+        let ready = timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
+        let ready = ready.unwrap().expect("the Writer prints its addresses");
         let address = |key: &str| -> String {
             let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
             found.unwrap_or_else(|| panic!("{key} in {ready}")).to_owned()
@@ -424,7 +424,7 @@ impl Pod {
         self.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
     }
 
-    /// Started, alive, ready.
+    /// Returns the statuses of the startup, liveness and readiness probes.
     async fn probes(&self) -> [u16; 3] {
         let mut statuses = [0; 3];
         for (status, path) in statuses.iter_mut().zip(["/startupz", "/healthz", "/readyz"]) {
@@ -433,7 +433,7 @@ impl Pod {
         statuses
     }
 
-    /// Founds it, with a stream and a subscription for every service account of a namespace.
+    /// Bootstraps the cluster, with a stream and a subscription that a whole namespace may use.
     async fn found(&mut self) {
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
         let request = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
@@ -456,25 +456,25 @@ impl Pod {
         assert_eq!(put.results[0].refused, None);
     }
 
-    /// Its exit code after the signal of Kubernetes.
+    /// Sends SIGTERM, as Kubernetes does, and returns the exit code.
     async fn terminate(&mut self) -> Option<i32> {
-        let id = self.child.id().expect("it runs").to_string();
+        let id = self.child.id().expect("the process is running").to_string();
         let sent =
             tokio::process::Command::new("kill").args(["-TERM", &id]).status().await.unwrap();
         assert!(sent.success());
         let ended: io::Result<_> =
-            timeout(DEADLINE, self.child.wait()).await.expect("it ends in time");
+            timeout(DEADLINE, self.child.wait()).await.expect("the process exits in time");
         ended.unwrap().code()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_waits_to_be_founded_and_takes_new_certificates() {
+async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     let folder = Folder::new();
     let mut pod = Pod::start(&folder).await;
     let empty = pod.info().await;
     assert_eq!((empty.data_state(), empty.cluster_id.len()), (DataState::Empty, 0));
-    assert_eq!(pod.probes().await, [200, 200, 503], "not to be restarted, and not to be used");
+    assert_eq!(pod.probes().await, [200, 200, 503], "the pod is alive but not ready");
     assert_eq!(empty.trust_bundle_sha256.len(), 64);
     let stranger = pb::GetStreamRequest { stream: "orders".into(), min_next_offset: None };
     let early = pod.user.get_stream(stranger).await.unwrap_err();
@@ -483,7 +483,7 @@ async fn a_pod_waits_to_be_founded_and_takes_new_certificates() {
     pod.found().await;
     let member = pod.info().await;
     assert_eq!((member.data_state(), member.leader), (DataState::Member, true));
-    eventually("it is ready", || async { (pod.probes().await == [200; 3]).then_some(()) }).await;
+    eventually("readiness", || async { (pod.probes().await == [200; 3]).then_some(()) }).await;
     let mut session = Session::open(&mut pod.user).await;
     assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
 
@@ -499,14 +499,14 @@ async fn a_pod_waits_to_be_founded_and_takes_new_certificates() {
             sleep(POLL_INTERVAL).await;
         }
     };
-    let bundle = timeout(DEADLINE, renewing).await.expect("the new certificate is taken");
+    let bundle = timeout(DEADLINE, renewing).await.expect("the new certificate is loaded");
     assert_eq!(bundle, member.trust_bundle_sha256);
     assert_eq!(offsets(session.append(append("orders", &["y"])).await), (1, 2), "no restart");
     assert_eq!(pod.terminate().await, Some(0));
 }
 
-/// Appends one after the other until the Writer ends the session; how many it has answered, with one
-/// before.
+/// Appends until the Writer closes the session. Returns the number of acknowledged appends,
+/// including the one that the caller made before.
 async fn append_to_the_end(session: &mut Session) -> u64 {
     let mut answered = 1;
     let Session { requests, answers } = session;
@@ -519,7 +519,7 @@ async fn append_to_the_end(session: &mut Session) -> u64 {
                     answered += 1;
                 }
                 Answer::Refused(refusal) => {
-                    // An append without a producer that may be written is not sent again.
+                    // Without a producer id, an append that may have been written is not retried.
                     let has_no_effect = refusal.effect() == pb::Effect::NoEffect;
                     assert_eq!(refusal.retry, has_no_effect, "{refusal:?}");
                 }
@@ -534,7 +534,7 @@ async fn append_to_the_end(session: &mut Session) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_is_told_to_stop_answers_what_is_open_and_ends() {
+async fn sigterm_completes_open_calls() {
     let folder = Folder::new();
     let mut pod = Pod::start(&folder).await;
     pod.found().await;
@@ -555,8 +555,8 @@ async fn a_pod_that_is_told_to_stop_answers_what_is_open_and_ends() {
     let mut stats = pod.admin.watch_stats(pb::WatchStatsRequest::default()).await.unwrap();
     assert!(stats.get_mut().message().await.unwrap().is_some());
 
-    // Nobody closes anything: each call gets its last word from the Writer. All at once, because it
-    // does not wait for those who do not listen.
+    // No client closes its call, so each final message comes from the Writer. The calls are read
+    // concurrently, because the Writer does not wait for clients that do not read.
     let followed = async {
         let mut refused = None;
         while let Some(item) = items.message().await.unwrap() {
@@ -580,10 +580,10 @@ async fn a_pod_that_is_told_to_stop_answers_what_is_open_and_ends() {
         tokio::join!(pod.terminate(), append_to_the_end(&mut session), followed, assigned, watched);
     assert_eq!([followed, assigned], [Some((Reason::Unavailable, true)); 2]);
     assert_eq!(code, Some(0));
-    crate::tell(&format!("{answered} appends were answered before the end"));
+    crate::tell(&format!("{answered} appends were acknowledged before the shutdown"));
     drop((to, stats));
 
-    // All that was acknowledged is there.
+    // Every acknowledged record must have survived.
     let keks = format!("1 = {}\n2 = {}\n", "01".repeat(32), "02".repeat(32));
     fs::write(folder.path().join("kek"), keks).unwrap();
     let mut writer = folder.start(&PROGRAM_SEGMENTS).await;
@@ -591,7 +591,7 @@ async fn a_pod_that_is_told_to_stop_answers_what_is_open_and_ends() {
     writer.stop().await;
 }
 
-// What the program logs at the finest level: much, and never a secret.
+// Even at trace level, the binary never logs a secret.
 
 const MARKER: &str = "the secret of this record";
 
@@ -606,7 +606,7 @@ impl Drop for Program {
     }
 }
 
-/// The real program, which logs everything into a file.
+/// Starts the binary with trace logging into a file.
 async fn start(folder: &Folder, format: &str) -> (Program, Writer) {
     let path = |name: &str| folder.path().join(name).display().to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
@@ -636,18 +636,18 @@ async fn start(folder: &Folder, format: &str) -> (Program, Writer) {
         calls: WriterClient::new(connect("writer=")),
         admin: AdminClient::new(connect("admin=")),
         ops: OpsPort::tcp(address("ops=")),
-        #[expect(clippy::disallowed_methods, reason = "it has nothing to do")]
+        #[expect(clippy::disallowed_methods, reason = "a placeholder task that finishes immediately")]
         running: tokio::spawn(async { Ok(()) }),
         shutdown: CancellationToken::new(),
     };
     (program, writer)
 }
 
-/// Ways in which bytes are shown.
+/// Returns the text forms in which bytes might appear in a log.
 fn forms(secret: &[u8]) -> [String; 5] {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let listed = format!("{secret:?}");
-    // A part of the list shows inside of a longer one.
+    // Drop the brackets, so that the bytes also match inside a longer list.
     let listed = listed.trim_matches(['[', ']']).to_owned();
     let escaped = format!("{:?}", bytes::Bytes::copy_from_slice(secret));
     let escaped = escaped.trim_start_matches("b\"").trim_end_matches('"').to_owned();
@@ -664,13 +664,13 @@ fn base64(secret: &[u8]) -> String {
 }
 
 #[test]
-fn bytes_are_found_in_each_form() {
+fn secret_is_rendered_in_every_form() {
     let forms = forms(b"\x00\xffAB");
     assert_eq!(forms, ["00ff4142", "00FF4142", "0, 255, 65, 66", "\\0\\xffAB", "AP9B"]);
 }
 
-/// One run that founds, ships, serves places and records, and meets a store that fails; what it has
-/// logged, and the secrets that it had in its hands.
+/// Runs a Writer that bootstraps, ships, serves locations and records, and hits a store failure.
+/// Returns its log and the secrets that it handled.
 async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     let folder = Folder::new();
     let (program, mut writer) = start(&folder, format).await;
@@ -687,12 +687,12 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
         | Item::Moved(_)
         | Item::Refused(_) => None,
     });
-    let location = location.expect("the chunk's place");
+    let location = location.expect("the read returns a chunk location");
     let items = writer.read(read("a", 0)).await;
     assert_eq!(items.iter().flat_map(values).count(), 2);
     writer.session().await.append(append("missing", &[MARKER])).await.unwrap_err();
 
-    // The directory is gone, and a file has its name.
+    // Break the store by replacing its directory with a file.
     let objects = folder.path().join("objects");
     fs::rename(&objects, folder.path().join("elsewhere")).unwrap();
     fs::write(&objects, "").unwrap();
@@ -700,7 +700,7 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     writer.seal_only("a").await;
     let log = || fs::read_to_string(folder.path().join("log")).unwrap();
     eventually("a failed upload is logged", || async {
-        log().contains("a chunk was not shipped").then_some(())
+        log().contains("chunk upload failed").then_some(())
     })
     .await;
     drop(program);
@@ -725,13 +725,13 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_level_logs_a_record_or_a_key() {
+async fn trace_log_contains_no_record_or_key() {
     for format in ["text", "json"] {
         let (log, secrets) = run(format).await;
         for (name, secret) in &secrets {
             assert!(!log.contains(secret), "{name} is logged as {secret}");
         }
-        // The search would have found what is logged: its steps, and bytes in a list.
+        // Check that the log is detailed enough for the search to be meaningful.
         assert!(log.lines().count() > 200, "{}", log.lines().count());
         for shown in ["shipped a chunk", "opened the write-ahead log", "TRACE"] {
             assert!(log.contains(shown), "{shown} is not logged");

@@ -1,4 +1,4 @@
-//! Reads: live, from chunks, across both, and as they move from the one to the other.
+//! Reads of live records, of chunks, across both, and while records move into chunks.
 
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -54,7 +54,7 @@ fn begin(items: &[Item]) -> u64 {
     }
 }
 
-/// Reads from every offset, and compares.
+/// Reads from every offset and checks the result.
 async fn check_reads(writer: &mut Writer) {
     for from in 0..=9 {
         let items = writer.read(read("a", from)).await;
@@ -67,7 +67,7 @@ async fn check_reads(writer: &mut Writer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_offset_reads_the_same_live_mixed_and_from_chunks() {
+async fn reads_match_across_live_and_shipped_records() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let appended = filled(&mut writer).await;
@@ -83,7 +83,7 @@ async fn every_offset_reads_the_same_live_mixed_and_from_chunks() {
     check_reads(&mut writer).await;
     assert_eq!(batches(&writer.read(read("a", 0)).await), live);
 
-    // From inside a batch: only the first one is shortened.
+    // A read that starts inside a batch shortens only that batch.
     let inside = batches(&writer.read(read("a", 4)).await);
     let skipped = live[2].clone().skip_to(Offset::new(4)).unwrap();
     assert_eq!(inside, [skipped, live[3].clone()]);
@@ -119,7 +119,7 @@ async fn check_limits(writer: &mut Writer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_give_at_least_one_batch_and_then_whole_ones() {
+async fn read_limits_return_whole_batches_and_at_least_one() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     filled(&mut writer).await;
@@ -149,7 +149,7 @@ async fn check_starts(writer: &mut Writer, appended: &[pb::Appended]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_begins_at_a_time_or_so_many_records_before_the_end() {
+async fn read_starts_at_a_time_or_relative_to_the_end() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     let appended = filled(&mut writer).await;
@@ -160,7 +160,7 @@ async fn a_read_begins_at_a_time_or_so_many_records_before_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_there_is_said() {
+async fn read_of_unavailable_records_reports_the_reason() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     filled(&mut writer).await;
@@ -172,7 +172,7 @@ async fn what_is_not_there_is_said() {
         (Reason::BeyondNext, Some(Detail::NextOffset(9)))
     );
     assert_eq!(writer.trim("a", 4).await, Ok(4));
-    assert_eq!(writer.trim("a", 2).await, Ok(4), "never back");
+    assert_eq!(writer.trim("a", 2).await, Ok(4), "a trim never moves backwards");
     assert_eq!(writer.trim("a", 10).await.unwrap_err().reason(), Reason::BeyondNext);
     let items = writer.read(read("a", 3)).await;
     let refusal = refused(&items);
@@ -207,12 +207,12 @@ async fn what_is_not_there_is_said() {
 }
 
 async fn next(items: &mut Streaming<pb::ReadResponse>) -> Option<Item> {
-    let item = timeout(DEADLINE, items.message()).await.expect("an item comes");
+    let item = timeout(DEADLINE, items.message()).await.expect("an item arrives");
     item.unwrap().map(|response| response.item.unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_gets_what_is_appended_until_the_stream_is_deleted() {
+async fn following_read_continues_until_stream_is_deleted() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     filled(&mut writer).await;
@@ -237,7 +237,7 @@ async fn a_follower_gets_what_is_appended_until_the_stream_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_is_told_that_the_writer_stops() {
+async fn following_read_is_notified_of_shutdown() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     filled(&mut writer).await;
@@ -260,7 +260,7 @@ async fn a_follower_is_told_that_the_writer_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_waits_until_the_stream_has_reached_what_the_caller_saw() {
+async fn read_waits_for_min_next_offset() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     filled(&mut writer).await;
@@ -278,7 +278,7 @@ async fn a_read_waits_until_the_stream_has_reached_what_the_caller_saw() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sixteen_locations_then_moved_and_each_opens_without_the_writer() {
+async fn read_returns_16_usable_locations_then_moved() {
     let folder = Folder::new();
     let mut writer = folder.found(&[]).await;
     writer.put_stream("a").await;
@@ -347,7 +347,7 @@ async fn reads_are_contiguous_while_records_move_into_chunks() {
     let ((), seen, reads) = tokio::join!(appends, follow, reads);
     assert_eq!(seen, expected(0, COUNT));
     let info = writer.shipped("a").await;
-    assert!(info.chunk_count > 2, "too quiet: {reads} reads, {info:?}");
+    assert!(info.chunk_count > 2, "too few chunks: {reads} reads, {info:?}");
     assert_eq!(writer.values("a", 0).await, expected(0, COUNT));
     writer.stop().await;
 }

@@ -1,4 +1,4 @@
-//! A Writer comes back from its bucket.
+//! Recovery of a Writer from its bucket.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -36,7 +36,7 @@ use crate::harness::{CLUSTER, Writer, eventually, read, subscription};
 use crate::machine::Machine;
 use crate::read::refused;
 
-/// Snapshots are due at this age of what is not in one.
+/// The chunk age also sets how soon a change triggers a snapshot.
 const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
 
 const TAKE_OVER: Options =
@@ -46,7 +46,7 @@ fn names() -> ObjectNames {
     ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
 }
 
-/// Another machine with the same key and object store, and an empty volume.
+/// Returns another machine with the same key and object store, and an empty volume.
 fn next(machine: &Machine) -> Machine {
     let mut next = machine.copy();
     next.disk = SimDisk::new();
@@ -82,7 +82,7 @@ async fn recover(machine: &Machine, options: Options) -> Result<Report, Error> {
     recover_from(machine, Arc::clone(&machine.store) as _, options).await
 }
 
-/// The State that a Writer on this machine begins with.
+/// Returns the State that a Writer on this machine would start with.
 fn state(machine: &Machine) -> State {
     checkpoint::find(&machine.disk, &CLUSTER).unwrap().newest.unwrap().image.state
 }
@@ -92,10 +92,9 @@ fn stream<'a>(report: &'a Report, name: &str) -> &'a RecoveredStream {
     report.streams.iter().find(|stream| stream.name == name).expect("the stream is recovered")
 }
 
-/// The name of a stream, its first and its next offset, and what is missing between them.
+/// A stream's name, first offset, next offset, and missing ranges.
 type Recovered<'a> = (&'a str, u64, u64, Vec<(u64, u64)>);
 
-/// Of each stream its name, where it begins and ends, and what is missing.
 fn ranges(report: &Report) -> Vec<Recovered<'_>> {
     let streams = report.streams.iter().map(|stream| {
         let missing = stream.missing.iter().map(|range| (range.start.get(), range.end.get()));
@@ -105,13 +104,13 @@ fn ranges(report: &Report) -> Vec<Recovered<'_>> {
     streams.collect()
 }
 
-/// All snapshots, oldest first.
+/// Returns all snapshots, oldest first.
 fn snapshots(store: &MemoryStore) -> Vec<(ObjectKey, SnapshotName)> {
     let keys = store.objects().into_iter().map(|(key, _)| key);
     keys.filter_map(|key| names().parse_snapshot(&key).map(|name| (key, name))).collect()
 }
 
-/// Waits for a snapshot of all that is applied now. Something must have changed since the last one.
+/// Waits for a snapshot of the current state. Something must have changed since the last snapshot.
 async fn snapshot(writer: &Writer, store: &MemoryStore) {
     let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
     let applied = (info.epoch, info.applied_index);
@@ -122,13 +121,14 @@ async fn snapshot(writer: &Writer, store: &MemoryStore) {
     .await;
 }
 
-/// Appends one record, and ships all of the stream.
+/// Appends one record and waits until the whole stream is shipped.
 async fn ship(writer: &mut Writer, stream: &str, value: &str) {
     writer.append(stream, &[value]).await;
     writer.seal(stream).await;
 }
 
-/// A stream with three chunks, the last two newer than the only snapshot, and a record that is not shipped.
+/// Creates a stream with three chunks, two of them newer than the snapshot, and an unshipped
+/// record.
 async fn ahead_of_its_snapshot(machine: &Machine) -> Writer {
     let mut writer = machine.found(&FLAGS).await;
     writer.put_stream("a").await;
@@ -144,7 +144,8 @@ fn values(values: &[&str]) -> Vec<(u64, String)> {
     (0..).zip(values).map(|(offset, value)| (offset, (*value).to_owned())).collect()
 }
 
-/// Up to which offset a position of this epoch is good. `None`: this one is.
+/// Returns the safe offset if a read at this position is refused, or `None` if the position is
+/// valid.
 async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64> {
     let position = pb::ReadRequest { epoch: Some(epoch), ..read("a", offset) };
     let items = writer.read(position).await;
@@ -159,7 +160,7 @@ async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_that_was_shipped_comes_back_and_readers_that_are_ahead_learn_it() {
+async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     let mut machine = Machine::new();
     let mut writer = machine.found(&FLAGS).await;
     let rights = pb::StreamRights {
@@ -192,7 +193,7 @@ async fn all_that_was_shipped_comes_back_and_readers_that_are_ahead_learn_it() {
     assert_eq!(safe_offset(&mut writer, 0, 3).await, None);
     assert_eq!(safe_offset(&mut writer, 0, 4).await, Some(3));
     assert_eq!(writer.info("a").await.epoch, 1);
-    // Whatever founds it finds the member that is there, which no earlier log has had.
+    // A bootstrap returns the existing member, whose id no earlier log has used.
     assert_ne!(writer.bootstrap(CLUSTER).await.unwrap(), 1);
     ship(&mut writer, "a", "new").await;
     snapshot(&writer, &machine.store).await;
@@ -203,7 +204,7 @@ async fn all_that_was_shipped_comes_back_and_readers_that_are_ahead_learn_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recovered_writer_is_recovered_again() {
+async fn recovered_writer_can_be_recovered_again() {
     for lose_snapshots in [false, true] {
         let mut machine = Machine::new();
         let writer = ahead_of_its_snapshot(&machine).await;
@@ -222,7 +223,7 @@ async fn a_recovered_writer_is_recovered_again() {
         assert_eq!((report.epoch, ranges(&report)), (2, vec![("a", 0, 5, vec![])]));
         let mut writer = machine.start(&FLAGS).await;
         assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "other", "others"]));
-        // The record that the first volume has taken with it was at offset 3.
+        // The record that was lost with the first volume was at offset 3.
         assert_eq!(safe_offset(&mut writer, 0, 4).await, Some(3));
         assert_eq!(safe_offset(&mut writer, 1, 5).await, None);
         writer.stop().await;
@@ -230,7 +231,7 @@ async fn a_recovered_writer_is_recovered_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_recovered_changes_no_object() {
+async fn failed_recovery_changes_no_object() {
     let machine = Machine::new();
     let mut writer = machine.found(&FLAGS).await;
     writer.put_stream("a").await;
@@ -241,7 +242,7 @@ async fn what_cannot_be_recovered_changes_no_object() {
         assert_eq!(machine.store.objects(), objects);
         error_chain(&refusal)
     };
-    // Another key file, with and without a snapshot.
+    // Use the wrong key file, with and without a snapshot.
     for has_snapshot in [false, true] {
         if has_snapshot {
             snapshot(&writer, &machine.store).await;
@@ -266,7 +267,7 @@ async fn what_cannot_be_recovered_changes_no_object() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_runs_keeps_its_objects_until_an_operator_says_otherwise() {
+async fn running_writer_is_fenced_only_with_takeover() {
     let machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
     let next = next(&machine);
@@ -275,14 +276,14 @@ async fn a_writer_that_runs_keeps_its_objects_until_an_operator_says_otherwise()
     ship(&mut writer, "a", "4").await;
 
     let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.ended());
-    let ended = ended.expect_err("it stops");
+    let ended = ended.expect_err("the old Writer stops");
     let text = error_chain(&ended);
     assert_eq!(ended.exit_code(), 75, "{text}");
-    assert!(text.contains("a recovery has given these objects to a new Writer"), "{text}");
+    assert!(text.contains("a recovery has assigned these objects to a new Writer"), "{text}");
     assert_eq!(ranges(&report.unwrap()), [("a", 0, 5, vec![])]);
-    // Its epoch is over, whatever the operator says.
+    // The old epoch is over, so even --take-over is refused.
     let config = machine.folder.config(&["--take-over"]);
-    let refused = machine.try_start(config).await.map(drop).expect_err("it does not start");
+    let refused = machine.try_start(config).await.map(drop).expect_err("the old Writer is refused");
     assert_eq!(error_chain(&refused), text);
     let mut writer = next.start(&FLAGS).await;
     assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "3", "4"]));
@@ -291,7 +292,7 @@ async fn a_writer_that_runs_keeps_its_objects_until_an_operator_says_otherwise()
 
 /// The recovery may have listed the objects before the chunk was stored.
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_has_lost_its_objects_commits_no_chunk_any_more() {
+async fn fenced_writer_commits_no_more_chunks() {
     let machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
     let shipped = writer.seal("a").await.shipped_offset;
@@ -312,7 +313,7 @@ async fn a_writer_that_has_lost_its_objects_commits_no_chunk_any_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_recoveries_at_once_one_wins_and_the_other_says_so() {
+async fn only_one_of_two_concurrent_recoveries_wins() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
@@ -329,7 +330,7 @@ async fn of_two_recoveries_at_once_one_wins_and_the_other_says_so() {
     writer.stop().await;
 }
 
-/// Asks an empty replica to recover this cluster, and waits until it has ended with these data.
+/// Requests a recovery through the Admin API, and waits until it has finished in this data state.
 async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataState) -> pb::Recovery {
     let cluster_id = cluster_id.to_vec().into();
     let request = pb::RecoverRequest { cluster_id, release_streams: true };
@@ -343,7 +344,7 @@ async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataStat
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_replica_recovers_when_the_operator_asks_for_it() {
+async fn empty_replica_recovers_on_operator_request() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
@@ -374,7 +375,7 @@ async fn an_empty_replica_recovers_when_the_operator_asks_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_says_the_same_and_changes_nothing() {
+async fn plan_matches_recovery_and_changes_nothing() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     let recovery = open(&machine, Arc::clone(&machine.store) as _, Options::default()).await;
@@ -390,9 +391,9 @@ async fn a_plan_says_the_same_and_changes_nothing() {
     assert_eq!(recover(&next(&machine), Options::default()).await.unwrap(), planned);
 }
 
-// Recoveries from buckets that have lost something, and from stores that misbehave.
+// Recovery from buckets with missing objects, and from faulty stores.
 
-/// The chunks of a stream, by offset.
+/// Returns the chunks of a stream in offset order.
 fn chunks(store: &MemoryStore, stream_id: StreamId) -> Vec<ObjectKey> {
     let prefix = names().chunks_prefix(stream_id);
     let keys = store.objects().into_iter().map(|(key, _)| key);
@@ -404,7 +405,7 @@ async fn id(writer: &mut Writer, stream: &str) -> StreamId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_snapshot_or_none_is_enough() {
+async fn recovery_works_with_older_or_no_snapshot() {
     let mut machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
     snapshot(&writer, &machine.store).await;
@@ -415,7 +416,7 @@ async fn an_older_snapshot_or_none_is_enough() {
     let (newest, older) = (there.pop().unwrap().0, there.pop().unwrap().0);
 
     let bytes = machine.store.objects().into_iter().find(|(key, _)| *key == newest).unwrap().1;
-    // In its header, where it looks like another key, and in its last frame.
+    // Corrupt the header, which looks like a wrong key, and then the last frame.
     for at in [110, bytes.len() - 1] {
         let mut damaged = bytes.to_vec();
         damaged[at] ^= 1;
@@ -425,7 +426,7 @@ async fn an_older_snapshot_or_none_is_enough() {
         assert_eq!(report.snapshot.as_ref(), Some(&older));
         assert_eq!(report.unreadable_snapshots.len(), 1);
         assert_eq!(ranges(&report), [("a", 0, 5, vec![])]);
-        // The next round begins without what this one has stored.
+        // Remove the snapshot that this recovery stored.
         snapshots(&machine.store)
             .iter()
             .filter(|(key, _)| ![&older, &newest].contains(&key))
@@ -448,8 +449,8 @@ async fn an_older_snapshot_or_none_is_enough() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_chunk_costs_its_own_range_and_nothing_else() {
-    // The first one is in the snapshot, the second one is newer.
+async fn lost_chunk_loses_only_its_own_range() {
+    // Chunk 0 is in the snapshot, and chunk 1 is newer.
     for (lost, with_snapshot) in [(0, true), (1, true), (1, false)] {
         let mut machine = Machine::new();
         let mut writer = ahead_of_its_snapshot(&machine).await;
@@ -477,7 +478,7 @@ async fn a_lost_chunk_costs_its_own_range_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_key_object_matters_only_without_a_snapshot() {
+async fn lost_key_object_matters_only_without_snapshot() {
     for with_snapshot in [true, false] {
         let mut machine = Machine::new();
         let mut writer = ahead_of_its_snapshot(&machine).await;
@@ -506,7 +507,7 @@ async fn a_lost_key_object_matters_only_without_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_are_as_the_snapshot_had_them_unless_their_names_were_given_again() {
+async fn streams_revert_to_snapshot_unless_name_was_reused() {
     let mut machine = Machine::new();
     let mut writer = machine.found(&FLAGS).await;
     for stream in ["again", "deleted", "trimmed"] {
@@ -528,7 +529,7 @@ async fn streams_are_as_the_snapshot_had_them_unless_their_names_were_given_agai
     assert_eq!(ranges(&report), expected);
     let mut writer = machine.start(&["--url-life-seconds", "1"]).await;
     assert_eq!(writer.values("again", 0).await, values(&["new"]));
-    // The first stream of that name is deleted for good.
+    // The first stream with that name is deleted permanently.
     eventually("its objects are deleted", || async {
         let keys = machine.store.objects().into_iter().map(|(key, _)| key);
         let streams: BTreeSet<StreamId> =
@@ -540,7 +541,7 @@ async fn streams_are_as_the_snapshot_had_them_unless_their_names_were_given_agai
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_newest_key_is_enough_once_it_wraps_all() {
+async fn newest_kek_suffices_after_rewrapping() {
     let mut machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
     let path = machine.folder.path().join("kek");
@@ -566,7 +567,7 @@ async fn the_newest_key_is_enough_once_it_wraps_all() {
     assert_eq!(writer.values("a", 0).await.len(), 6);
     writer.stop().await;
 
-    // Without the snapshots that the new key has sealed, the old key is missing.
+    // Without the snapshots under the new key, the recovery needs the missing old key.
     snapshots(&machine.store)
         .iter()
         .filter(|(key, _)| *key != first)
@@ -580,7 +581,7 @@ async fn the_newest_key_is_enough_once_it_wraps_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_fails_a_third_of_all_calls_delays_a_recovery() {
+async fn recovery_tolerates_a_third_of_requests_failing() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
@@ -600,12 +601,12 @@ async fn a_store_that_fails_a_third_of_all_calls_delays_a_recovery() {
 #[derive(Debug)]
 struct Seen {
     store: Arc<MemoryStore>,
-    /// Calls that are answered until the process is killed.
+    /// The number of requests that complete before the process is killed.
     calls_left: AtomicU64,
-    /// Whether the call that kills it is done.
+    /// Whether the request during which the process is killed takes effect.
     is_last_done: bool,
     killed: Notify,
-    /// Listings that are so old that they lack `young`.
+    /// The number of stale listings, which omit the objects in `young`.
     old_listings: AtomicU32,
     young: Vec<ObjectKey>,
 }
@@ -676,7 +677,7 @@ impl ObjectStore for Seen {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recovery_that_is_killed_at_any_call_of_the_store_is_run_again() {
+async fn recovery_killed_at_any_request_can_be_rerun() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
@@ -711,20 +712,20 @@ async fn a_recovery_that_is_killed_at_any_call_of_the_store_is_run_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_that_is_old_is_asked_for_again() {
+async fn stale_listing_is_repeated() {
     let mut machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
     let id = id(&mut writer, "a").await;
     machine.kill(writer).await;
     let chunks = chunks(&machine.store, id);
-    // One that the snapshot has is found by its name, however old the listings are.
+    // A chunk that the snapshot refers to is found by name, however stale the listings are.
     for (young, old_listings) in [(0, u32::MAX), (1, 5)] {
         let mut seen = Seen::new(&machine.store);
         (seen.young, seen.old_listings) = (vec![chunks[young].clone()], old_listings.into());
         let machine = next(&machine);
         let report = recover_from(&machine, Arc::new(seen), TAKE_OVER).await.unwrap();
         assert_eq!(ranges(&report), [("a", 0, 3, vec![])]);
-        // The next round begins from the first snapshot again.
+        // Make the next round start from the first snapshot again.
         snapshots(&machine.store)
             .iter()
             .filter(|(_, name)| name.epoch > 0)
@@ -733,7 +734,7 @@ async fn a_listing_that_is_old_is_asked_for_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_recovered_outlives_a_power_cut() {
+async fn recovered_directory_is_durable() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
@@ -745,12 +746,12 @@ async fn what_is_recovered_outlives_a_power_cut() {
     writer.stop().await;
 }
 
-// A bucket with many streams, and nothing but their keys and chunks.
+// A bucket with many streams and no snapshot.
 
 const STREAMS: u64 = 1_000;
 const CHUNKS: u64 = 10;
 
-/// A stream whose chunks have one record each.
+/// Stores the key object and the chunks of a stream. Each chunk has one record.
 fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
     let (names, entropy) = (names(), SeededEntropy::new(number));
     let stream_id = StreamId::new(number).unwrap();
@@ -780,7 +781,7 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_thousand_streams_come_back_without_any_snapshot() {
+async fn thousand_streams_are_recovered_without_snapshot() {
     let machine = Machine::new();
     let keks = Keks::load(&machine.folder.path().join("kek")).unwrap();
     (1..=STREAMS).for_each(|number| store_stream(&machine.store, &keks, number));
@@ -790,7 +791,7 @@ async fn a_thousand_streams_come_back_without_any_snapshot() {
     assert_eq!(report.streams.len(), 1_000);
     assert!(report.is_whole());
     assert!(report.streams.iter().all(|stream| stream.next_offset == Offset::new(CHUNKS)));
-    // One for each object, and some for listings and the first proof.
+    // Expect one request per object, plus a few for listings and the key check.
     assert!(calls < STREAMS * (CHUNKS + 1) + 200, "{calls} calls");
     let mut writer = machine.start(&[]).await;
     let expected: Vec<String> = (0..CHUNKS).map(|number| number.to_string()).collect();

@@ -1,4 +1,4 @@
-//! What leaves the object store while its stream lives.
+//! Deletion of objects: trimmed chunks, orphans, and the objects of deleted streams.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use crate::harness::{CLUSTER, DEADLINE, Writer, append, eventually, offsets, rea
 use crate::machine::Machine;
 use crate::ops::shows;
 
-/// The clock of these tests jumps over the time for which objects stay.
+/// Flags for short deletion delays, which the paused clock skips.
 const FLAGS: [&str; 4] = ["--url-life-seconds", "2", "--orphan-age-seconds", "1"];
 
 fn names() -> ObjectNames {
     ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
 }
 
-/// Where the chunks in the store begin.
+/// Returns the base offsets of the chunks in the store.
 fn bases(store: &MemoryStore) -> Vec<u64> {
     let names = names();
     let chunks = store.objects().into_iter().filter_map(|(key, _)| names.parse_chunk(&key));
@@ -32,7 +32,7 @@ fn bases(store: &MemoryStore) -> Vec<u64> {
 }
 
 async fn until_bases_are(store: &MemoryStore, expected: &[u64]) {
-    eventually("only what is needed is in the store", || async {
+    eventually("deleting the trimmed chunks", || async {
         (bases(store) == expected).then_some(())
     })
     .await;
@@ -50,7 +50,7 @@ async fn until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
     .await;
 }
 
-/// Three chunks of one record.
+/// Ships three chunks with one record each.
 async fn three_chunks(writer: &mut Writer) {
     for value in ["x", "y", "z"] {
         writer.append("a", &[value]).await;
@@ -59,7 +59,7 @@ async fn three_chunks(writer: &mut Writer) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn trimmed_chunks_leave_the_store_whatever_it_does_meanwhile() {
+async fn trimmed_chunks_are_deleted_despite_store_faults() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&FLAGS).await;
@@ -80,7 +80,7 @@ async fn trimmed_chunks_leave_the_store_whatever_it_does_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_keeps_what_its_settings_say_and_no_more() {
+async fn retention_settings_trim_the_stream() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&FLAGS).await;
@@ -98,7 +98,7 @@ async fn a_stream_keeps_what_its_settings_say_and_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wall_clock_that_is_ahead_for_one_start_changes_no_age() {
+async fn wall_clock_skew_does_not_affect_retention() {
     const AGE: Duration = Duration::from_secs(8);
     const HOUR: Duration = Duration::from_secs(3_600);
     for ahead in [8 * HOUR, 72 * HOUR] {
@@ -113,7 +113,7 @@ async fn a_wall_clock_that_is_ahead_for_one_start_changes_no_age() {
             writer.stop().await;
             machine.set_clock_ahead(clock_is_ahead);
             writer = machine.start(&FLAGS).await;
-            // The log takes the time of the clock.
+            // This append moves the log time to the skewed clock.
             assert_eq!(writer.append("a", &["late"]).await.next_offset, Some(next_offset));
             sleep(Duration::from_secs(2)).await;
             let info = writer.info("a").await;
@@ -126,7 +126,7 @@ async fn a_wall_clock_that_is_ahead_for_one_start_changes_no_age() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_that_an_idle_writer_ran_counts_after_a_restart() {
+async fn idle_running_time_survives_a_restart() {
     let machine = Machine::new();
     let mut writer = machine.found(&FLAGS).await;
     let settings = pb::StreamSettings { retention_ms: 100_000, ..Default::default() };
@@ -142,7 +142,7 @@ async fn the_time_that_an_idle_writer_ran_counts_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_stream_keeps_all() {
+async fn closed_stream_is_exempt_from_retention() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&FLAGS).await;
@@ -157,14 +157,14 @@ async fn a_closed_stream_keeps_all() {
     writer.set_closed("a", true).await;
     writer.put_stream_with("a", keeps_one).await;
     writer.put_stream_with("b", keeps_one).await;
-    // One round looks at all streams.
+    // One round covers all streams, so once b is trimmed, a has been checked too.
     eventually("the open one is trimmed", || async { (bases(store).len() == 3).then_some(()) })
         .await;
     assert_eq!((writer.info("a").await.first_offset, writer.info("b").await.first_offset), (0, 1));
     writer.stop().await;
 }
 
-/// An append of one record of half a MiB, which compression does not shorten.
+/// Returns one incompressible record of 512 KiB.
 fn noise() -> Bytes {
     let mut value = vec![0; 512 << 10];
     SeededEntropy::new(1).fill(&mut value);
@@ -173,8 +173,8 @@ fn noise() -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_stands_still_until_his_chunk_is_gone_is_told_that_it_was_trimmed() {
-    /// More than a connection and its buffers hold.
+async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
+    /// This is more data than a connection can buffer.
     const RECORDS: u64 = 32;
     let machine = Machine::new();
     let store = &machine.store;
@@ -204,7 +204,7 @@ async fn who_stands_still_until_his_chunk_is_gone_is_told_that_it_was_trimmed() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_attempts_to_upload_have_left_leaves_the_store() {
+async fn orphaned_objects_are_deleted() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&FLAGS).await;
@@ -218,15 +218,15 @@ async fn what_attempts_to_upload_have_left_leaves_the_store() {
     let never = StreamId::new(a.get() ^ 1).unwrap();
     let orphans =
         [chunk(a, 1), names().key_object(a, 9), names().key_object(dead, 9), chunk(dead, 1)];
-    // Of an entry that no snapshot has, and of a stream that this log knows nothing of.
+    // These must be kept: a chunk newer than every snapshot, and objects of an unknown stream.
     let others = [chunk(a, u64::MAX), chunk(never, 1), names().key_object(never, 9)];
     let is_there = |key: &ObjectKey| store.objects().iter().any(|(there, _)| there == key);
     for key in orphans.iter().chain(&others) {
         store.put(key, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
     }
-    // Snapshots are published when objects wait for them.
+    // A trim triggers a snapshot, because its deletion has to wait for one.
     assert_eq!(writer.trim("a", 1).await, Ok(1));
-    eventually("orphans leave", || async { (!orphans.iter().any(is_there)).then_some(()) }).await;
+    eventually("deleting the orphans", || async { (!orphans.iter().any(is_there)).then_some(()) }).await;
     assert!(others.iter().all(is_there));
     let values = writer.values("a", 1).await;
     assert_eq!(values, [(1, "y".to_owned()), (2, "z".to_owned())]);
@@ -234,7 +234,7 @@ async fn what_attempts_to_upload_have_left_leaves_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_that_cannot_be_deleted_does_not_keep_others() {
+async fn undeletable_object_does_not_block_others() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&FLAGS).await;
@@ -257,7 +257,7 @@ async fn an_object_that_cannot_be_deleted_does_not_keep_others() {
     for stream in ["a", "b"] {
         assert_eq!(writer.trim(stream, 1).await, Ok(1));
     }
-    eventually("all but the locked object leave", || async {
+    eventually("deleting all but the locked object", || async {
         let has_orphan = store.objects().iter().any(|(key, _)| *key == orphan);
         (bases(store).len() == 3 && !has_orphan).then_some(())
     })
@@ -268,10 +268,10 @@ async fn an_object_that_cannot_be_deleted_does_not_keep_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_locked_chunk_does_not_keep_the_log_from_forgetting_others() {
+async fn locked_chunk_does_not_keep_others_marked() {
     let machine = Machine::new();
     let store = &machine.store;
-    // No sweep finds an orphan that is old enough.
+    // Keep the default orphan age, so that no sweep deletes anything.
     let mut writer = machine.found(&FLAGS[..2]).await;
     writer.put_stream("a").await;
     three_chunks(&mut writer).await;
@@ -285,12 +285,12 @@ async fn a_locked_chunk_does_not_keep_the_log_from_forgetting_others() {
     sleep(Duration::from_secs(60)).await;
     let changes = store.changes();
     sleep(Duration::from_secs(180)).await;
-    assert_eq!(store.changes(), changes, "chunks that are gone are deleted again and again");
+    assert_eq!(store.changes(), changes, "deleted chunks must not be deleted again");
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_is_away_gets_few_calls_to_delete_objects() {
+async fn unavailable_store_gets_few_delete_requests() {
     const ORPHANS: u64 = 1_000;
     let machine = Machine::new();
     let store = &machine.store;
@@ -307,14 +307,14 @@ async fn a_store_that_is_away_gets_few_calls_to_delete_objects() {
     sleep(Duration::from_secs(60)).await;
     let calls = store.faults_injected() - met;
     assert!((1..200).contains(&calls), "{calls} calls");
-    store.clear_faults();
-    eventually("all orphans leave", || async { (store.objects().len() == objects).then_some(()) })
+    store.mend();
+    eventually("deleting all orphans", || async { (store.objects().len() == objects).then_some(()) })
         .await;
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chunk_that_the_store_has_lost_is_reported_until_it_is_back() {
+async fn lost_chunk_is_reported_until_restored() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&FLAGS).await;
@@ -333,19 +333,18 @@ async fn a_chunk_that_the_store_has_lost_is_reported_until_it_is_back() {
     writer.stop().await;
 }
 
-// What becomes of the objects of a deleted stream.
+// The objects of deleted streams.
 
 const DELETION_FLAGS: [&str; 2] = ["--url-life-seconds", "10"];
 
-/// How long objects of a deleted stream stay: twice the life of a URL. The clock of these tests jumps
-/// over it.
+/// How long the objects of a deleted stream are kept: twice the URL lifetime.
 const WAIT: Duration = Duration::from_secs(20);
 
 fn id(stream_id: u64) -> StreamId {
     StreamId::new(stream_id).unwrap()
 }
 
-/// Keys of all objects of a stream.
+/// Returns the keys of all objects of a stream.
 fn objects_of(store: &MemoryStore, stream_id: u64) -> Vec<ObjectKey> {
     let stream_id = id(stream_id);
     let keys = store.objects().into_iter().map(|(key, _)| key);
@@ -356,7 +355,7 @@ fn objects_of(store: &MemoryStore, stream_id: u64) -> Vec<ObjectKey> {
     .collect()
 }
 
-/// A stream with two chunks in the store.
+/// Creates a stream with two shipped chunks, and returns its id.
 async fn shipped(writer: &mut Writer, name: &str) -> u64 {
     let stream_id = writer.put_stream(name).await.stream_id;
     for value in ["x", "y"] {
@@ -366,14 +365,14 @@ async fn shipped(writer: &mut Writer, name: &str) -> u64 {
     stream_id
 }
 
-/// Deletes a stream, or asks again; how many objects are left.
+/// Sends the idempotent `DeleteStream` request, and returns the number of remaining objects.
 async fn left(writer: &mut Writer, name: &str, stream_id: u64) -> u64 {
     let cluster_id = CLUSTER.to_vec().into();
     let request = pb::DeleteStreamRequest { cluster_id, name: name.into(), stream_id };
     writer.admin.delete_stream(request).await.unwrap().into_inner().objects_left
 }
 
-/// Asks until none is left.
+/// Repeats `DeleteStream` until no objects remain.
 async fn gone(writer: &mut Writer, name: &str, stream_id: u64) {
     let none_left = async {
         while left(writer, name, stream_id).await > 0 {
@@ -384,21 +383,21 @@ async fn gone(writer: &mut Writer, name: &str, stream_id: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_objects_of_a_deleted_stream_leave_the_store_when_no_reader_can_need_them() {
+async fn deleted_stream_objects_are_removed_after_urls_expire() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&DELETION_FLAGS).await;
     let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
     let of_b = objects_of(store, b);
     assert_eq!((objects_of(store, a).len(), of_b.len()), (3, 3));
-    // What attempts to upload left behind that were given up.
+    // Add orphans from abandoned uploads.
     let orphan = ChunkName { stream_id: id(a), base_offset: Offset::new(1), intent: 5, r: 9 };
     for key in [names().chunk(&orphan), names().key_object(id(a), 9)] {
         store.put(&key, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
     }
 
     let deleted = Instant::now();
-    assert_eq!(left(&mut writer, "a", a).await, 3, "those that the log knows of");
+    assert_eq!(left(&mut writer, "a", a).await, 3, "only objects known to the log are counted");
     assert_eq!(objects_of(store, a).len(), 5, "a reader may still use its URL");
     let anew = writer.put_stream("a").await.stream_id;
     writer.append("a", &["anew"]).await;
@@ -407,7 +406,7 @@ async fn all_objects_of_a_deleted_stream_leave_the_store_when_no_reader_can_need
     assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
 
-    assert_eq!(left(&mut writer, "a", a).await, 0, "asked again");
+    assert_eq!(left(&mut writer, "a", a).await, 0, "the request is idempotent");
     assert_eq!((objects_of(store, anew).len(), objects_of(store, b)), (2, of_b));
     assert_eq!(writer.values("a", 0).await, [(0, "anew".to_owned())]);
     assert_eq!(writer.values("b", 0).await, [(0, "x".to_owned()), (1, "y".to_owned())]);
@@ -415,7 +414,7 @@ async fn all_objects_of_a_deleted_stream_leave_the_store_when_no_reader_can_need
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deletion_goes_on_after_a_restart_and_whatever_the_store_does() {
+async fn deletion_survives_restart_and_store_faults() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&DELETION_FLAGS).await;
@@ -425,7 +424,7 @@ async fn a_deletion_goes_on_after_a_restart_and_whatever_the_store_does() {
     assert_eq!(left(&mut writer, "a", a).await, 3);
     writer.stop().await;
     assert_eq!(objects_of(store, a).len(), 3);
-    // Another bucket than the one with the chunks, then one that refuses and one that is away.
+    // Simulate the wrong bucket, then a store that refuses requests or is unavailable.
     let mut writer = machine.start(&DELETION_FLAGS).await;
     let met = store.faults_injected();
     store.fail_next(Call::Get, Fault::NotFound);
@@ -446,13 +445,13 @@ async fn a_deletion_goes_on_after_a_restart_and_whatever_the_store_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_without_objects_waits_for_nobody() {
+async fn stream_without_objects_is_deleted_immediately() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     writer.append("a", &["x"]).await;
     assert_eq!(left(&mut writer, "a", a).await, 0);
-    // One whose chunk cannot be stored yet may have an object that nobody knows of.
+    // A stream with a pending upload may have an object that the log does not know.
     machine.store.fail_next(Call::Put, Fault::Busy(DEADLINE));
     let b = writer.put_stream("b").await.stream_id;
     writer.append("b", &["x"]).await;
@@ -461,9 +460,9 @@ async fn a_stream_without_objects_waits_for_nobody() {
     writer.stop().await;
 }
 
-/// A copy of the chunks, all that is left in the store, and the KEK together.
+/// The attacker has a copy of the chunks, the KEK, and everything that remains in the store.
 #[tokio::test(start_paused = true)]
-async fn nothing_that_is_left_opens_the_chunks_of_a_deleted_stream() {
+async fn no_remaining_object_decrypts_a_deleted_stream() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.found(&DELETION_FLAGS).await;
@@ -485,15 +484,15 @@ async fn nothing_that_is_left_opens_the_chunks_of_a_deleted_stream() {
     assert!(snapshots > 0);
 }
 
-/// What is said of a key decides whether people throw it away, and who has it.
+/// Administrators discard a KEK once it is reported as unused, so the report must be accurate.
 #[tokio::test(start_paused = true)]
-async fn a_key_is_unused_only_when_nothing_in_the_store_is_under_it() {
+async fn kek_is_unused_only_when_no_object_needs_it() {
     let machine = Machine::new();
     let store = &machine.store;
-    // Objects stay for longer than it takes to read the keys again.
+    // The deletion delay is longer than the key file reload interval.
     let mut writer = machine.found(&DELETION_FLAGS).await;
     let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
-    // What an attempt left that stored the key of `b` and did not hear of it.
+    // Add a key object of `b` from an upload whose response was lost.
     let left_behind = names().key_object(id(b), 9);
     store.put(&left_behind, Bytes::from_static(b"left"), Condition::Absent).await.unwrap();
     assert!(left(&mut writer, "a", a).await > 0);

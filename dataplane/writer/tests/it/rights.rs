@@ -1,4 +1,4 @@
-//! Who may do what, and that strangers learn nothing.
+//! Authorization: permissions are enforced, revoked immediately, and leak nothing to outsiders.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,7 +25,6 @@ use crate::machine::Machine;
 pub(crate) const A: &str = "spiffe://td/ns/a/sa/app";
 pub(crate) const B: &str = "spiffe://td/ns/b/sa/app";
 
-/// Lists of appenders, readers, managers.
 pub(crate) fn rights(appenders: &[&str], readers: &[&str], managers: &[&str]) -> pb::StreamRights {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
     pb::StreamRights {
@@ -35,7 +34,7 @@ pub(crate) fn rights(appenders: &[&str], readers: &[&str], managers: &[&str]) ->
     }
 }
 
-/// A subscription that these may attach to.
+/// Returns a subscription that these accounts may attach to.
 pub(crate) fn subscription_of(
     name: &str,
     streams: &[&str],
@@ -45,7 +44,7 @@ pub(crate) fn subscription_of(
     pb::PutSubscription { service_accounts, ..subscription(name, 1, streams) }
 }
 
-/// A replica with a stream and a subscription `a` that A may use.
+/// Starts a replica with a stream and a subscription named `a` that A may use.
 async fn with_a(folder: &Folder) -> (Writer, Tenants) {
     let (mut writer, tenants) = folder.found_for_many().await;
     writer.put_rights("a", rights(&[A], &[], &[])).await;
@@ -53,10 +52,10 @@ async fn with_a(folder: &Folder) -> (Writer, Tenants) {
     (writer, tenants)
 }
 
-/// Row A8: whatever a stranger asks of a stream or subscription of B's, each answer is byte for
-/// byte the one from before there was any. B, and A once it has a right, hear something else.
+/// Row A8: for an outsider, every response about B's stream or subscription is byte for byte the
+/// same as before it existed. The responses differ for B, and for A once it is authorized.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_of_others_is_answered_like_one_that_does_not_exist() {
+async fn unauthorized_stream_looks_nonexistent() {
     let folder = Folder::new();
     let (mut writer, tenants) = with_a(&folder).await;
     let (a, b) = (tenants.tenant(A), tenants.tenant(B));
@@ -87,16 +86,16 @@ async fn a_stream_of_others_is_answered_like_one_that_does_not_exist() {
         assert_eq!(differing(before, &after), [""; 0], "{name:?} {stream_id:?}");
     }
     let with_right_id = answers(&a, "b", Some(new_id)).await;
-    assert_eq!(differing(&before[0].2, &with_right_id), [""; 0], "its id opens nothing");
+    assert_eq!(differing(&before[0].2, &with_right_id), [""; 0], "knowing the id reveals nothing");
     let operator = answers(&tenants.tenant(OPERATOR), "b", None).await;
     let nobodys = answers(&tenants.tenant(OPERATOR), "b", Some(old_id)).await;
-    assert_eq!(differing(&operator, &nobodys), [""; 0], "the operator has no right by itself");
+    assert_eq!(differing(&operator, &nobodys), [""; 0], "the operator has no implicit access");
 
-    // One change each: another caller, a right.
+    // As a control, change only the caller, and then only the permission.
     let bs = answers(&b, "b", None).await;
     let (differ, all) = (differing(&bs_before, &bs).len(), bs.len());
     crate::tell(&format!(
-        "{} calls a name, {} names; B hears {differ} of {all} differ",
+        "{} calls per name, {} names; {differ} of {all} responses differ for B",
         all,
         names.len()
     ));
@@ -117,9 +116,10 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
     if let Item::Refused(refusal) = first { refusal.reason() } else { Reason::Unspecified }
 }
 
-/// Row A8: a name that was A's and is another's now tells A nothing; if it is A's again, its new id.
+/// Row A8: A learns nothing when its stream's name is reused by B. If A reuses it, A gets the new
+/// id.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_became_anothers_stream_is_gone_for_who_had_it() {
+async fn reused_name_is_hidden_from_previous_owner() {
     for (new, expected) in [(B, Reason::NotFound), (A, Reason::StreamRecreated)] {
         let folder = Folder::new();
         let (mut writer, tenants) = folder.found_for_many().await;
@@ -139,7 +139,7 @@ async fn a_name_that_became_anothers_stream_is_gone_for_who_had_it() {
                 break refusal.reason();
             }
         };
-        // Between the deletion and the new stream there was none.
+        // The read may have ended between the deletion and the creation.
         assert!([Reason::NotFound, expected].contains(&last), "{last:?}");
         let by_id = pb::ReadRequest { stream_id: Some(id), ..read("x", 0) };
         assert_eq!(read_reason(&mut a, by_id).await, expected);
@@ -151,7 +151,7 @@ fn code<T>(answer: Result<T, Status>) -> Code {
     answer.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
-/// The codes of all calls of Admin.
+/// Returns the status codes of all Admin calls.
 async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
     let mut admin = tenant.admin.clone();
     let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
@@ -189,9 +189,10 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
     ]
 }
 
-/// Row A9: only the operator calls Admin, any call of it; and it needs no right to a stream.
+/// Row A9: only the operator may call the Admin service, and it needs no stream permissions for
+/// that.
 #[tokio::test(flavor = "multi_thread")]
-async fn admin_is_for_the_operator_alone() {
+async fn admin_service_is_restricted_to_the_operator() {
     let folder = Folder::new();
     let (mut writer, tenants) = with_a(&folder).await;
     for stranger in [A, B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
@@ -217,9 +218,9 @@ async fn init(tenant: &mut Tenant, stream: &str) -> Result<pb::InitProducerRespo
     tenant.calls.init_producer(request).await.map(Response::into_inner).map_err(refusal)
 }
 
-/// Row A9: who may only attach and read is told which right is missing, and with it all of it works.
+/// Row A9: a refusal names the missing permission, and granting it makes the call succeed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_may_not_append_nor_manage() {
+async fn reader_may_not_append_or_manage() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     writer.put_rights("a", rights(&[], &[], &[])).await;
@@ -252,9 +253,9 @@ async fn a_reader_may_not_append_nor_manage() {
     writer.stop().await;
 }
 
-/// Row A9: a producer's name belongs to the identity that uses it, and so does its id.
+/// Row A9: a producer's name and id belong to the identity that created it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_of_another_identity_is_another_producer() {
+async fn producers_are_scoped_by_identity() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     writer.put_rights("a", rights(&[A, B], &[], &[])).await;
@@ -273,7 +274,7 @@ async fn a_producer_of_another_identity_is_another_producer() {
     let unknown = Session::open(&mut b.calls).await.append(request(&unheld)).await.unwrap_err();
     assert_eq!((foreign.reason(), &foreign), (Reason::UnknownProducer, &unknown));
     let own = Session::open(&mut a.calls).await.append(request(&of_a)).await;
-    assert_eq!(offsets(own), (0, 1), "nobody has fenced it");
+    assert_eq!(offsets(own), (0, 1), "the producer was not fenced");
     let again = init(&mut a, "a").await.unwrap();
     assert_eq!((again.id, again.known, again.next_sequence), (of_a.id, true, 1));
     writer.stop().await;
@@ -287,7 +288,7 @@ async fn names(tenant: &mut Tenant, after: &str, prefix: &str, limit: u32) -> (S
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_holds_the_callers_streams_and_pages_over_those_of_others() {
+async fn listing_shows_only_the_callers_streams() {
     let machine = Machine::new();
     let (mut writer, tenants) = machine.found_for_many(machine.folder.config(&[])).await;
     let object =
@@ -313,7 +314,7 @@ async fn a_list_holds_the_callers_streams_and_pages_over_those_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_for_whom_none_can_be_given_are_refused() {
+async fn invalid_grantees_are_refused() {
     let folder = Folder::new();
     let (mut writer, _tenants) = folder.found_for_many().await;
     let odd = "spiffe://td/ns/*/sa/app";
@@ -330,7 +331,7 @@ async fn rights_for_whom_none_can_be_given_are_refused() {
             pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
         let mut results = writer.admin.put_streams(request).await.unwrap().into_inner().results;
         let Some(pb::put_stream_result::Result::Refused(refused)) = results.remove(0).result else {
-            panic!("taken")
+            panic!("the stream was accepted")
         };
         let what = ["appenders", "readers", "managers"][list];
         assert_eq!(refused.reason(), Reason::Invalid);
@@ -349,7 +350,7 @@ async fn rights_for_whom_none_can_be_given_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_was_refused_for_256_streams_ends() {
+async fn session_closes_after_refusals_for_256_streams() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     writer.put_rights("a", rights(&[A], &[], &[])).await;
@@ -370,9 +371,9 @@ async fn a_session_that_was_refused_for_256_streams_ends() {
     writer.stop().await;
 }
 
-// All that the Writer's port says of one name, to the byte.
+// Helpers that capture every response of the Writer service about one name, byte for byte.
 
-/// Which call, and what came back: the first message, or the status with the refusal it carries.
+/// Pairs of a call description and its response: the first message, or the status with its refusal.
 pub(crate) type Answers = Vec<(String, Vec<u8>)>;
 
 fn status(status: &Status) -> Vec<u8> {
@@ -392,14 +393,15 @@ async fn first(answer: Result<Response<Streaming<impl Message>>, Status>) -> Vec
         Ok(answers) => answers.into_inner(),
         Err(refused) => return status(&refused),
     };
-    match timeout(DEADLINE, answers.message()).await.expect("an answer comes") {
+    match timeout(DEADLINE, answers.message()).await.expect("a response arrives") {
         Ok(Some(answer)) => answer.encode_to_vec(),
         Ok(None) => b"the end".to_vec(),
         Err(refused) => status(&refused),
     }
 }
 
-/// A request, and nothing more until the sender is dropped. Without that the call would stay open.
+/// Returns a request stream that sends one request, and then stays open until the sender is
+/// dropped.
 fn one<T: Send + 'static>(
     request: T,
 ) -> (impl futures::Stream<Item = T> + Send + 'static, oneshot::Sender<()>) {
@@ -410,7 +412,7 @@ fn one<T: Send + 'static>(
     (requests.take_until(closed), open)
 }
 
-/// Asks all that can be asked of the stream, or subscription, of this name.
+/// Sends every kind of request about the stream or subscription with this name.
 pub(crate) async fn answers(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Answers {
     let mut calls = tenant.calls.clone();
     let stream = || name.to_owned();
@@ -478,16 +480,16 @@ pub(crate) async fn answers(tenant: &Tenant, name: &str, stream_id: Option<u64>)
     all
 }
 
-/// The calls whose answers differ.
+/// Returns the calls whose responses differ.
 pub(crate) fn differing(left: &Answers, right: &Answers) -> Vec<String> {
     assert_eq!(left.len(), right.len());
     let differ = left.iter().zip(right).filter(|(left, right)| left != right);
     differ.map(|((what, _), _)| what.clone()).collect()
 }
 
-// Rights that change while calls are open.
+// Permission changes while calls are open.
 
-/// A read that stays.
+/// A read that follows its stream.
 struct Follower(Streaming<pb::ReadResponse>);
 
 impl Follower {
@@ -497,14 +499,14 @@ impl Follower {
     }
 
     async fn item(&mut self) -> Option<Item> {
-        let item = timeout(DEADLINE, self.0.message()).await.expect("an item comes").unwrap();
+        let item = timeout(DEADLINE, self.0.message()).await.expect("an item arrives").unwrap();
         item.map(|response| response.item.unwrap())
     }
 
-    /// Until this value comes.
+    /// Reads until this value arrives.
     async fn reads(&mut self, expected: &str) {
         loop {
-            let item = self.item().await.expect("the read goes on");
+            let item = self.item().await.expect("the read stays open");
             assert!(!matches!(item, Item::Refused(_)), "{item:?}");
             if values(&item).iter().any(|(_, value)| value == expected) {
                 return;
@@ -516,15 +518,15 @@ impl Follower {
         while !matches!(self.item().await, Some(Item::CaughtUp(_))) {}
     }
 
-    /// Why it has ended.
+    /// Returns the refusal that ends the read.
     async fn refused(&mut self) -> Refusal {
         loop {
-            let item = self.item().await.expect("a last word");
+            let item = self.item().await.expect("the read ends with a refusal");
             if let Item::Refused(refusal) = item {
                 assert_eq!(self.item().await, None);
                 return refusal;
             }
-            assert_eq!(values(&item), [], "no record after the right is gone");
+            assert_eq!(values(&item), [], "no record may follow the revocation");
         }
     }
 }
@@ -538,7 +540,7 @@ impl Watcher {
     }
 
     async fn hears(&mut self) -> Vec<(String, Option<u64>)> {
-        let told = timeout(DEADLINE, self.0.message()).await.expect("news").unwrap().unwrap();
+        let told = timeout(DEADLINE, self.0.message()).await.expect("an update arrives").unwrap().unwrap();
         let next = |one: pb::WatchedStream| (one.stream, one.next.map(|next| next.offset));
         told.streams.into_iter().map(next).collect()
     }
@@ -559,19 +561,19 @@ impl Attached {
         Self { _to: to, from }
     }
 
-    /// The ids of the streams assigned. `None`: there is no such stream for this pusher.
+    /// Returns the ids of the assigned streams. `None` means that the pusher cannot see the stream.
     async fn stream_ids(&mut self) -> Vec<Option<u64>> {
-        let told = timeout(DEADLINE, self.from.message()).await.expect("an answer").unwrap();
-        let Some(FromWriter::Assignment(told)) = told.expect("it goes on").message else {
+        let told = timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
+        let Some(FromWriter::Assignment(told)) = told.expect("the call stays open").message else {
             panic!("the pusher was refused")
         };
         told.streams.into_iter().map(|stream| stream.stream_id).collect()
     }
 
-    /// Names of the streams assigned, or the refusal.
+    /// Returns the names of the assigned streams, or the refusal.
     async fn hears(&mut self) -> Result<Vec<String>, Refusal> {
-        let told = timeout(DEADLINE, self.from.message()).await.expect("an answer").unwrap();
-        match told.expect("it goes on").message.unwrap() {
+        let told = timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
+        match told.expect("the call stays open").message.unwrap() {
             FromWriter::Assignment(told) => {
                 Ok(told.streams.into_iter().map(|stream| stream.stream).collect())
             }
@@ -587,17 +589,17 @@ fn reasons(reason: Reason) -> (Reason, Effect, bool) {
     (reason, Effect::NoEffect, false)
 }
 
-/// Row A11: each of the four kinds of call that lasts ends for what the right is gone for, and goes
-/// on for what it is not.
+/// Row A11: each of the four long-lived calls ends for the revoked stream and continues for the
+/// other.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_right_that_is_taken_ends_what_rests_on_it_and_nothing_else() {
+async fn revocation_ends_only_the_affected_calls() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     let mut a = tenants.tenant(A);
     for name in ["gone", "kept"] {
         writer.put_rights(name, rights(&[A], &[A], &[])).await;
         writer.put_subscription(subscription_of(name, &[name], &[A])).await.unwrap();
-        // The reads rest on the lists of the streams, the attachments on the subscriptions.
+        // Reads depend on the streams' lists, and attachments on the subscriptions.
     }
     let mut session = Session::open(&mut a.calls).await;
     for name in ["gone", "kept"] {
@@ -617,7 +619,7 @@ async fn a_right_that_is_taken_ends_what_rests_on_it_and_nothing_else() {
 
     writer.delete_subscription("gone").await;
     let refused = attached_gone.hears().await.unwrap_err();
-    assert_eq!((refused.reason(), refused.retry), (Reason::NotFound, true), "it may come back");
+    assert_eq!((refused.reason(), refused.retry), (Reason::NotFound, true), "the subscription may be recreated");
     writer.append("gone", &["still read"]).await;
     gone.reads("still read").await;
     assert_eq!(watch.hears().await, [("gone".into(), Some(2))]);
@@ -642,13 +644,14 @@ async fn a_right_that_is_taken_ends_what_rests_on_it_and_nothing_else() {
         .await
         .unwrap();
     assert_eq!(attached_kept.hears().await, Ok(vec!["kept".into()]));
-    assert_eq!(writer.info("gone").await.next_offset, 3, "nothing of A's was written after");
+    assert_eq!(writer.info("gone").await.next_offset, 3, "A wrote nothing after the revocation");
     writer.stop().await;
 }
 
-/// Row A11: a read that rests on a subscription ends with it, and with a place in it.
+/// Row A11: a read that a subscription authorizes ends when the subscription drops the stream or is
+/// deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_subscription_ends_the_reads_that_rest_on_it() {
+async fn deleted_subscription_ends_dependent_reads() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     let mut a = tenants.tenant(A);
@@ -673,9 +676,9 @@ async fn a_deleted_subscription_ends_the_reads_that_rest_on_it() {
     writer.stop().await;
 }
 
-/// Row A11: the subscription stays as it was declared, and the stream is of another namespace.
+/// Row A11: the subscription is unchanged, and the stream in another namespace revokes access.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscription_elsewhere_reads_only_while_the_stream_lists_its_accounts() {
+async fn cross_namespace_subscription_needs_stream_grant() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     let mut a = tenants.tenant(A);
@@ -695,9 +698,9 @@ async fn a_subscription_elsewhere_reads_only_while_the_stream_lists_its_accounts
     writer.stop().await;
 }
 
-/// Row A11: the answer to one who keeps another right names the right that is gone.
+/// Row A11: a caller that keeps another permission learns which one was revoked.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_keeps_another_right_is_told_which_one_is_gone() {
+async fn partial_revocation_names_the_missing_permission() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     let mut a = tenants.tenant(A);
@@ -714,12 +717,12 @@ async fn who_keeps_another_right_is_told_which_one_is_gone() {
     assert!(refused.message.contains("lacks the read permission"), "{}", refused.message);
     assert_eq!(verdict(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
     writer.append("x", &["second"]).await;
-    assert_eq!(watch.hears().await, [("x".into(), Some(2))], "any right lets it be watched");
+    assert_eq!(watch.hears().await, [("x".into(), Some(2))], "any permission allows watching");
     writer.stop().await;
 }
 
-/// What became of appends that were sent without waiting: how many were written, and why the others
-/// were not. If the right is to be taken, it is sent on until that shows.
+/// Pipelines appends, and returns the number written and the reasons for the refusals. With `take`,
+/// revokes the permission midway and keeps sending until an append is refused.
 async fn pipelined(writer: &mut Writer, a: &mut Tenant, take: bool) -> (u64, Vec<Reason>) {
     const APPENDS: u64 = 1_000;
     let Session { requests, mut answers } = Session::open(&mut a.calls).await;
@@ -756,20 +759,20 @@ async fn pipelined(writer: &mut Writer, a: &mut Tenant, take: bool) -> (u64, Vec
     };
     let (sent, (written, refused)) =
         timeout(DEADLINE, async { tokio::join!(sending, answering) }).await.expect("in time");
-    assert_eq!(sent, written + u64::try_from(refused.len()).unwrap(), "each is answered once");
+    assert_eq!(sent, written + u64::try_from(refused.len()).unwrap(), "each append gets one response");
     (written, refused)
 }
 
-/// Row A11: while appends are on their way, each is answered with what became of it, in order.
+/// Row A11: every append in flight during a revocation gets an accurate response, in order.
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_on_their_way_are_answered_truthfully_when_the_right_is_taken() {
+async fn in_flight_appends_get_accurate_responses_on_revocation() {
     for take in [false, true] {
         let folder = Folder::new();
         let (mut writer, tenants) = folder.found_for_many().await;
         let mut a = tenants.tenant(A);
         writer.put_rights("x", rights(&[A], &[], &[])).await;
         let (written, refused) = pipelined(&mut writer, &mut a, take).await;
-        crate::tell(&format!("taken: {take}; {written} written, {} refused", refused.len()));
+        crate::tell(&format!("revoked: {take}; {written} written, {} refused", refused.len()));
         assert_eq!(writer.info("x").await.next_offset, written);
         let numbers: Vec<_> = (0..written).map(|number| (number, number.to_string())).collect();
         assert_eq!(writer.values("x", 0).await, numbers);
@@ -785,9 +788,8 @@ async fn appends_on_their_way_are_answered_truthfully_when_the_right_is_taken() 
     }
 }
 
-/// A right that is given works at once, on the connection that was refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_right_that_is_given_works_without_a_new_connection() {
+async fn grant_takes_effect_without_reconnecting() {
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;
     let mut a = tenants.tenant(A);
@@ -812,9 +814,9 @@ async fn a_right_that_is_given_works_without_a_new_connection() {
     writer.stop().await;
 }
 
-/// Row A11: a right that rests on a whole namespace is taken as live as one of a single identity.
+/// Row A11: a namespace-wide permission is revoked as promptly as that of a single identity.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_right_of_a_whole_namespace_works_and_ends_live() {
+async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const EVERY: &str = "spiffe://td/ns/a/sa/*";
     let folder = Folder::new();
     let (mut writer, tenants) = folder.found_for_many().await;

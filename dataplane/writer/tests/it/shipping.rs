@@ -1,4 +1,4 @@
-//! From the log to the object store: when, in which order, and whatever the store does.
+//! Shipping: sealing and uploading chunks, key files and key objects, checkpoints and snapshots.
 
 use std::fs;
 use std::ops::Range;
@@ -42,14 +42,14 @@ async fn open_seals(writer: &Writer) -> u64 {
     info.unwrap().into_inner().open_seals
 }
 
-/// Base offset and end of each chunk in the store, by base offset.
+/// Returns the base offsets of the chunks in the store, in ascending order.
 fn stored_bases(store: &MemoryStore) -> Vec<u64> {
     let chunks = store.objects().into_iter().filter_map(|(key, _)| names().parse_chunk(&key));
     chunks.map(|chunk| chunk.base_offset.get()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_chunk_is_sealed_and_the_rest_stays_live() {
+async fn full_chunk_is_sealed_and_rest_stays_live() {
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
     let mut writer = folder.found_on(&store, &[]).await;
@@ -75,7 +75,7 @@ async fn a_full_chunk_is_sealed_and_the_rest_stays_live() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_record_is_sealed_though_the_chunk_is_small() {
+async fn old_record_is_sealed_into_a_small_chunk() {
     let folder = Folder::new();
     let mut writer = folder.found(&["--chunk-age-ms", "1"]).await;
     writer.put_stream("a").await;
@@ -123,7 +123,7 @@ impl ObjectStore for Recorder {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_file_comes_first_then_the_streams_key_then_its_chunks() {
+async fn cluster_file_then_key_object_then_chunks_are_stored() {
     let folder = Folder::new();
     let store = Arc::new(Recorder::default());
     let of_replica = Arc::clone(&store);
@@ -154,7 +154,7 @@ async fn the_cluster_file_comes_first_then_the_streams_key_then_its_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_faulty_store_costs_time_and_nothing_else() {
+async fn store_faults_only_delay_shipping() {
     const COUNT: u64 = 60;
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
@@ -184,10 +184,10 @@ async fn a_faulty_store_costs_time_and_nothing_else() {
     }
     for stream in ["a", "b", "c"] {
         let info = writer.shipped(stream).await;
-        assert!(info.chunk_count > 1, "too quiet: {info:?}");
+        assert!(info.chunk_count > 1, "too few chunks: {info:?}");
     }
-    assert!(store.faults_injected() >= 5, "too quiet: {}", store.faults_injected());
-    store.clear_faults();
+    assert!(store.faults_met() >= 5, "too few faults: {}", store.faults_met());
+    store.mend();
     for stream in ["a", "b", "c"] {
         assert_eq!(writer.values(stream, 0).await, expected);
     }
@@ -196,12 +196,12 @@ async fn a_faulty_store_costs_time_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_asks_for_a_wait_is_left_alone_for_it() {
+async fn retry_delay_requested_by_store_is_honored() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["0"]).await;
-    // Ten times the first wait that the shipper would choose itself.
+    // This is ten times the shipper's own initial backoff.
     let wait = Duration::from_secs(1);
     machine.store.fail_next(Call::Put, Fault::Busy(wait));
     let began = Instant::now();
@@ -212,10 +212,10 @@ async fn a_store_that_asks_for_a_wait_is_left_alone_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn chunks_go_one_after_the_other_over_a_line_too_slow_for_two() {
+async fn uploads_are_serialized_on_a_slow_link() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
-    // Longer than the longest wait after a failure: uploads that are only repeated always overlap.
+    // This exceeds the maximum backoff, so plain retries would always overlap.
     machine.store.slow_down_puts(".pyc", Duration::from_secs(11));
     let streams = ["a", "b", "c", "d"];
     for stream in streams {
@@ -228,12 +228,12 @@ async fn chunks_go_one_after_the_other_over_a_line_too_slow_for_two() {
     for stream in streams {
         assert_eq!(writer.shipped(stream).await.chunk_count, 1);
     }
-    assert!(machine.store.faults_injected() >= 4, "all of them began at once");
+    assert!(machine.store.faults_met() >= 4, "all four uploads started concurrently");
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chunk_is_uploaded_once_however_long_the_log_waits_for_its_disk() {
+async fn stalled_log_does_not_cause_a_second_upload() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -245,7 +245,7 @@ async fn a_chunk_is_uploaded_once_however_long_the_log_waits_for_its_disk() {
     eventually("the upload", || async { (machine.store.faults_injected() == 1).then_some(()) })
         .await;
     machine.disk.set_stalled(true);
-    // Longer than any call of the object store may take.
+    // This exceeds the timeout of any object store request.
     sleep(Duration::from_secs(400)).await;
     machine.disk.set_stalled(false);
     assert_eq!(writer.shipped("a").await.chunk_count, 2);
@@ -254,7 +254,7 @@ async fn a_chunk_is_uploaded_once_however_long_the_log_waits_for_its_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_chunks_are_built_while_one_is_uploaded() {
+async fn next_chunks_are_built_during_an_upload() {
     let machine = Machine::new();
     let mut writer = machine.found(&["--chunk-age-ms", "3600000"]).await;
     machine.store.slow_down_puts(".pyc", Duration::from_secs(10));
@@ -264,7 +264,7 @@ async fn the_next_chunks_are_built_while_one_is_uploaded() {
         writer.seal_only("a").await;
     }
     shows(&writer, "uploads_total", 3.0).await;
-    assert_eq!(stored_bases(&machine.store), [0; 0], "the first upload has not ended");
+    assert_eq!(stored_bases(&machine.store), [0; 0], "the first upload is still running");
 
     assert_eq!(writer.shipped("a").await.chunk_count, 3);
     assert_eq!(stored_bases(&machine.store), [0, 1, 2]);
@@ -273,7 +273,7 @@ async fn the_next_chunks_are_built_while_one_is_uploaded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_that_a_stop_cut_off_is_taken_up_again() {
+async fn upload_interrupted_by_shutdown_is_resumed() {
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
     let mut writer = folder.found_on(&store, &[]).await;
@@ -287,7 +287,7 @@ async fn an_upload_that_a_stop_cut_off_is_taken_up_again() {
     assert_eq!(writer.seal_only("a").await, 4);
     eventually("the hanging put", || async { (store.faults_injected() == 1).then_some(()) }).await;
     assert_eq!((open_seals(&writer).await, stored_bases(&store)), (2, vec![0]));
-    assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends go on");
+    assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends are still accepted");
     writer.stop().await;
 
     let mut writer = folder.start_on(&store, &[]).await;
@@ -300,7 +300,7 @@ async fn an_upload_that_a_stop_cut_off_is_taken_up_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_deleted_during_its_upload_is_not_waited_for() {
+async fn deletion_does_not_wait_for_an_upload() {
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
     let mut writer = folder.found_on(&store, &[]).await;
@@ -318,7 +318,7 @@ async fn a_stream_deleted_during_its_upload_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_chunk_is_named_and_nothing_of_it_is_returned() {
+async fn damaged_chunk_is_reported_and_returns_no_records() {
     let folder = Folder::new();
     let store = Arc::new(MemoryStore::new());
     let mut writer = folder.found_on(&store, &[]).await;
@@ -344,13 +344,13 @@ async fn a_damaged_chunk_is_named_and_nothing_of_it_is_returned() {
     writer.stop().await;
 }
 
-// What a running replica makes of keys that change.
+// Changes to the key file while a replica is running.
 
-/// The keys are read again so often.
+/// The reload interval of the key file.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_goes_missing_is_told_until_it_is_back_and_stops_nothing() {
+async fn missing_kek_is_reported_and_does_not_stop_reads() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
@@ -369,11 +369,11 @@ async fn a_key_that_goes_missing_is_told_until_it_is_back_and_stops_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_key_that_wraps_is_not_dropped_while_no_stream_needs_it() {
+async fn active_kek_cannot_be_removed_even_if_unused() {
     let machine = Machine::new();
     let mut writer = machine.found(&[]).await;
     writer.put_stream("a").await;
-    // The log learns which key wraps.
+    // Wait until the active KEK is recorded in the log.
     sleep(READ_EVERY).await;
     writer.delete_stream("a").await;
     let other = Keks::generate("other", &SystemEntropy);
@@ -385,14 +385,14 @@ async fn the_key_that_wraps_is_not_dropped_while_no_stream_needs_it() {
     writer.stop().await;
 }
 
-/// How many streams each key wraps.
+/// Returns the number of streams that each KEK wraps.
 async fn wrapped(writer: &Writer) -> Vec<u64> {
     let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap();
     info.into_inner().keks.iter().map(|kek| kek.stream_count).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_added_to_a_directory_soon_wraps_all() {
+async fn added_kek_rewraps_all_streams() {
     let machine = Machine::new();
     let directory = machine.folder.path().join("kek");
     fs::remove_file(&directory).unwrap();
@@ -404,7 +404,7 @@ async fn a_key_that_is_added_to_a_directory_soon_wraps_all() {
 
     fs::write(directory.join("2"), [2; 32]).unwrap();
     sleep(READ_EVERY).await;
-    eventually("the new key wraps all", || async {
+    eventually("rewrapping with the new KEK", || async {
         (wrapped(&writer).await == [0, 1]).then_some(())
     })
     .await;
@@ -421,7 +421,7 @@ fn has_key_object(store: &MemoryStore, key: &ObjectKey) -> bool {
     key_objects(store).iter().any(|(stored, _)| stored == key)
 }
 
-/// A stream with a chunk. Returns its id.
+/// Creates a stream with one chunk, and returns its id.
 async fn with_a_chunk(writer: &mut Writer) -> StreamId {
     let stream_id = writer.put_stream("a").await.stream_id;
     writer.append("a", &["x"]).await;
@@ -430,9 +430,9 @@ async fn with_a_chunk(writer: &mut Writer) -> StreamId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_object_that_the_store_has_lost_is_stored_again() {
+async fn lost_key_object_is_restored() {
     let machine = Machine::new();
-    // The store is listed 24 times during that age.
+    // The store is swept 24 times per orphan age, so every 10 s.
     let mut writer = machine.found(&["--orphan-age-seconds", "240"]).await;
     with_a_chunk(&mut writer).await;
     let (key, _) = key_objects(&machine.store).remove(0);
@@ -443,7 +443,7 @@ async fn a_key_object_that_the_store_has_lost_is_stored_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_finds_lost_key_objects_long_before_the_next_sweep() {
+async fn lost_key_object_is_restored_soon_after_startup() {
     let machine = Machine::new();
     // By default there is an hour between two sweeps.
     let mut writer = machine.found(&[]).await;
@@ -458,7 +458,7 @@ async fn a_start_finds_lost_key_objects_long_before_the_next_sweep() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_orphaned_key_object_stays_while_the_store_loses_the_current_one() {
+async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
     let machine = Machine::new();
     let store = &*machine.store;
     // An orphan is old enough at the second sweep that lists it.
@@ -473,7 +473,7 @@ async fn an_orphaned_key_object_stays_while_the_store_loses_the_current_one() {
             has_key_object(store, &current).then_some(())
         })
         .await;
-        assert!(has_key_object(store, &orphan), "sweep {sweep} deleted the last one that opens");
+        assert!(has_key_object(store, &orphan), "sweep {sweep} deleted the last readable one");
     }
     eventually("the orphan is deleted", || async {
         (!has_key_object(store, &orphan)).then_some(())
@@ -484,7 +484,7 @@ async fn an_orphaned_key_object_stays_while_the_store_loses_the_current_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_key_object_that_opens_is_never_deleted() {
+async fn last_readable_key_object_is_never_deleted() {
     let damaged = Bytes::from_static(b"damaged");
     for is_lost in [true, false] {
         let machine = Machine::new();
@@ -497,7 +497,7 @@ async fn the_last_key_object_that_opens_is_never_deleted() {
         let stream_id = with_a_chunk(&mut writer).await;
         let (first, _) = key_objects(store).remove(0);
 
-        // Under another key a new object takes the place of this one, a second later.
+        // A new KEK causes a new key object to replace this one a second later.
         fs::write(directory.join("2"), [2; 32]).unwrap();
         // The store loses or damages it each time after the Writer has read it back.
         for _ in 0..3 {
@@ -506,7 +506,7 @@ async fn the_last_key_object_that_opens_is_never_deleted() {
                 objects.find(|(key, bytes)| *key != first && *bytes != damaged)
             })
             .await;
-            assert!(has_key_object(store, &first), "the last key object that opens is deleted");
+            assert!(has_key_object(store, &first), "the last readable key object was deleted");
             if is_lost {
                 store.lose(&newest);
             } else {
@@ -527,12 +527,12 @@ async fn the_last_key_object_that_opens_is_never_deleted() {
     }
 }
 
-// A replica that lasts: what it reads back at a start, and what its log forgets.
+// Checkpoints and snapshots: what a replica reads at startup, and what it purges from its log.
 
-/// Value of a record: eight of them fill a file of the log. Unit: bytes.
+/// The size of a record value. Eight records fill a WAL segment.
 const VALUE_BYTES: usize = 250_000;
 
-/// Streams are cut at once, checkpoints are due after little log.
+/// Returns a configuration that seals immediately and writes checkpoints frequently.
 fn config(folder: &Folder) -> Config {
     let mut config = folder.config(&["--chunk-age-ms", "1"]);
     config.checkpoint_bytes = 256 << 10;
@@ -552,7 +552,7 @@ fn files(folder: &Folder, dir: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The oldest segment of the log.
+/// Returns the oldest WAL segment.
 fn oldest_segment(folder: &Folder) -> PathBuf {
     let segments = files(folder, "wal").into_iter();
     segments.filter(|path| !name(path).starts_with("spare")).min().unwrap()
@@ -572,14 +572,14 @@ async fn fill(writer: &mut Writer, stream: &str, from: u64, count: u64) {
     }
 }
 
-/// Ends it without a stop. As after the end of a process, nothing of it works on its disk any more.
+/// Kills the replica without a shutdown, and waits until none of its tasks uses the disk.
 async fn kill(writer: Writer, disk: &Weak<dyn Disk>) {
     writer.running.abort();
     drop(writer);
-    eventually("leaving the disk", || async { (disk.strong_count() == 0).then_some(()) }).await;
+    eventually("releasing the disk", || async { (disk.strong_count() == 0).then_some(()) }).await;
 }
 
-/// Numbers of all records.
+/// Returns the numbers of all records, after checking that each equals its offset.
 async fn numbers(writer: &mut Writer, stream: &str) -> Vec<u64> {
     let values = writer.values(stream, 0).await;
     let number = |value: &str| value.split(' ').next().unwrap().parse::<u64>().unwrap();
@@ -590,7 +590,7 @@ async fn numbers(writer: &mut Writer, stream: &str) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_forgets_what_is_published_and_a_start_reads_the_rest() {
+async fn log_is_purged_and_restart_loses_nothing() {
     let (folder, store) = (Folder::new(), Arc::new(MemoryStore::new()));
     let mut disk = None;
     let started = folder.try_start_with(config(&folder), |parts| {
@@ -606,13 +606,13 @@ async fn a_log_forgets_what_is_published_and_a_start_reads_the_rest() {
         while oldest_segment(&folder) == first {
             fill(&mut writer, "a", written, 1).await;
             written += 1;
-            // Else only their speeds would say how much comes before the first purge.
+            // Wait for shipping, so the amount written before the first purge is not a race.
             writer.shipped("a").await;
         }
     };
     timeout(DEADLINE, purging).await.expect("the log is purged");
     assert!(files(&folder, "checkpoint").len() <= 4, "two, the candidate, and one being written");
-    // A process that ends in the middle of it all; then one that stops cleanly.
+    // Restart once after a crash, and then after clean shutdowns.
     kill(writer, &disk.unwrap()).await;
     for damages in [false, true] {
         let mut writer = start(&folder, &store).await;
@@ -632,7 +632,7 @@ async fn a_log_forgets_what_is_published_and_a_start_reads_the_rest() {
     writer.stop().await;
 }
 
-/// The directory of a new replica: the newest snapshot, and the log behind it.
+/// Builds the directory of a new replica from the newest snapshot and the log after it.
 async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotDescriptor {
     let open = |folder: &Folder| {
         DataDir::open(Arc::new(RealDisk::open(folder.path().join("data")).unwrap())).unwrap()
@@ -641,7 +641,7 @@ async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotD
     let config = replica::wal_config(&config(from), &**source.disk());
     let Contents::Member(identity) = source.contents() else { panic!("the first replica") };
     let held = checkpoint::find(&**source.disk(), &CLUSTER).unwrap().newest.unwrap();
-    let snapshot = held.image.state.snapshot().expect("a published one").clone();
+    let snapshot = held.image.state.snapshot().expect("a snapshot was published").clone();
     let base = Some(&held.base);
     let (log, opened) = Wal::open(source.disk().clone(), config, &identity, base).unwrap();
 
@@ -678,7 +678,7 @@ async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotD
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_replica_begins_with_a_snapshot_and_the_log_behind_it() {
+async fn new_replica_starts_from_snapshot_and_later_log() {
     let (folder, store) = (Folder::new(), Arc::new(MemoryStore::new()));
     let mut writer = start(&folder, &store).await;
     writer.bootstrap(CLUSTER).await.unwrap();
@@ -708,7 +708,7 @@ async fn a_new_replica_begins_with_a_snapshot_and_the_log_behind_it() {
     writer.stop().await;
 }
 
-/// Keys of all snapshots in the store, oldest first.
+/// Returns the keys of all snapshots in the store, oldest first.
 fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
     let names = ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap();
     let keys = store.objects().into_iter().map(|(key, _)| key);
@@ -716,7 +716,7 @@ fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_snapshot_of_a_writer_that_was_replaced_does_not_end_the_next_start() {
+async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
     let machine = Machine::new();
     let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
     let mut writer = machine.found(&flags).await;
@@ -736,13 +736,13 @@ async fn a_late_snapshot_of_a_writer_that_was_replaced_does_not_end_the_next_sta
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_writer_replaces_the_newest_snapshot_if_the_store_loses_it() {
+async fn idle_writer_replaces_a_lost_snapshot() {
     let machine = Machine::new();
     let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
     let mut writer = machine.found(&flags).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
-    // The clock is paused: all that follows from the append is done by then.
+    // The clock is paused, so all work caused by the append is done after this sleep.
     sleep(Duration::from_secs(60)).await;
     let before = snapshots(&machine.store);
     sleep(Duration::from_secs(60)).await;

@@ -1,4 +1,4 @@
-//! The write-ahead log.
+//! Tests of the write-ahead log.
 
 mod crash;
 mod damage;
@@ -23,11 +23,11 @@ use tokio::time::Instant;
 
 use self::workload::{Expected, new_disk, open};
 
-/// `PYRAMID_WORKLOADS` of a full run.
+/// The value of `PYRAMID_WORKLOADS` in a full run.
 const WORKLOADS_FULL: u64 = 500;
 
-/// How many cases a test tries: `usual`, or `full` if `PYRAMID_WORKLOADS` is [`WORKLOADS_FULL`], and in
-/// proportion if it is another number.
+/// Returns the number of cases to run: `usual` by default, and otherwise `full` scaled by the ratio
+/// of `PYRAMID_WORKLOADS` to [`WORKLOADS_FULL`].
 fn cases(usual: u64, full: u64) -> u64 {
     let Some(text) = std::env::var_os("PYRAMID_WORKLOADS") else { return usual };
     let workloads = text.to_str().and_then(|text| text.parse::<u64>().ok());
@@ -35,7 +35,7 @@ fn cases(usual: u64, full: u64) -> u64 {
     (full * workloads / WORKLOADS_FULL).max(1)
 }
 
-// A segment, byte by byte: a byte changed is a format changed.
+// The golden segment. Any changed byte is a format change.
 
 const FIRST: &str = "wal/0000000000000000.wal";
 
@@ -59,7 +59,7 @@ fn entry(term: u64, index: u64, payload: &'static str) -> LogEntry {
     LogEntry { id: LogId { term, index }, payload: Bytes::from_static(payload.as_bytes()) }
 }
 
-/// Every type of frame, in five blocks.
+/// Writes every type of frame, in five blocks.
 fn write(disk: &SimDisk) {
     wal::create(disk, &config(), &IDENTITY).unwrap();
     let (wal, _, mut driver) = open_golden(disk);
@@ -83,7 +83,7 @@ fn open_golden(disk: &SimDisk) -> (Wal, wal::Opened, Driver) {
 }
 
 #[test]
-fn a_segment_is_the_golden_file() {
+fn segment_matches_golden_file() {
     let disk = SimDisk::new();
     write(&disk);
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/segment_v1.bin");
@@ -110,7 +110,7 @@ fn a_segment_is_the_golden_file() {
     assert_eq!(found, expected);
 }
 
-// What the log held when it was opened, until its volume was compared with the bucket.
+// The log remembers where it ended at startup until its volume has been compared with the bucket.
 
 fn append(wal: &Wal, driver: &mut Driver, indexes: std::ops::RangeInclusive<u64>) {
     for index in indexes {
@@ -127,7 +127,7 @@ fn opened_at(disk: &SimDisk) -> Option<u64> {
 }
 
 #[test]
-fn the_first_open_since_the_last_comparison_counts() {
+fn opened_at_is_from_first_open_since_last_comparison() {
     let disk = new_disk();
     let mut seen = Vec::new();
     for (indexes, is_compared) in
@@ -144,7 +144,7 @@ fn the_first_open_since_the_last_comparison_counts() {
 }
 
 #[test]
-fn whoever_is_told_that_a_comparison_counts_finds_it_so_after_a_power_cut() {
+fn acknowledged_comparison_survives_power_cut() {
     let disk = new_disk();
     let (wal, _, mut driver) = open(&disk).unwrap();
     append(&wal, &mut driver, 1..=2);
@@ -165,21 +165,21 @@ fn whoever_is_told_that_a_comparison_counts_finds_it_so_after_a_power_cut() {
     assert!(told.load(Ordering::Relaxed));
     assert_eq!(opened_at(&disk.after_power_cut(|_| false)), Some(4));
 
-    // Nothing is left to be forgotten, so nothing is written.
+    // A repeated comparison changes nothing, so nothing is written.
     let operations = disk.operations();
     wal.compared(Box::new(|result| result.unwrap())).unwrap();
     driver.turn(Duration::ZERO);
     assert_eq!(disk.operations(), operations);
 }
 
-// As one task on a paused clock, as a simulation runs it.
+// The driver as a single task on a paused clock, as the simulation runs it.
 
 fn small_entry(index: u64) -> LogEntry {
     LogEntry { id: LogId { term: 1, index }, payload: Bytes::from_static(b"payload") }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_flushes_writes_the_idle_block_and_then_rests() {
+async fn task_flushes_then_writes_one_idle_block() {
     let disk = new_disk();
     let (wal, _, driver) = open(&disk).unwrap();
     let mut tasks = JoinSet::new();
@@ -211,7 +211,7 @@ async fn a_task_flushes_writes_the_idle_block_and_then_rests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_sync_is_told_to_everybody_who_waits() {
+async fn failed_sync_is_reported_to_all_waiters() {
     let disk = new_disk();
     let (wal, _, driver) = open(&disk).unwrap();
     let mut tasks = JoinSet::new();
@@ -231,9 +231,9 @@ async fn a_failed_sync_is_told_to_everybody_who_waits() {
     assert!(wal.close().is_err());
 }
 
-// On a real directory, with its threads.
+// The log in a real directory, with its own threads.
 
-/// Each is a write and a sync of its own.
+/// Each entry has its own write and sync.
 const ENTRIES: u64 = 400;
 
 fn real_config() -> Config {
@@ -254,7 +254,7 @@ fn varied_entry(index: u64) -> LogEntry {
 }
 
 #[test]
-fn what_was_flushed_is_there_after_a_restart() {
+fn flushed_entries_survive_restart() {
     let root = tempfile::tempdir().unwrap();
     let open = || DataDir::open(Arc::new(RealDisk::open(root.path()).unwrap())).unwrap();
     let mut dir = open();
@@ -271,7 +271,7 @@ fn what_was_flushed_is_there_after_a_restart() {
             result.unwrap();
             told.send(index).unwrap();
         });
-        // Both ways to write, in turns.
+        // Alternate between the two append methods.
         if index % 3 == 0 {
             wal.append(vec![varied_entry(index)], on_flushed).unwrap();
         } else {
@@ -280,7 +280,7 @@ fn what_was_flushed_is_there_after_a_restart() {
         assert_eq!(
             wal.entry(varied_entry(index).id).unwrap(),
             varied_entry(index),
-            "readable at once"
+            "readable immediately"
         );
     }
     let order: Vec<u64> = (1..=ENTRIES).map(|_| flushes.recv().unwrap()).collect();
@@ -314,17 +314,17 @@ fn what_was_flushed_is_there_after_a_restart() {
         prefixes.extend(some);
     }
     assert_eq!(prefixes, all);
-    assert!(wal.usage().used_bytes > real_config().segment_bytes, "in more than one file");
+    assert!(wal.usage().used_bytes > real_config().segment_bytes, "the log spans several segments");
     wal.close().unwrap();
 }
 
 #[test]
-fn who_appends_here_is_told_before_the_call_ends() {
+fn inline_append_completes_before_returning() {
     let root = tempfile::tempdir().unwrap();
     let mut dir = DataDir::open(Arc::new(RealDisk::open(root.path()).unwrap())).unwrap();
     let identity = dir.found([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
     let (wal, _) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
-    // The thread of the log may be writing as well; its own blocks end soon.
+    // The log's own thread may be busy writing, so allow several attempts.
     let is_told_at_once = (1..=100).any(|index| {
         let (told, flushed) = mpsc::channel();
         wal.append_on(

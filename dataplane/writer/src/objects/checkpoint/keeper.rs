@@ -1,11 +1,11 @@
-//! When a checkpoint is written, which one becomes a snapshot, and how much of the log may go.
+//! The checkpointer writes checkpoints, publishes them as snapshots, and purges the log.
 //!
-//! One task owns all three, because each waits for the one before: a checkpoint is the candidate until
-//! every record in it is in a committed chunk; then the leader publishes it; then the log is purged up
-//! to there, but never beyond what the older of the two kept checkpoints needs.
+//! One task does all three, because each step depends on the previous one. A checkpoint is the
+//! snapshot candidate until all of its records are in committed chunks. The leader then publishes
+//! it. Finally the log is purged up to the snapshot, but never beyond what the older of the two
+//! retained checkpoints needs.
 //!
-//! An idle Writer does none of it: the entry with the time that it appends now and then makes nothing
-//! due.
+//! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
 mod due;
 
@@ -35,45 +35,45 @@ use crate::state::view::View;
 use due::{Backoff, Since};
 pub use due::{CHECKPOINT_BYTES, Limits};
 
-/// How often it looks what is due.
+/// How often the checkpointer checks for work.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Checkpoints that stay, besides the candidate: the newest one may turn out to be damaged.
+/// The number of checkpoints retained besides the candidate. The newest one may be damaged.
 const KEPT: usize = 2;
 
-/// What the keeper works with.
+/// The components that the checkpointer uses.
 pub struct Parts {
-    /// Where checkpoints lie.
+    /// The disk that holds the checkpoints.
     pub disk: Arc<dyn Disk>,
-    /// Whose they are.
+    /// The id of the cluster, which is written into each checkpoint.
     pub cluster_id: [u8; 16],
-    /// What is applied.
+    /// The applied state.
     pub view: Arc<View>,
-    /// What is purged.
+    /// The log to purge.
     pub wal: Wal,
-    /// Who purges.
+    /// Carries out the purge.
     pub consensus: Consensus,
-    /// Who leads.
+    /// Reports leadership and proposes commands.
     pub appender: AppenderHandle,
-    /// What seals.
+    /// Seals the records that hold up a snapshot.
     pub shipper: ShipperHandle,
-    /// What publishes.
+    /// Publishes snapshots.
     pub publisher: Arc<Publisher>,
 }
 
-/// The task.
+/// The background task that keeps the log short.
 pub struct Keeper {
     parts: Parts,
     limits: Limits,
     standing: Standing,
-    /// On the disk, oldest first.
+    /// The checkpoints on disk, oldest first.
     kept: Vec<Kept>,
     last: Last,
-    /// Where the log ended at the candidate. Unit: bytes of log.
+    /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
-    /// Answers with the index of the oldest snapshot that is left.
+    /// The running publication, which yields the index of the oldest remaining snapshot.
     publishing: JoinSet<Result<u64, Error>>,
-    /// When the snapshots in the object store were listed last.
+    /// When the snapshots in the object store were last listed.
     listed: Instant,
     /// The object store has lost the newest snapshot, and another one must replace it.
     is_newest_lost: bool,
@@ -81,20 +81,19 @@ pub struct Keeper {
     publishes: Backoff,
 }
 
-/// The last checkpoint.
+/// The most recent checkpoint.
 struct Last {
     at: Instant,
-    /// Where the log ended. Unit: bytes of log.
+    /// The WAL byte position at which it was taken.
     lsn: u64,
-    /// Its length.
     len_bytes: u64,
 }
 
 impl Keeper {
-    /// A keeper that has not started. `kept` are the checkpoints on the disk, oldest first.
+    /// Creates a checkpointer. `kept` lists the checkpoints on disk, oldest first.
     #[must_use]
     pub fn new(parts: Parts, limits: Limits, kept: Vec<Kept>) -> Self {
-        // What the last start had to read counts.
+        // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = kept.last().map_or(0, |newest| newest.flushed_lsn);
         let candidate_lsn = parts.wal.flushed_lsn();
         Self {
@@ -112,7 +111,7 @@ impl Keeper {
         }
     }
 
-    /// Keeps the log short until `shutdown`. A snapshot on its way is dropped then.
+    /// Runs until `shutdown`, which cancels a snapshot upload in flight.
     pub async fn run(mut self, shutdown: CancellationToken) -> Self {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -125,7 +124,7 @@ impl Keeper {
                 }
                 Some(published) = self.publishing.join_next() => match published {
                     Ok(published) => self.published(published),
-                    // The hook has ended the process; only a test gets here.
+                    // The panic hook terminates the process, so only tests get here.
                     Err(error) => tracing::error!(%error, "publishing a snapshot panicked"),
                 },
                 _ = tick.tick() => {
@@ -137,14 +136,14 @@ impl Keeper {
         }
     }
 
-    /// Writes the last checkpoint of a clean stop, so that the next start reads next to nothing. Raft
-    /// must have stopped.
+    /// Writes a final checkpoint during a clean shutdown, so that the next start replays almost
+    /// nothing. Raft must have stopped.
     pub async fn finish(mut self) {
         let applied = self.parts.view.read(|state, _| state.applied());
         if applied.map(|applied| applied.index) > self.newest_index()
             && let Err(error) = self.write(false).await
         {
-            tracing::warn!(%error, "no checkpoint was written; the next start reads more of the log");
+            tracing::warn!(%error, "final checkpoint failed; the next start will replay more of the log");
         }
     }
 
@@ -164,9 +163,9 @@ impl Keeper {
         let is_unpublished = changed > published && self.standing.candidate().is_none();
         let usage = self.parts.shipper.usage(wal);
         let is_purge_stuck = usage.is_under_pressure() && published > self.purgeable();
-        // The log does not grow then, and nothing else would make another one due.
+        // A full log does not grow, so nothing else would trigger another checkpoint.
         let is_full = usage.refuses_appends() && is_unpublished && self.leads();
-        // Until old ones are gone another one changes nothing.
+        // Another snapshot does not help until the old ones have been removed.
         let is_known = published.is_none() || self.standing.is_known();
         let wants_snapshot = self.standing.candidate().is_none()
             && ((is_known && self.deletions_wait()) || (self.is_newest_lost && self.leads()));
@@ -182,10 +181,10 @@ impl Keeper {
         }
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         if applied == self.newest_index() {
-            // Two checkpoints need two entries, and nobody may be able to append one.
+            // A new checkpoint needs a new entry, and clients may be unable to append one.
             if since.is_waited_for && self.leads() {
                 let time = Command::SetTime(stored::SetTime::default());
-                // Without an answer it is tried at the next look.
+                // On failure the next tick retries.
                 drop(self.parts.appender.command(time).await);
             }
             return;
@@ -195,12 +194,12 @@ impl Keeper {
             Ok(()) => self.writing.succeeded(),
             Err(error) => {
                 self.writing.failed(now);
-                tracing::warn!(%error, "a checkpoint was not written; tried again");
+                tracing::warn!(%error, "writing a checkpoint failed; retrying");
             }
         }
     }
 
-    /// Whether objects of deleted streams wait for nothing but newer snapshots.
+    /// Returns whether deletions are waiting only for newer snapshots.
     fn deletions_wait(&self) -> bool {
         let Some(running_ms) = self.parts.appender.running_ms() else { return false };
         self.parts.shipper.waits_for_snapshots(running_ms)
@@ -211,7 +210,7 @@ impl Keeper {
         let image = view.image();
         let Some(covers) = image.state.applied() else { return Ok(()) };
         if is_candidate {
-            // From here on objects stay that it names.
+            // From now on, the objects that this checkpoint refers to are retained.
             self.standing.set_candidate(Some(covers.index));
         }
         flushed_upto(wal, covers.index).await?;
@@ -223,9 +222,8 @@ impl Keeper {
         let written = loop {
             let (disk, checkpoint) = (Arc::clone(&disk), Arc::clone(&checkpoint));
             let writing = threads.spawn_blocking(move || checkpoint.write(&*disk, &cluster_id));
-            // A blocking task is lost only by a panic, which ends the process.
             let written = writing.await.expect("writing a checkpoint does not panic");
-            // Without a checkpoint the log never gets shorter, so it gives up a spare file.
+            // The log cannot shrink without a checkpoint, so release a spare WAL file and retry.
             if !written.as_ref().is_err_and(is_full) || !wal.give_room().await {
                 break written;
             }
@@ -248,7 +246,7 @@ impl Keeper {
         self.remove_old().await
     }
 
-    /// Removes all checkpoints but the newest and the candidate.
+    /// Removes all checkpoints except the newest ones and the candidate.
     async fn remove_old(&mut self) -> io::Result<()> {
         let old = self.kept.len().saturating_sub(KEPT);
         self.kept.drain(..old);
@@ -256,7 +254,6 @@ impl Keeper {
         let (disk, stay) = (Arc::clone(&self.parts.disk), stay.collect::<Vec<_>>());
         let threads = self.parts.publisher.chunks.threads;
         let removing = threads.spawn_blocking(move || keep_only(&*disk, &stay));
-        // A blocking task is lost only by a panic, which ends the process.
         removing.await.expect("removing checkpoints does not panic")
     }
 
@@ -271,7 +268,7 @@ impl Keeper {
         }
         let Parts { view, wal, .. } = &self.parts;
         let Some(candidate) = self.standing.candidate() else {
-            // After a start it is not known which snapshots are there, and later one may get lost.
+            // List the snapshots after startup, and periodically to detect lost ones.
             let is_due = !self.standing.is_known()
                 || self.listed.elapsed() >= self.parts.shipper.sweep_every();
             if let Some(newest) = view.snapshot().filter(|_| is_due) {
@@ -285,14 +282,14 @@ impl Keeper {
             return;
         }
         let log_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
-        // While appends are refused the log does not grow, and it would wait for the age of chunks.
+        // A full log does not grow, so sealing would otherwise wait for the chunk age.
         let is_full = self.parts.shipper.usage(wal).refuses_appends();
         if self.limits.is_late(log_bytes) || is_full || self.deletions_wait() {
             self.seal_upto(candidate).await;
         }
     }
 
-    /// Cuts what keeps the candidate from being published.
+    /// Seals the records that keep the candidate from being published.
     async fn seal_upto(&self, candidate: u64) {
         let Parts { view, shipper, .. } = &self.parts;
         let holds_up: Vec<(StreamId, Offset)> =
@@ -308,7 +305,6 @@ impl Keeper {
         self.publishing.spawn(async move {
             let threads = publisher.chunks.threads;
             let reading = threads.spawn_blocking(move || open(&*disk, &cluster_id, candidate));
-            // A blocking task is lost only by a panic, which ends the process.
             let read = reading.await.expect("reading a checkpoint does not panic");
             let checkpoint = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
             publisher.publish(checkpoint.image.state, complete_at, priority).await?;
@@ -329,9 +325,9 @@ impl Keeper {
             Ok(oldest) => {
                 self.publishes.succeeded();
                 self.standing.set_oldest(Some(oldest));
-                // Without a published candidate the snapshots were only listed.
+                // If no candidate was published, the task only listed the snapshots.
                 if let Some(index) = self.standing.candidate().filter(|_| is_published) {
-                    tracing::info!(index, "a snapshot is published");
+                    tracing::info!(index, "published a snapshot");
                 }
             }
             Err(error) => {
@@ -341,15 +337,15 @@ impl Keeper {
                 if self.is_newest_lost {
                     tracing::warn!(
                         error,
-                        "the Writer publishes another snapshot: check what else deletes objects \
-                         there"
+                        "publishing a replacement snapshot; check what else deletes objects in \
+                         the object store"
                     );
                 } else if is_published {
-                    tracing::warn!(error, "old snapshots were not removed; tried again");
+                    tracing::warn!(error, "removing old snapshots failed; retrying");
                 } else {
                     tracing::warn!(
                         error,
-                        "a snapshot was not published; tried again, and the log is kept meanwhile"
+                        "publishing a snapshot failed; retrying and retaining the log"
                     );
                 }
             }
@@ -359,7 +355,7 @@ impl Keeper {
         }
     }
 
-    /// The last entry that no start needs, from whichever of the kept checkpoints.
+    /// Returns the last log index that none of the retained checkpoints needs.
     fn purgeable(&self) -> Option<u64> {
         let of = |kept: &Kept| kept.purgeable.map(|purgeable| purgeable.min(kept.index));
         if self.kept.len() < KEPT { None } else { self.kept.iter().map(of).min().flatten() }
@@ -373,20 +369,20 @@ impl Keeper {
     }
 }
 
-/// The epoch, and the index of the last applied entry.
+/// Returns the epoch and the index of the last applied entry.
 fn last_applied(view: &View) -> (u32, u64) {
     view.read(|state, _| (state.epoch(), state.applied().map_or(0, |applied| applied.index)))
 }
 
-/// The last applied entry, if every record up to the candidate is in a committed chunk by then.
+/// Returns the last applied index if all records up to the candidate are in committed chunks.
 fn complete_at(state: &State, live: &LiveIndex, candidate: u64) -> Option<u64> {
     let is_live = live.oldest_index().is_some_and(|oldest| oldest <= candidate)
         && !Canary::PurgesBeforeCommit.is_planted();
     state.applied().filter(|_| !is_live).map(|applied| applied.index)
 }
 
-/// Waits until this replica has flushed the entry at `index`. Others may have done so before, and it
-/// may be applied already; but a start must not find a checkpoint that its log has not reached.
+/// Waits until this replica has flushed the entry at `index`. The entry may already be applied
+/// because other replicas flushed it, but a checkpoint must never be ahead of the local log.
 async fn flushed_upto(wal: &Wal, index: u64) -> io::Result<()> {
     let is_there = |last: &Option<LogId>| {
         last.is_some_and(|last| last.index >= index) || Canary::CheckpointsBeforeFlush.is_planted()
@@ -409,7 +405,7 @@ mod tests {
     use crate::state::tests::fixture::{Log, ORDERS, commit, key_stored, op, seal};
 
     #[tokio::test]
-    async fn a_checkpoint_waits_until_the_log_is_flushed_up_to_it() {
+    async fn checkpoint_waits_for_log_flush() {
         let (wal, mut driver) = fixture::empty();
         let entry = |index| LogEntry { id: LogId { term: 1, index }, payload: Bytes::new() };
         wal.append(vec![entry(1), entry(2)], Box::new(drop)).unwrap();
@@ -420,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_waits_until_its_records_are_in_committed_chunks() {
+    fn snapshot_waits_for_committed_chunks() {
         let mut log = Log::with_orders(2);
         let applied = |log: &Log| log.state.applied().unwrap().index;
         let candidate = applied(&log);
@@ -429,7 +425,7 @@ mod tests {
         log.command(key_stored(ORDERS, 3));
         let intent = log.next_id().index;
         log.command(seal(ORDERS, 0, 2));
-        assert_eq!(complete(&log), None, "a sealed record is still in the log alone");
+        assert_eq!(complete(&log), None, "a sealed record is still only in the log");
         log.command(Command::ChunkCommitted(commit(intent, 0, 2, (0, 1))));
         assert_eq!(complete(&log), Some(applied(&log)));
         log.appended(op(ORDERS, 1));

@@ -1,8 +1,8 @@
-//! One stream: which of the chunks that were found continue it. Pure.
+//! Selects the chunks that continue a stream. This module does no I/O.
 //!
-//! Several chunks may hold one range: attempts of one upload, and chunks of a Writer that had lost the
-//! objects to another one. Of all ways through them, the one is taken that ends in the newest history.
-//! Where no chunk follows, the way continues behind the hole, so that a lost chunk costs its own range only.
+//! Several chunks may cover the same range: retries of one upload, and chunks from a Writer that
+//! had already been fenced. Of all paths through the chunks, the one that ends in the newest
+//! history is chosen. A path continues after a gap, so a lost chunk loses only its own range.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -12,16 +12,16 @@ use crate::state::DIGEST_LEN;
 
 pub(super) type Digest = [u8; DIGEST_LEN];
 
-/// A chunk whose head is authentic.
+/// A chunk with an authenticated head.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Link {
     pub(super) chunk: ChunkRef,
-    /// The digest of the stream before and after it.
+    /// The stream digests before and after the chunk.
     pub(super) before: Digest,
     pub(super) after: Digest,
 }
 
-/// Where a stream ends so far.
+/// The current end of a stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End {
     pub(super) next: u64,
@@ -37,17 +37,17 @@ impl End {
     }
 }
 
-/// Epoch, log time and offset where a way ends. The greatest is taken.
+/// The epoch, log time and offset at which a path ends. The highest score wins.
 type Score = (u32, u64, u64);
 
 struct Ways {
-    /// By base offset, with the score of the way that begins there.
+    /// The chunks by base offset, each with the score of the path that starts with it.
     links: BTreeMap<u64, Vec<(Score, Link)>>,
-    /// Where all chunks end that were found.
+    /// The end offset and digest of every chunk.
     ends: HashSet<(u64, Digest)>,
 }
 
-/// The chunks that continue a stream behind `end`, by offset. They may leave holes.
+/// Returns the chunks that continue a stream after `end`, in offset order. There may be gaps.
 pub(super) fn follow(mut end: End, found: Vec<Link>) -> Vec<Link> {
     let ways = Ways::new(found);
     let mut chosen = Vec::new();
@@ -63,7 +63,7 @@ impl Ways {
         let ends = found.iter().map(|link| (link.chunk.next_offset, link.after)).collect();
         let mut ways = Self { links: BTreeMap::new(), ends };
         found.sort_by_key(|Link { chunk, .. }| (chunk.base_offset, chunk.intent, chunk.r));
-        // From the back: a way is known when all behind it are.
+        // Work backwards, because the score of a chunk depends on its successors.
         while let Some(link) = found.pop() {
             let ChunkRef { base_offset, next_offset, last_time_ms, epoch, .. } = link.chunk;
             let behind = ways.next(&End::of(&link)).map(|(score, _)| *score);
@@ -85,7 +85,7 @@ impl Ways {
         let follows = if base_offset == end.next {
             link.before == end.digest
         } else {
-            // What it follows is lost. If that is there, both belong to another history.
+            // The predecessor must be lost. If it exists, both chunks belong to another history.
             !self.ends.contains(&(base_offset, link.before))
         };
         follows && end.time_ms <= first_time_ms && end.epoch <= epoch
@@ -98,7 +98,7 @@ mod tests {
 
     const START: End = End { next: 0, digest: [0; DIGEST_LEN], time_ms: 0, epoch: 0 };
 
-    /// A chunk of ten records. Digests are bytes that stand for a history.
+    /// Returns a chunk of ten records. Each digest is one repeated byte that identifies a history.
     fn link(base: u64, before: u8, after: u8) -> Link {
         let chunk = ChunkRef {
             base_offset: base,
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_attempts_of_one_upload_one_is_taken() {
+    fn only_one_of_two_upload_attempts_is_chosen() {
         let again = |r| {
             let link = link(10, 1, 2);
             Link { chunk: ChunkRef { r, ..link.chunk }, ..link }
@@ -145,22 +145,22 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_chunk_leaves_a_hole_and_nothing_else() {
+    fn lost_chunk_leaves_only_a_gap() {
         let found = [link(0, 0, 1), link(20, 2, 3), link(30, 3, 4)];
         assert_chosen(&found, &found);
-        // At the front, too.
+        // The gap may also be at the start.
         assert_chosen(&found[1..], &found[1..]);
     }
 
-    /// A Writer that had lost the objects stored a chunk late, or a volume was set back.
+    /// Two histories arise when a fenced Writer stores a chunk late, or a volume is rolled back.
     #[test]
-    fn the_newest_history_is_taken_as_a_whole() {
+    fn newest_history_is_chosen_as_a_whole() {
         let late = [link(10, 1, 7), link(20, 7, 8), link(30, 8, 9)];
         let new = [in_epoch(1, link(10, 1, 2)), in_epoch(1, link(20, 2, 3))];
         let first = [link(0, 0, 1)];
         let found = [&first[..], &late, &new].concat();
         assert_chosen(&found, &[&first[..], &new].concat());
-        // Of the other history nothing is taken, also not behind its end.
+        // No chunk of the other history is chosen, not even after the end of this one.
         let behind = End { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0 };
         assert_eq!(follow(behind, late.to_vec()), []);
         let behind = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1 };

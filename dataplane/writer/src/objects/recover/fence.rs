@@ -1,7 +1,7 @@
-//! `cluster.json`: takes the objects from the Writer that has them.
+//! Fences the previous Writer through `cluster.json`.
 //!
-//! A Writer reads the file every few seconds, and before it commits a chunk. A new incarnation tells it that
-//! the objects are not its own any more, and it stops.
+//! A Writer reads the file every few seconds and before it commits a chunk. When it finds a new
+//! incarnation, it knows that it no longer owns the objects and stops.
 
 use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
 use pyramid_storage::object_store::{self, Version};
@@ -17,10 +17,10 @@ type Id = [u8; INCARNATION_LEN];
 /// What `cluster.json` says; `None`: there is none.
 type Found = Option<(ClusterFile, Version)>;
 
-/// Reads of the file until two in a row are the same.
+/// The maximum number of reads to get two identical results in a row.
 const READS_MAX: u32 = 10;
 
-/// To whom the objects belong from now on.
+/// The new owner of the objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fence {
     pub(super) incarnation: Id,
@@ -28,8 +28,8 @@ pub(super) struct Fence {
 }
 
 impl Recovery {
-    /// Takes the objects, with an epoch that none had before. A Writer that may still run is asked first, unless
-    /// an operator gave the objects to this recovery.
+    /// Claims the objects with a new epoch. A Writer that may still be running is challenged first,
+    /// unless the administrator passed `--take-over`.
     pub(super) async fn take(&self) -> Result<Fence, Error> {
         let (place, incarnation) = (self.draw(), self.draw());
         let (mut first, mut challenge, mut may_run) = (None, None::<(Id, Instant)>, false);
@@ -37,7 +37,7 @@ impl Recovery {
         loop {
             let began = Instant::now();
             let found = self.read_file().await?;
-            // While this took long, the holder may have been unable to answer.
+            // During a slow read, the holder may have been unable to respond.
             if began.elapsed() > CHECK_EVERY {
                 challenge = None;
             }
@@ -45,7 +45,7 @@ impl Recovery {
             let held_by = file.map(|file| file.incarnation);
             if let Some(own) = file.filter(|file| file.incarnation == incarnation) {
                 if may_run {
-                    // For so long its last check lets the other Writer delete objects.
+                    // The other Writer may delete objects until its last check expires.
                     sleep(CHECK_VALID_FOR).await;
                 }
                 return Ok(Fence { incarnation, epoch: own.epoch });
@@ -78,7 +78,7 @@ impl Recovery {
                         self.options.take_over && file.is_some_and(|file| file.holder.running);
                     let epoch =
                         file.map_or(0, |file| file.epoch).max(self.epoch_max).saturating_add(1);
-                    // So the Writer that begins with the result need not wait for an answer.
+                    // Mark the holder as stopped, so the new Writer need not challenge it.
                     let holder = Holder { place, running: false };
                     let cluster_id = self.chunks.names.cluster_id();
                     let challenger = None;
@@ -92,7 +92,7 @@ impl Recovery {
         }
     }
 
-    /// Checks that no other recovery or Writer has taken the objects since.
+    /// Checks that no other recovery or Writer has taken over since the claim.
     pub(super) async fn check(&self, fence: &Fence) -> Result<(), Error> {
         match self.read_file().await? {
             Some((file, _)) if file.incarnation == fence.incarnation => Ok(()),
@@ -104,7 +104,7 @@ impl Recovery {
         Error::Overtaken { key: self.chunks.names.cluster_file() }
     }
 
-    /// Reads the file until two reads are the same: a bit may change on its way.
+    /// Reads the file until two reads agree, because a bit may be flipped in transit.
     pub(super) async fn read_file(&self) -> Result<Found, Error> {
         let mut before = self.read_once().await;
         for _ in 1..READS_MAX {
@@ -125,8 +125,8 @@ impl Recovery {
         }
     }
 
-    /// Writes in place of what was read. What is there afterwards must be read again: it is another file if
-    /// something else was faster.
+    /// Replaces the version that was read. The caller must read the file again, because another
+    /// process may have won the race.
     async fn write(&self, file: &ClusterFile, read: Option<&Version>) -> Result<(), Error> {
         let (store, names) = (&*self.chunks.store, &self.chunks.names);
         let written = match read {

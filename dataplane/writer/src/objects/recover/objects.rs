@@ -1,7 +1,8 @@
-//! What the bucket holds: snapshots, the keys of streams, and the heads of chunks.
+//! Scans the bucket for snapshots, stream keys and chunk heads.
 //!
-//! Of a chunk only its head is read, and only if no snapshot has it. At most [`GETS_MAX`] objects are read at
-//! once, so memory is bounded by what a Writer keeps of its chunks anyway.
+//! Only the head of a chunk is read, and only if no snapshot refers to the chunk. At most
+//! [`GETS_MAX`] objects are read concurrently, so a recovery needs no more memory than a Writer
+//! needs for its chunk references.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,25 +21,25 @@ use super::chain::Link;
 use super::{Error, Phase, Recovery, UnreadableSnapshot};
 use crate::state::{State, Stream};
 
-/// Objects that are read at once.
+/// The maximum number of concurrent reads.
 pub(super) const GETS_MAX: usize = 64;
 
-/// Reads of an object that is missing or does not open: a listing may be newer than an answer, and a bit may
-/// change on its way.
+/// How often a missing or unreadable object is read. A listing may be ahead of a read, and a bit
+/// may be flipped in transit.
 const READS_MAX: u32 = 4;
 
-/// The head of a chunk of 8 MiB is shorter. Unit: bytes.
+/// The size of the first read of a chunk, which covers the head of an 8 MiB chunk.
 const HEAD_BYTES: u64 = 4 << 10;
 
-/// Base offset, intent and `r` of a chunk.
+/// The base offset, intent and `r` of a chunk.
 pub(super) type Name = (u64, u64, u64);
 
-/// The newest snapshot that opens, and all that there are.
+/// The snapshots in the bucket, including the newest readable one.
 pub(super) struct Snapshots {
     pub(super) newest: Option<Snapshot>,
-    /// Oldest first.
+    /// The names of all snapshots, oldest first.
     pub(super) names: Vec<SnapshotName>,
-    /// Newer ones that do not open.
+    /// The unreadable snapshots that are newer than `newest`.
     pub(super) unreadable: Vec<UnreadableSnapshot>,
 }
 
@@ -51,11 +52,11 @@ pub(super) struct Snapshot {
 /// The key of a stream.
 pub(super) struct FoundKey {
     pub(super) key: StreamKey,
-    /// The key object that it is from. `None`: it is from the snapshot.
+    /// The key object that holds the key, or `None` if the key came from the snapshot.
     pub(super) object: Option<FoundKeyObject>,
 }
 
-/// What a key object says beside the key.
+/// The metadata in a key object.
 pub(super) struct FoundKeyObject {
     pub(super) name: String,
     pub(super) settings: Option<StreamSettings>,
@@ -63,16 +64,16 @@ pub(super) struct FoundKeyObject {
     pub(super) kek_id: String,
 }
 
-/// The objects of one stream, as far as they are known.
+/// The objects of one stream that have been found so far.
 #[derive(Default)]
 pub(super) struct Objects {
-    /// `r` of each key object.
+    /// The `r` of each key object.
     key_objects: BTreeSet<u64>,
     /// Chunks that are in the object store.
     pub(super) chunks: BTreeSet<Name>,
-    /// `None`: none opens.
+    /// The stream key, or `None` if no copy of it can be decrypted.
     pub(super) key: Option<FoundKey>,
-    /// Chunks that no snapshot has; `None`: its head does not open.
+    /// The chunks that no snapshot refers to. The value is `None` if the head is unreadable.
     heads: BTreeMap<Name, Option<Link>>,
 }
 
@@ -81,19 +82,19 @@ impl Objects {
         self.heads.values().flatten().cloned().collect()
     }
 
-    /// The newest epoch of a chunk that no snapshot has.
+    /// Returns the newest epoch among the chunks that no snapshot refers to.
     pub(super) fn newest_epoch(&self) -> Option<u32> {
         self.heads.values().flatten().map(|link| link.chunk.epoch).max()
     }
 
-    /// Chunks whose heads must still be read. `known` is the stream in the snapshot.
+    /// Returns the chunks whose heads are still unread. `known` is the stream in the snapshot.
     fn unread(&self, known: Option<&Stream>) -> Vec<Name> {
         let from = known.map_or(0, |stream| stream.shipped.get());
         let behind = self.chunks.range((from, 0, 0)..).copied();
         behind.filter(|name| !self.heads.contains_key(name)).collect()
     }
 
-    /// Committed chunks of the snapshot that no listing has shown.
+    /// Returns the snapshot's committed chunks that no listing has shown.
     fn unlisted(&self, known: Option<&Stream>) -> Vec<Name> {
         let committed = known.into_iter().flat_map(|stream| stream.chunks.iter());
         let names = committed.map(|chunk| (chunk.base_offset, chunk.intent, chunk.r));
@@ -101,8 +102,8 @@ impl Objects {
     }
 }
 
-/// Whether the key file lacks a key. An object whose header is damaged looks the same, unless the key that it
-/// names has opened others: `proven`.
+/// Returns whether the key file lacks a key. A damaged header produces the same error, so the KEK
+/// `proven`, which has decrypted other objects, never counts as missing.
 fn lacks_key(error: &OpenError, proven: Option<&str>) -> bool {
     match error {
         OpenError::UnknownKek { .. } => true,
@@ -112,8 +113,8 @@ fn lacks_key(error: &OpenError, proven: Option<&str>) -> bool {
 }
 
 impl Recovery {
-    /// Proves without a snapshot that the key file is that of the bucket. Returns the id of a KEK that opens a
-    /// key object.
+    /// Verifies the key file against a bucket without snapshots. Returns the id of a KEK that
+    /// decrypts a key object.
     pub(super) async fn prove_key(&self) -> Result<String, Error> {
         let names = &self.chunks.names;
         let mut objects = Vec::new();
@@ -133,8 +134,8 @@ impl Recovery {
         Err(refused.map_or_else(|| Error::Empty { prefix: names.root_prefix() }, Error::Key))
     }
 
-    /// Opens the newest snapshot that can be. One under a key that is missing is passed over only if an
-    /// operator said so.
+    /// Opens the newest readable snapshot. A snapshot whose KEK is missing is skipped only with
+    /// `allow_lost_keys`.
     pub(super) async fn snapshots(&self, proven: Option<&str>) -> Result<Snapshots, Error> {
         let names = &self.chunks.names;
         let mut listed = Vec::new();
@@ -187,21 +188,21 @@ impl Recovery {
                 }
             };
             let kek_id = key_object::sealing_kek_id(&bytes).unwrap_or_default();
-            // What is authentic and no State was made by a newer program.
+            // An authentic image that does not decode was written by a newer version.
             let state = State::decode(&Bytes::copy_from_slice(&image))
                 .map_err(|source| Error::Newer { key: key.clone(), source })?;
             return Ok(Ok(Snapshot { key: key.clone(), state, kek_id }));
         }
     }
 
-    /// Lists what belongs to streams, and adds it to what earlier listings have shown.
+    /// Lists the objects of all streams, and merges them with the results of earlier listings.
     pub(super) async fn list_streams(
         &self,
         snapshot: Option<&State>,
         streams: &mut BTreeMap<StreamId, Objects>,
     ) -> Result<(), Error> {
         let names = &self.chunks.names;
-        // The objects of deleted streams are deleted by and by.
+        // Objects of deleted streams may linger, and are ignored.
         let is_deleted = |id: StreamId| {
             snapshot.is_some_and(|state| state.stream(id).is_none() && state.is_id_used(id))
         };
@@ -223,7 +224,7 @@ impl Recovery {
             }
         };
         self.list(&names.all_chunks_prefix(), chunk).await?;
-        // Also those without an object.
+        // Include streams that have no objects.
         if let Some(state) = snapshot {
             for stream in state.streams() {
                 streams.entry(stream.id).or_default();
@@ -232,7 +233,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Reads what is not known yet of all streams that were listed.
+    /// Reads the keys and chunk heads that are still unknown for the listed streams.
     pub(super) async fn read_streams(
         &self,
         snapshot: Option<&State>,
@@ -305,7 +306,7 @@ impl Recovery {
         let key = names.key_object(id, r);
         let mut reads = 1;
         loop {
-            // One byte more than the longest one, so that a longer one is noticed.
+            // Read one byte more than the maximum length to detect an oversized object.
             let found = self.get(&key, KEY_OBJECT_BYTES_MAX + 1).await?;
             let bytes = found.map(|object| object.bytes).unwrap_or_default();
             match KeyObject::open(key.as_str(), &bytes, names.cluster_id(), id, &keks) {
@@ -334,7 +335,7 @@ impl Recovery {
             if link.is_some() {
                 break;
             }
-            // The table of a large chunk is longer.
+            // A large chunk has a longer block table.
             len = len.max(chunk::head_len(&found.bytes).unwrap_or_default());
         }
         self.progress.send_modify(|progress| progress.done += 1);
@@ -354,7 +355,7 @@ impl Recovery {
         chunk.to_ref(&found.bytes, r).filter(|_| is_named).map(link)
     }
 
-    /// A listing may be older than the object.
+    /// Checks directly whether a chunk exists, because a listing may be stale.
     async fn is_there(&self, id: StreamId, name: Name) -> Result<Option<Name>, Error> {
         let found = self.get(&self.chunk_key(id, name), 1).await?;
         Ok(found.map(|_| name))
@@ -365,9 +366,9 @@ impl Recovery {
         self.chunks.names.chunk(&ChunkName { stream_id, base_offset, intent, r })
     }
 
-    /// The first `len` bytes of an object; `None`: it is not there.
+    /// Returns the first `len` bytes of an object, or `None` if it does not exist.
     async fn get(&self, key: &ObjectKey, len: u64) -> Result<Option<Object>, Error> {
-        // It is never closed.
+        // The semaphore is never closed.
         let _permit = self.gets.acquire().await.ok();
         match self.chunks.store.get(key, 0..len).await {
             Ok(object) => Ok(Some(object)),
@@ -376,7 +377,7 @@ impl Recovery {
         }
     }
 
-    /// Passes all objects below a prefix to `take`, by key.
+    /// Passes each object under a prefix to `take`, in key order.
     async fn list(&self, prefix: &str, mut take: impl FnMut(Listed)) -> Result<(), Error> {
         let mut after = None;
         loop {

@@ -1,8 +1,9 @@
-//! The State that a new Writer begins with, from what the bucket holds. Pure.
+//! Builds the initial State of a recovered Writer from the bucket's contents, without I/O.
 //!
-//! It is that of the snapshot, with each stream continued by the chunks that were shipped since. All that
-//! only the old volume had is cut off: records that were not shipped, open seals, producers. The epoch
-//! rises, and each stream says where it was cut, so that a reader that is ahead learns it.
+//! The State is that of the snapshot, with each stream extended by the chunks shipped since.
+//! Everything that existed only on the old volume is dropped: unshipped records, open seals and
+//! producers. The epoch rises, and each stream records where it was cut, so that a reader that is
+//! ahead can detect the loss.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,15 +22,15 @@ use crate::log::data_dir::Identity;
 use crate::state::entry::LogId;
 use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State};
 
-/// The new log begins so far behind all that the bucket names: the old one had written more.
+/// How far the new log starts after the highest index in the bucket. The old log had more entries.
 const INDEX_GAP: u64 = 1 << 32;
 
-/// What the new Writer does not have from the bucket.
+/// The inputs of the plan that do not come from the objects of streams.
 pub(super) struct Begin<'a> {
     pub(super) epoch: u32,
     pub(super) incarnation: [u8; INCARNATION_LEN],
     pub(super) identity: Identity,
-    /// The greatest term and the greatest index of all snapshots.
+    /// The highest term and the highest index of all snapshots.
     pub(super) newest: LogId,
     pub(super) keks: &'a Keks,
     pub(super) entropy: &'a dyn Entropy,
@@ -37,41 +38,42 @@ pub(super) struct Begin<'a> {
     pub(super) release_streams: bool,
 }
 
-/// What is brought back.
+/// The result of planning.
 pub(super) struct Plan {
     pub(super) state: State,
-    /// By name.
+    /// The recovered streams, sorted by name.
     pub(super) streams: Vec<RecoveredStream>,
-    /// By id.
+    /// The unrecoverable streams, sorted by id.
     pub(super) lost_streams: Vec<LostStream>,
 }
 
-/// What all streams have in common.
+/// The context that is shared by all streams.
 struct Planner<'a> {
     begin: &'a Begin<'a>,
-    /// The entry that the new log begins behind.
+    /// The entry after which the new log starts.
     at: LogId,
     epoch: u32,
-    /// Of the snapshot.
+    /// The epoch of the snapshot.
     epoch_before: u32,
     running_ms: u64,
 }
 
-/// A stream as it will be.
+/// A stream after it was extended by the chunks found.
 struct Continued {
     id: StreamId,
     stream: stored::Stream,
     missing: Vec<Range<Offset>>,
     known_offset: u64,
-    /// No snapshot has it, so it was created later than all that are there.
+    /// The stream is not in the snapshot, so it was created after all streams that are.
     is_new: bool,
 }
 
-/// Plans the State.
+/// Builds the recovered State.
 ///
 /// # Errors
 ///
-/// Something in the bucket is authentic and breaks a rule of State: a newer program has written it.
+/// Fails if authentic objects violate an invariant of State, which means that a newer version wrote
+/// them.
 pub(super) fn plan(
     snapshot: Option<&State>,
     streams: &BTreeMap<StreamId, Objects>,
@@ -95,7 +97,7 @@ pub(super) fn plan(
                 free.insert(continued);
             }
             Entry::Occupied(mut taken) => {
-                // A name is free again only once its stream is deleted: only the newest one is alive.
+                // A name is reused only after a deletion, so only the newest stream still exists.
                 let is_newest = continued.rank() > taken.get().rank();
                 let deleted = if is_newest { taken.insert(continued) } else { continued };
                 delete(&mut image, &deleted.stream, planner.at.index);
@@ -108,7 +110,7 @@ pub(super) fn plan(
     Ok(Plan { state: State::from_image(image)?, streams: recovered, lost_streams })
 }
 
-/// The objects of the stream go as after any deletion.
+/// Marks a stream as deleted, so that its objects are removed as usual.
 fn delete(image: &mut stored::State, stream: &stored::Stream, index: u64) {
     image.used_stream_ids.push(stream.id);
     image.deleting_streams.push(stored::DeletingStream {
@@ -128,7 +130,7 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let intents = streams.values().flat_map(|objects| &objects.chunks);
         let index = intents.map(|(_, intent, _)| *intent).max().max(Some(begin.newest.index));
-        // Without cluster.json nothing else may tell of the newest epoch.
+        // Without cluster.json, the chunks may be the only record of the newest epoch.
         let epoch = streams.values().filter_map(Objects::newest_epoch).max().unwrap_or(0);
         Self {
             begin,
@@ -152,7 +154,7 @@ impl<'a> Planner<'a> {
         let is_new = known.is_none();
         let mut stream = known.unwrap_or_else(|| undeclared(id));
         if let Some(object) = &key.object {
-            // Of a new stream, or of one whose wrapped key in the snapshot needs a KEK that is gone.
+            // The stream is new, or its key in the snapshot needs a KEK that is gone.
             stream.wrapped_key = Some(self.begin.keks.wrap(&key.key));
             (stream.key_object_r, stream.replaced_key_r) = (Some(object.r), None);
             stream.key_object_kek_id.clone_from(&object.kek_id);
@@ -176,7 +178,7 @@ impl<'a> Planner<'a> {
         };
         for Link { chunk, after, .. } in chain::follow(end, objects.links()) {
             if is_new && stream.chunks.is_empty() {
-                // What was before it may have been trimmed, and nothing tells.
+                // Earlier records may have been trimmed, and there is no record of that.
                 (stream.first_offset, end.next) = (chunk.base_offset, chunk.base_offset);
             }
             if end.next < chunk.base_offset {
@@ -185,7 +187,7 @@ impl<'a> Planner<'a> {
                 add(&mut missing, lost);
             }
             if end.epoch < chunk.epoch {
-                // An earlier recovery has cut the stream here, and its snapshot does not open.
+                // An earlier recovery cut the stream here, and its snapshot is unreadable.
                 let (epoch, offset) = (chunk.epoch, end.next);
                 stream.safe_offsets.push(SafeOffset { epoch, offset });
             }
@@ -206,10 +208,10 @@ impl<'a> Planner<'a> {
         ChunkRef { sealed_running_ms: self.running_ms, ..lost }
     }
 
-    /// Ends a stream where its chunks end.
+    /// Truncates a stream at the end of its chunks.
     fn cut(&self, stream: &mut stored::Stream, end: &End) {
         (stream.next_offset, stream.shipped_offset) = (end.next, end.next);
-        // What was trimmed last had not been shipped.
+        // The stream may have been trimmed beyond the shipped records.
         stream.first_offset = stream.first_offset.min(end.next);
         stream.last_digest = end.digest.to_vec().into();
         if let Some(last) = stream.chunks.last() {
@@ -218,7 +220,7 @@ impl<'a> Planner<'a> {
         stream.safe_offsets.push(SafeOffset { epoch: self.epoch, offset: end.next });
         stream.open_seals.clear();
         stream.producers.clear();
-        // Trimmed before they were shipped.
+        // Mark the chunks that were trimmed before they were shipped.
         let first = stream.first_offset;
         let trimmed = stream.chunks.partition_point(|chunk| chunk.next_offset <= first);
         let trimmed = stream.chunks.drain(..trimmed).map(|chunk| MarkedChunk {
@@ -231,7 +233,7 @@ impl<'a> Planner<'a> {
         stream.marked_chunks.extend(trimmed);
     }
 
-    /// All that is not a stream's.
+    /// Fills in the cluster-wide fields.
     fn finish(&self, image: &mut stored::State) {
         let (LogId { term, index }, Identity { cluster_id, node_id, disk_id, .. }) =
             (self.at, self.begin.identity);
@@ -253,7 +255,7 @@ impl<'a> Planner<'a> {
         image.removed_node_ids.extend(before.nodes.iter().map(|node| node.id));
         image.removed_node_ids.sort_unstable();
         image.removed_node_ids.dedup();
-        // It belongs to the log that is gone.
+        // The snapshot descriptor belongs to the lost log.
         image.snapshot = None;
         image.incarnation = self.begin.incarnation.to_vec().into();
         image.incarnation_before.clear();
@@ -263,7 +265,7 @@ impl<'a> Planner<'a> {
 }
 
 impl Continued {
-    /// Of two streams with one name, the one that was created later has the greater rank.
+    /// Orders streams with the same name: the one that was created later ranks higher.
     fn rank(&self) -> (bool, u64) {
         (self.is_new, self.stream.last_time_ms)
     }
@@ -282,7 +284,7 @@ impl Continued {
     }
 }
 
-/// A stream without a chunk, of which only the key object tells.
+/// Returns an empty stream that is known only from its key object.
 fn undeclared(id: StreamId) -> stored::Stream {
     stored::Stream {
         id: id.get(),
@@ -293,7 +295,7 @@ fn undeclared(id: StreamId) -> stored::Stream {
     }
 }
 
-/// Stands for an object that is unknown or gone.
+/// Returns a placeholder for a Kubernetes object that is unknown or gone.
 fn no_object() -> stored::ObjectRef {
     stored::ObjectRef { uid: RECOVERED_UID.to_owned(), ..stored::ObjectRef::default() }
 }
@@ -302,7 +304,7 @@ fn digest(bytes: &[u8]) -> chain::Digest {
     bytes.try_into().unwrap_or(FIRST_DIGEST)
 }
 
-/// Adds a range behind the others, or to the last one if it continues that.
+/// Appends a range, merging it with the last one if they are adjacent.
 fn add(missing: &mut Vec<Range<Offset>>, range: Range<u64>) {
     let range = Offset::new(range.start)..Offset::new(range.end);
     if let Some(last) = missing.last_mut().filter(|last| last.end == range.start) {

@@ -1,4 +1,4 @@
-//! What a recovery brings back, and what it does not.
+//! The report of what a recovery restores and what is lost.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,24 +9,24 @@ use pyramid_storage::verify::{Expected, Head, WriterView};
 
 use crate::state::{State, Stream};
 
-/// What is brought back. Records that were appended after the newest one of a stream, and had not been shipped,
-/// are lost with the volume; nothing in the bucket tells how many there were.
+/// The result of a recovery. Records that had not been shipped are lost with the volume, and the
+/// bucket does not show how many there were.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// That of the Writer that begins with the result. Readers learn from it that records may be lost.
+    /// The epoch of the recovered Writer. It signals to readers that records may have been lost.
     pub epoch: u32,
-    /// The snapshot that the recovery began with; `None`: there is none that opens.
+    /// The snapshot that the recovery started from, or `None` if no snapshot is readable.
     pub snapshot: Option<ObjectKey>,
-    /// Newer snapshots that do not open.
+    /// Newer snapshots that could not be read.
     pub unreadable_snapshots: Vec<UnreadableSnapshot>,
-    /// By name.
+    /// The recovered streams, sorted by name.
     pub streams: Vec<RecoveredStream>,
-    /// Streams of which nothing can be read, by id.
+    /// The streams that are entirely unreadable, sorted by id.
     pub lost_streams: Vec<LostStream>,
 }
 
 impl Report {
-    /// Whether the bucket still has all that was shipped, as far as it tells.
+    /// Returns whether no shipped data is known to be missing from the bucket.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         is_whole(&self.streams, &self.lost_streams)
@@ -37,37 +37,37 @@ pub(super) fn is_whole(streams: &[RecoveredStream], lost_streams: &[LostStream])
     lost_streams.is_empty() && streams.iter().all(|stream| stream.missing.is_empty())
 }
 
-/// A snapshot that does not open.
+/// A snapshot that could not be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreadableSnapshot {
-    /// The object.
+    /// The key of the object.
     pub key: ObjectKey,
-    /// Why.
+    /// The error message.
     pub reason: String,
 }
 
-/// A stream that is brought back.
+/// A stream that was recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredStream {
-    /// Its id, which stays.
+    /// The id of the stream, which is unchanged.
     pub stream_id: StreamId,
-    /// Its name.
+    /// The name of the stream.
     pub name: String,
-    /// Oldest record.
+    /// The offset of the oldest record.
     pub first_offset: Offset,
-    /// Where it ends now, and the next record goes.
+    /// The offset that the next record will get.
     pub next_offset: Offset,
-    /// Log time of the newest record; `None`: there is no record. Unit: milliseconds since 1970 UTC.
+    /// The log time of the newest record, if any, in milliseconds since the Unix epoch.
     pub newest_ms: Option<u64>,
-    /// Ranges between these offsets whose chunks are missing or damaged, by offset. Readers get an error there.
+    /// The sorted offset ranges whose chunks are missing or damaged. Reading them fails.
     pub missing: Vec<Range<Offset>>,
-    /// The stream had records up to here at least, when the snapshot was taken. Those behind
+    /// The stream reached at least this offset when the snapshot was taken. The records after
     /// `next_offset` had not been shipped.
     pub known_offset: Offset,
 }
 
 impl RecoveredStream {
-    /// What of it is known to be lost, for people. Each entry is about one range of offsets.
+    /// Describes the known losses, with one message per offset range.
     #[must_use]
     pub fn losses(&self) -> Vec<String> {
         let Self { next_offset, known_offset, missing, .. } = self;
@@ -83,16 +83,16 @@ impl RecoveredStream {
     }
 }
 
-/// A stream that is not brought back. Its objects stay where they are.
+/// A stream that could not be recovered. Its objects are left in place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostStream {
-    /// Its id.
+    /// The id of the stream.
     pub stream_id: StreamId,
-    /// Its name, if the snapshot has it.
+    /// The name of the stream, if the snapshot has it.
     pub name: Option<String>,
 }
 
-/// The chunks that the Writer will refer to, for a verification.
+/// Returns the chunks that the Writer will refer to, for verification.
 pub(super) fn expected(state: &State) -> WriterView {
     let streams: BTreeMap<_, _> =
         state.streams().map(|stream| (stream.id, expected_of(stream))).collect();

@@ -1,16 +1,18 @@
-//! The objects of a cluster belong to one Writer, and none is newer than its volume.
+//! Ensures that only one Writer owns the objects of a cluster, and that no object is newer than
+//! that Writer's volume.
 //!
-//! `cluster.json` names the incarnation of the log whose Writer may change them, and where that
-//! Writer runs. Each start draws a new incarnation. So the Writer of a volume that was copied before
-//! finds one that its log does not know, and refuses to start. A copy that was made since has the
-//! same incarnation: its Writer writes a challenge into `cluster.json`, which a running Writer
-//! removes within seconds, unless it has lost its volume. Then the copy logs an incarnation that it
-//! never writes: its log does not know that of `cluster.json` any more, and refuses each later start,
-//! also while the other Writer is stopped. Only if there is no answer, the next Writer takes the
-//! objects over.
+//! `cluster.json` records the incarnation of the log that owns the objects, and where its Writer
+//! runs. Every start generates a new incarnation. A Writer whose volume was copied before that
+//! start finds an incarnation that its log does not know, and refuses to start.
 //!
-//! A volume that was set back, as from a backup, shows in a snapshot that is newer than what its
-//! log held when it was opened.
+//! A copy that was taken after that start has the same incarnation. Its Writer writes a challenge
+//! into `cluster.json`, and a running Writer removes the challenge within seconds unless it has
+//! lost its volume. The copy then logs an incarnation that it never writes to the file. Its log no
+//! longer matches `cluster.json`, so every later start is refused, even while the other Writer is
+//! stopped. The new Writer takes over only if the challenge gets no response.
+//!
+//! A volume that was rolled back, for example from a backup, is detected by a snapshot that is
+//! newer than the end of its log at startup.
 
 pub(crate) mod claim;
 
@@ -35,35 +37,36 @@ use crate::objects::chunks::{Chunks, call_timeout};
 use crate::state::view::View;
 use crate::state::{ControlOutcome, ControlRefused, INCARNATION_LEN, Incarnation};
 
-/// How often a running Writer reads `cluster.json`: a few times within the time for an answer.
+/// How often a running Writer reads `cluster.json`: several times per challenge timeout.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// For how long a check counts during a series of DELETEs. Usually the next one comes earlier.
+/// How long an ownership check stays valid during a series of DELETEs. The next check usually comes
+/// sooner.
 pub(crate) const CHECK_VALID_FOR: Duration = Duration::from_secs(10);
 
-/// How often a Writer that waits for an answer looks for it.
+/// How often a challenger polls `cluster.json` for the response.
 pub(crate) const LOOK_FOR_ANSWER_EVERY: Duration = Duration::from_secs(1);
 
-/// How soon the bucket is asked again while a start waits for it.
+/// The delay between claim attempts during startup.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// The longest wait for one read or write of `cluster.json`: half of the time for an answer. So a
-/// call that hangs since an outage does not keep the holder from answering after it.
+/// Timeout for one read or write of `cluster.json`. It is half the challenge timeout, so that a
+/// request that hung during an outage does not keep the holder from responding afterwards.
 const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a Writer waits for its log before it answers a challenge although the volume is full: half of
-/// the time for an answer.
+/// How long a Writer with a full volume waits for its log before it responds to a challenge anyway.
+/// It is half the challenge timeout.
 const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a stop waits for the object store.
+/// How long shutdown waits for the object store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Id = [u8; INCARNATION_LEN];
 
-/// What `cluster.json` says; `None`: there is none.
+/// The contents and version of `cluster.json`, or `None` if the file does not exist.
 type Found = Option<(ClusterFile, Version)>;
 
-/// What lies in the object store for this cluster.
+/// Tracks this Writer's ownership of the cluster's objects.
 pub struct Bucket {
     view: Arc<View>,
     wal: Wal,
@@ -72,7 +75,7 @@ pub struct Bucket {
     entropy: Arc<dyn Entropy>,
     claimant: Claimant,
     claim: Mutex<Claim>,
-    /// When the last check began that found the objects to belong to this Writer.
+    /// When the last successful ownership check started.
     checked: watch::Sender<Option<Instant>>,
     stop: watch::Sender<Option<Stop>>,
 }
@@ -82,118 +85,120 @@ pub struct Bucket {
 pub struct Claimant {
     /// See [`Holder::place`].
     pub place: [u8; 32],
-    /// `--take-over`.
+    /// Whether the Writer was started with `--take-over`.
     pub take_over: bool,
     /// See [`crate::log::wal::Opened::opened_at`].
     pub opened_at: Option<u64>,
 }
 
-/// How far the claim is. An attempt may end anywhere, and the next one continues.
+/// The progress of the claim. An attempt may be cancelled anywhere, and the next one resumes.
 #[derive(Default)]
 struct Claim {
-    /// The incarnation that this process has drawn.
+    /// The incarnation that this process has generated.
     drawn: Option<Id>,
-    /// The challenge that is open, and since when.
+    /// The pending challenge, and when it was first seen.
     challenge: Option<(Id, Instant)>,
-    /// When the first read of `cluster.json` began since the last one that succeeded.
+    /// When the first read of `cluster.json` after the last successful one started.
     unread_since: Option<Instant>,
     /// Whether the volume was compared with the snapshots.
     is_compared: bool,
     is_done: bool,
 }
 
-/// Why this Writer may change no object any more. Its process ends, and has changed nothing.
+/// The reason why this Writer must not modify any more objects. The process exits without having
+/// changed anything.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stop {
-    /// Two Writers have one cluster id and one object store. An operator must choose.
+    /// Two Writers share a cluster id and an object store. An administrator must choose one.
     #[error(
-        "another Writer uses these objects, as {key} says; copy the objects to another \
-         --object-prefix, or stop that Writer for good; then start this one with --take-over: \
-         without it each start is refused from now on, also while the other Writer is stopped"
+        "another Writer uses these objects, according to {key}; copy the objects to another \
+         --object-prefix, or stop that Writer permanently; then start this one with --take-over; \
+         without it every start is refused from now on, even while the other Writer is stopped"
     )]
     OtherWriter {
-        /// `cluster.json`.
+        /// The key of `cluster.json`.
         key: ObjectKey,
     },
-    /// Another Writer has used the objects and has stopped. An operator must choose.
+    /// Another Writer has used the objects and has stopped. An administrator must choose one.
     #[error(
-        "another Writer has used these objects since this volume did, as {key} says, so the volume \
-         lacks what was written since; bring back the newer volume, or copy the objects to another \
-         --object-prefix if this is a copy; a start with --take-over gives up what the volume lacks"
+        "another Writer has used these objects since this volume did, according to {key}, so the \
+         volume lacks the newer data; restore the newer volume, or copy the objects to another \
+         --object-prefix if this is a copy; starting with --take-over discards the newer data"
     )]
     Superseded {
-        /// `cluster.json`.
+        /// The key of `cluster.json`.
         key: ObjectKey,
     },
-    /// Acknowledged records are missing on the volume. Bring back the right one.
+    /// The volume lacks acknowledged records. The correct volume must be restored.
     #[error(
-        "the volume was set back: the object store holds {key}, which is newer than the log on \
-         this volume was when it was opened ({held}); bring back the newer volume, or copy the \
-         objects to another --object-prefix if this is a copy; a start with --take-over gives up \
-         what the volume lacks"
+        "the volume was rolled back: the object store holds {key}, which is newer than the log on \
+         this volume was at startup ({held}); restore the newer volume, or copy the objects to \
+         another --object-prefix if this is a copy; starting with --take-over discards the newer \
+         data"
     )]
     SetBack {
         /// The newest snapshot.
         key: ObjectKey,
-        /// Where the log ended.
+        /// A description of where the log ended.
         held: String,
     },
-    /// The volume is a new one, and the objects are those of another. Bring back that one.
+    /// The volume is new, and the objects belong to another volume that must be restored.
     #[error(
-        "the log on this volume knows nothing of {key}, which the object store holds for its \
-         cluster: the volume that belongs to it is missing; bring it back, or recover what was shipped"
+        "the log on this volume does not know {key}, which the object store holds for this \
+         cluster: the original volume is missing; restore it, or recover the shipped records from \
+         the object store"
     )]
     OtherVolume {
         /// One of the objects.
         key: ObjectKey,
     },
-    /// A recovery has given the objects to a new Writer, and has told readers where it begins.
+    /// A recovery has assigned the objects to a new Writer and started a new epoch.
     #[error(
-        "a recovery has given these objects to a new Writer with epoch {epoch}, as {key} says, and this \
-         volume never gets them back, also not with --take-over; start the new Writer instead; to read \
-         what only this volume holds, start it with --take-over and a copy of the objects below another \
-         --object-prefix, without cluster.json"
+        "a recovery has assigned these objects to a new Writer with epoch {epoch}, according to \
+         {key}, and this volume can never reclaim them, not even with --take-over; start the new \
+         Writer instead; to read records that only this volume holds, start it with --take-over on \
+         a copy of the objects under another --object-prefix, without cluster.json"
     )]
     Recovered {
-        /// `cluster.json`.
+        /// The key of `cluster.json`.
         key: ObjectKey,
-        /// That of the new Writer.
+        /// The epoch of the new Writer.
         epoch: u32,
     },
 }
 
-/// Why the objects cannot be used now. All are tried again.
+/// The reason why the objects cannot be used right now. Callers retry on every variant.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// See its variants.
+    /// `cluster.json` could not be read or written.
     #[error("read or write cluster.json")]
     ClusterFile(#[source] cluster_file::Error),
-    /// See its variants.
+    /// Listing or deleting objects failed while comparing them with the volume.
     #[error("compare the volume with the object store")]
     Compare(#[source] object_store::Error),
-    /// It passes by itself.
-    #[error("cluster.json was read twice and was not the same")]
+    /// Two consecutive reads of `cluster.json` differed. This is transient.
+    #[error("two consecutive reads of cluster.json differed")]
     Unsteady,
-    /// It passes by itself.
-    #[error("the object store did not answer in time")]
+    /// The object store timed out. This is transient.
+    #[error("the object store did not respond in time")]
     Timeout,
-    /// It passes by itself: the other Writer answers, or is dead.
-    #[error("wait for an answer from the Writer that used these objects last")]
+    /// A challenge is pending. It ends with a response or with a timeout.
+    #[error("wait for a response from the Writer that last used these objects")]
     Challenged,
-    /// Somebody must mount or name the right one.
+    /// The store is the wrong one. An administrator must mount or configure the correct one.
     #[error(
-        "the object store has no cluster.json although chunks were shipped: it is not the one that \
-         holds them; mount or restore that one, or start with --take-over if it is a copy for \
-         this volume"
+        "the object store has no cluster.json although chunks were shipped, so it is not the \
+         store that holds them; mount or restore that store, or start with --take-over if this is \
+         a copy for this volume"
     )]
     OtherStore,
-    /// This replica does not lead any more, or stops.
-    #[error("tell the log")]
+    /// This replica has lost leadership or is shutting down.
+    #[error("commit a command to the log")]
     Log(#[source] Failure),
     /// The volume may be attached to another machine.
     #[error("the write-ahead log did not write an entry in time")]
     LogTimeout,
-    /// Something else has told the log meanwhile.
+    /// A concurrent command has changed the incarnation.
     #[error("the log refused the incarnation: {0:?}")]
     Refused(ControlRefused),
 }
@@ -215,12 +220,12 @@ impl Error {
         }
     }
 
-    /// How long the object store asks to be left alone.
+    /// Returns the retry delay that the object store requested.
     pub(super) fn wait(&self) -> Option<Duration> {
         self.store()?.wait()
     }
 
-    /// Whether it stays until somebody mends it.
+    /// Returns whether the error persists until an administrator fixes it.
     pub(super) fn needs_somebody(&self) -> bool {
         matches!(self, Self::OtherStore | Self::ClusterFile(cluster_file::Error::Foreign { .. }))
             || matches!(self.store(), Some(object_store::Error::Refused { .. }))
@@ -228,7 +233,7 @@ impl Error {
 }
 
 impl Bucket {
-    /// The objects of a replica that has not claimed them yet.
+    /// Creates the tracker for a replica that has not claimed the objects yet.
     #[must_use]
     pub fn new(
         view: Arc<View>,
@@ -243,32 +248,32 @@ impl Bucket {
         Self { view, wal, appender, chunks, entropy, claimant, claim, checked, stop }
     }
 
-    /// Ensures, before the first upload, that the objects belong to this Writer and that its volume
-    /// was not set back. Costs nothing afterwards. Uploads need no more than that: each writes under
-    /// a new name, and the log is not purged without a snapshot.
+    /// Ensures, before the first upload, that this Writer owns the objects and that its volume was
+    /// not rolled back. Later calls return immediately. Uploads need no further check, because each
+    /// one writes a new object and the log is not purged without a snapshot.
     ///
-    /// Does not return if the objects belong to another Writer or the volume was set back: the
-    /// replica ends then, by [`Self::stopped`].
+    /// Never returns if another Writer owns the objects or the volume was rolled back. The replica
+    /// then shuts down through [`Self::stopped`].
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Fails if the claim cannot be completed now. The next call resumes it.
     pub async fn claim(&self) -> Result<(), Error> {
         let mut claim = self.claim.lock().await;
         if claim.is_done { Ok(()) } else { self.advance(&mut claim).await }
     }
 
-    /// The same, and reads whether the objects still belong to this Writer: every few seconds, and
-    /// before each snapshot and each sweep. Answers a challenge.
+    /// Claims the objects if necessary, verifies that this Writer still owns them, and responds to
+    /// a pending challenge. Called every few seconds, and before each snapshot and each sweep.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Fails if ownership cannot be verified now.
     pub async fn check(&self) -> Result<(), Error> {
         self.claim().await?;
         let (own, began) = (self.own_incarnation(), Instant::now());
         let is_own = |file: &ClusterFile| Some(file.incarnation) == own;
-        // An answer needs one read and one write, because the line may be slow.
+        // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.read_once().await?;
         if found.as_ref().is_none_or(|(file, _)| !is_own(file)) {
             found = self.read().await?;
@@ -286,19 +291,19 @@ impl Bucket {
             }
             self.ensure_volume().await?;
             tracing::warn!(
-                "refuses the objects of this cluster to another Writer; is there a copy of this \
-                 volume?"
+                "rejecting another Writer's claim on the objects of this cluster; is there a copy \
+                 of this volume?"
             );
             found = self.write(self.own_file(file.incarnation), Some(version)).await?;
         }
     }
 
-    /// Checks between the upload of a chunk and its commit that no other Writer has taken the objects over,
-    /// because a recovery may have missed this chunk. Like [`Self::check`], but a file that cannot be read
-    /// does not hold up the chunk.
+    /// Checks, between the upload of a chunk and its commit, that no other Writer has taken over,
+    /// because a recovery may have missed this chunk. Unlike [`Self::check`], an unreadable
+    /// `cluster.json` does not hold up the chunk.
     pub(super) async fn check_before_commit(&self) -> Result<(), Error> {
         match self.read_once().await {
-            // Read again, twice: a bit may have changed on its way.
+            // Run the full check, which reads twice, in case a bit was flipped in transit.
             Ok(Some((file, _))) if Some(file.incarnation) != self.own_incarnation() => {
                 self.check().await
             }
@@ -306,8 +311,8 @@ impl Bucket {
         }
     }
 
-    /// Ensures that the log can still be written. Else the volume may be attached to another machine, whose
-    /// Writer must get the objects. A full volume is still there.
+    /// Ensures that the log is still writable. If it is not, the volume may be attached to another
+    /// machine, whose Writer must get the objects. A full volume counts as present.
     async fn ensure_volume(&self) -> Result<(), Error> {
         let mut flushed = self.wal.flushed();
         let entry = self.appender.command(Command::SetTime(stored::SetTime {}));
@@ -318,8 +323,8 @@ impl Bucket {
                     Ok(_) | Err(Failure::LogFull) => Ok(()),
                     Err(error) => Err(Error::Log(error)),
                 },
-                // On a slow disk the new entry may wait too long behind others. Each of them that the log
-                // writes shows the same.
+                // On a slow disk the new entry may queue too long after others. A flush of any of
+                // them proves the same.
                 Ok(()) = flushed.changed() => Ok(()),
             }
         });
@@ -329,23 +334,24 @@ impl Bucket {
         if self.wal.usage().is_short_of_room {
             return Ok(());
         }
-        // Afterwards an answer comes too late, and the next check finds another holder.
+        // A later response would be too late, and the next check would find a new holder.
         timeout(ANSWER_WITHIN - LOG_TIMEOUT, written).await.unwrap_or(Err(Error::LogTimeout))
     }
 
-    /// The same before each DELETE of a series, which may take hours. A recent check counts.
+    /// Calls [`Self::check`] unless a recent check succeeded. Used before each DELETE of a series,
+    /// which may take hours.
     pub(super) async fn check_again(&self) -> Result<(), Error> {
         let checked = *self.checked.borrow();
         let is_recent = checked.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR);
         if is_recent { Ok(()) } else { self.check().await }
     }
 
-    /// Waits for [`Self::claim`] for as long as another Writer may answer, and for `wait` if the
-    /// object store does not answer: without it a Writer serves as well, and claims the objects
-    /// before it needs them.
+    /// Tries to claim the objects at startup. Waits as long as a challenge is pending, and up to
+    /// `wait` for an unresponsive object store. A Writer can serve without the store, and then
+    /// claims the objects before it first needs them.
     pub(crate) async fn claim_within(&self, wait: Duration) {
         let mut deadline = Instant::now() + wait;
-        // Only the first answer has to come in time: over a slow line a whole claim takes longer.
+        // Only the first response has a deadline. On a slow network the whole claim takes longer.
         let has_answered = timeout_at(deadline, self.read_once()).await.is_ok();
         while has_answered && Instant::now() < deadline {
             match self.claim().await {
@@ -358,18 +364,18 @@ impl Bucket {
                 Err(_) => sleep(ASK_AGAIN_AFTER).await,
             }
         }
-        tracing::debug!(?wait, "serves before the object store has answered");
+        tracing::debug!(?wait, "starting to serve before the object store has responded");
     }
 
-    /// Writes that this Writer has stopped, so that the next one need not wait for an answer. To be
-    /// called after the last change of an object.
+    /// Records in `cluster.json` that this Writer has stopped, so the next one need not wait for a
+    /// challenge to time out. Must be called after the last change to any object.
     pub(crate) async fn release(&self) {
         let released = timeout(RELEASE_TIMEOUT, self.write_stopped()).await;
         if let Err(error) = released.unwrap_or(Err(Error::Timeout)) {
             tracing::info!(
                 error = error_chain(&error),
-                "cluster.json does not say that this Writer has stopped; a start on another \
-                 machine waits for {} s",
+                "could not record the shutdown in cluster.json; a start on another machine will \
+                 wait for {} s",
                 ANSWER_WITHIN.as_secs()
             );
         }
@@ -383,7 +389,8 @@ impl Bucket {
             Some((file, version)) if Some(file.incarnation) == self.own_incarnation() => {
                 let mut stopped = self.own_file(file.incarnation);
                 stopped.holder.running = false;
-                // It gets no answer: this Writer may stop because it has lost its volume.
+                // Leave the challenge pending: this Writer may be stopping because it has lost its
+                // volume.
                 stopped.challenger = file.challenger;
                 self.write(stopped, Some(version)).await.map(drop)
             }
@@ -392,11 +399,11 @@ impl Bucket {
         }
     }
 
-    /// Waits until this Writer may change no object any more. It never returns before.
+    /// Waits until this Writer must not modify any more objects, and returns the reason.
     ///
     /// # Panics
     ///
-    /// Never: the sender lives as long as the bucket.
+    /// Never panics, because the sender lives as long as the bucket.
     pub async fn stopped(&self) -> Stop {
         let mut stop = self.stop.subscribe();
         let stopped = stop.wait_for(Option::is_some).await;
@@ -414,8 +421,9 @@ impl Bucket {
         self.stop(why).await
     }
 
-    /// Only a recovery raises the epoch. Readers know since then where this history ended, and nothing that
-    /// this log has written behind that may come back under the same epoch.
+    /// Stops the Writer if the epoch has risen, which only a recovery does. Readers have learned
+    /// where this history ended, so nothing that this log wrote after that point may reappear under
+    /// the same epoch.
     async fn stop_if_recovered(&self, file: &ClusterFile) {
         let epoch = file.epoch;
         if epoch > self.view.read(|state, _| state.epoch()) {
@@ -424,15 +432,16 @@ impl Bucket {
         }
     }
 
-    /// Continues until `cluster.json` has an incarnation that this process has drawn.
+    /// Runs claim steps until `cluster.json` holds an incarnation that this process generated.
     async fn advance(&self, claim: &mut Claim) -> Result<(), Error> {
         let Claimant { place, take_over, .. } = self.claimant;
         let began = Instant::now();
         let unread_since = *claim.unread_since.get_or_insert(began);
         let mut found = self.read().await?;
         claim.unread_since = None;
-        // While this Writer could not read cluster.json, the holder may have been unable to answer, so the
-        // wait for an answer starts again. After a shorter time the holder has read it at its next check.
+        // While this Writer could not read cluster.json, the holder may have been unable to
+        // respond, so the challenge timer restarts. After a shorter outage, the holder has seen the
+        // challenge at its next check.
         if began.saturating_duration_since(unread_since) > CHECK_EVERY {
             claim.challenge = None;
         }
@@ -452,7 +461,8 @@ impl Bucket {
                 Err(Conflict::InUse) => return self.stop_for_other_writer(true).await,
                 Err(Conflict::Superseded) => return self.stop_for_other_writer(false).await,
                 Err(Conflict::Answered) => {
-                    // It is never written, so this log does not know cluster.json from now on.
+                    // This incarnation is never written to cluster.json, so from now on the log
+                    // does not match the file.
                     let refused = Incarnation { current: self.draw(), before: None };
                     self.log(refused, true).await?;
                     return self.stop_for_other_writer(true).await;
@@ -461,8 +471,8 @@ impl Bucket {
             if own.is_none() {
                 self.check_volume().await?;
             }
-            // Another Writer may have stored snapshots: its answer comes first. With --take-over it
-            // must have lost the objects before, because its snapshots are deleted.
+            // Another Writer may have stored snapshots, so wait for the challenge first. With
+            // --take-over its snapshots are deleted, so it must have lost ownership first.
             let is_ready = if take_over {
                 step == Step::Done
             } else {
@@ -496,38 +506,39 @@ impl Bucket {
         }
     }
 
-    /// Asks the holder whether it still runs.
+    /// Writes a challenge to find out whether the holder is still running.
     async fn challenge(&self, found: Found) -> Result<Found, Error> {
         // A file that is missing has no holder.
         let Some((file, version)) = found else { return self.read().await };
         tracing::warn!(
-            "asks the Writer that used the objects of this cluster last whether it still runs; \
-             waits for up to {} s",
+            "checking whether the Writer that last used the objects of this cluster is still \
+             running; waiting up to {} s",
             ANSWER_WITHIN.as_secs()
         );
         self.write(ClusterFile { challenger: Some(self.draw()), ..file }, Some(version)).await
     }
 
-    /// Compares the volume with the snapshots, once for each process.
+    /// Compares the volume with the snapshots. Runs once per process.
     async fn compare(&self) -> Result<(), Error> {
         let newer = self.newer_snapshots().await?;
         if let Some(newest) = newer.last().filter(|_| !self.claimant.take_over) {
             let (key, held) = (newest.clone(), self.held());
             return self.stop(Stop::SetBack { key, held }).await;
         }
-        // They would end the next start, and a recovery from the object store would use them.
+        // These snapshots would block the next start, and a recovery would use them.
         for key in &newer {
             tracing::warn!(
                 %key,
-                "deletes a snapshot that is newer than the log on this volume, as --take-over says"
+                "deleting a snapshot that is newer than the log on this volume because of \
+                 --take-over"
             );
             let deletion = self.chunks.store.delete(key);
             within(call_timeout(0), deletion).await?.map_err(Error::Compare)?;
         }
-        // From the first upload on, snapshots may be newer than what the log held at this open.
+        // After the first upload, snapshots may be newer than the log was at this startup.
         let (done, flushed) = oneshot::channel();
         let on_flushed = Box::new(move |result: std::io::Result<()>| {
-            // Who asked may be gone.
+            // The caller may have been cancelled.
             done.send(result.is_ok()).ok();
         });
         let stopped = || Error::Log(Failure::Unknown);
@@ -535,7 +546,7 @@ impl Bucket {
         if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
     }
 
-    /// The snapshots that the log on this volume cannot have made, oldest first.
+    /// Returns the snapshots that the log on this volume cannot have produced, oldest first.
     async fn newer_snapshots(&self) -> Result<Vec<ObjectKey>, Error> {
         let Chunks { store, names, .. } = &self.chunks;
         let held = (self.view.read(|state, _| state.epoch()), self.claimant.opened_at);
@@ -554,7 +565,7 @@ impl Bucket {
         }
     }
 
-    /// Where the log on this volume ended when it was opened, for people.
+    /// Describes where the log on this volume ended at startup.
     fn held(&self) -> String {
         let epoch = self.view.read(|state, _| state.epoch());
         self.claimant.opened_at.map_or_else(
@@ -573,7 +584,7 @@ impl Bucket {
         id
     }
 
-    /// What `cluster.json` says while the objects belong to this process.
+    /// Returns the contents of `cluster.json` that name this process as the owner.
     fn own_file(&self, incarnation: Id) -> ClusterFile {
         ClusterFile {
             cluster_id: self.chunks.names.cluster_id(),
@@ -584,8 +595,8 @@ impl Bucket {
         }
     }
 
-    /// What `cluster.json` says, read twice: a bit that changed on its way must neither end this
-    /// Writer nor count as another one's.
+    /// Reads `cluster.json` twice, so that a bit flipped in transit neither stops this Writer nor
+    /// is mistaken for another Writer.
     async fn read(&self) -> Result<Found, Error> {
         let first = self.read_once().await?;
         if self.read_once().await? == first { Ok(first) } else { Err(Error::Unsteady) }
@@ -600,7 +611,7 @@ impl Bucket {
         }
     }
 
-    /// A log without any object must not take over those of a volume that is missing.
+    /// Prevents a log without objects from taking over the objects of a missing volume.
     async fn check_volume(&self) -> Result<(), Error> {
         let Chunks { store, names, .. } = &self.chunks;
         let prefix = names.root_prefix();
@@ -608,7 +619,7 @@ impl Bucket {
         let page = within(call_timeout(0), listing).await?.map_err(Error::Compare)?;
         let is_known = |key: &ObjectKey| {
             let of_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
-            // Left by an attempt that ended before it could tell the log.
+            // An upload attempt that crashed before its commit leaves such an object.
             let stream_id = of_stream.or_else(|| names.parse_key_object(key));
             stream_id.is_some_and(|id| self.view.read(|state, _| state.is_id_used(id)))
         };
@@ -619,7 +630,7 @@ impl Bucket {
         }
     }
 
-    /// With `force` the incarnation takes the place of any other one.
+    /// Commits an incarnation to the log. With `force`, it replaces any other incarnation.
     async fn log(&self, incarnation: Incarnation, force: bool) -> Result<(), Error> {
         let (incarnation, before) = incarnation.to_bytes();
         let set = stored::SetIncarnation { incarnation, before, force };
@@ -631,8 +642,8 @@ impl Bucket {
         }
     }
 
-    /// Writes in place of what was read, and returns what is there afterwards. Of two Writers that
-    /// do so at once one succeeds, and the other one reads that.
+    /// Replaces the version that was read, and returns the resulting file. If two Writers race, one
+    /// succeeds and the other reads the winner's file.
     async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<Found, Error> {
         let Chunks { store, names, .. } = &self.chunks;
         let writing = async {
@@ -644,7 +655,7 @@ impl Bucket {
         let written = within(FILE_TIMEOUT, writing).await?;
         match written {
             Ok(version) => Ok(Some((file, version))),
-            // It may be an own put whose answer was lost.
+            // The conflict may be with this Writer's own put, whose response was lost.
             Err(cluster_file::Error::Store(object_store::Error::ConditionFailed { .. })) => {
                 self.read().await
             }

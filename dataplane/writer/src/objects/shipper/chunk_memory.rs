@@ -1,4 +1,4 @@
-//! [`ChunkMemory`]: keeps the chunks that are built and uploaded within their share of the memory.
+//! [`ChunkMemory`] limits the memory of chunks that are being built or uploaded.
 //!
 //! A chunk takes more memory while it is built than afterwards, so its permit shrinks. A stream gets memory
 //! for its first chunk in turn. More chunks of the same stream are built ahead only as long as the largest
@@ -11,25 +11,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::CHUNK_MEMORY;
 
-/// The least that building a chunk takes, however few records it has: compression has tables. Unit: bytes.
+/// The minimum memory needed to build a chunk, because of the compression tables.
 const BUILD_BYTES_MIN: u64 = 2 << 20;
 
-/// What each batch takes beside its records while a chunk is built. Unit: bytes.
+/// The memory overhead of each batch while a chunk is built.
 const BATCH_BYTES: u64 = 128;
 
-/// The memory for chunks. One permit is one byte.
+/// The memory budget for chunks. One permit is one byte.
+///
+/// A chunk needs more memory while it is built than afterwards, so its permit shrinks. Streams get
+/// memory for their first chunk in FIFO order. Further chunks of a stream are built ahead only if
+/// the largest chunk of another stream still fits, so a hanging upload does not block other
+/// streams.
 pub(super) struct ChunkMemory {
     free: Arc<Semaphore>,
     bytes_max: usize,
-    /// Chunks that are built ahead leave so much.
+    /// Building ahead must leave this much memory free.
     reserved_bytes: usize,
 }
 
-/// What a chunk is built of.
+/// The size of the input of a chunk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChunkContent {
     pub(super) record_bytes: u64,
-    /// It has at most so many.
+    /// An upper bound on the number of batches.
     pub(super) batches_max: u64,
 }
 
@@ -37,7 +42,7 @@ pub(super) struct ChunkContent {
 pub(super) struct ChunkPermit(OwnedSemaphorePermit);
 
 impl ChunkMemory {
-    /// `chunk_bytes_max`: record bytes of the largest chunk.
+    /// Creates a budget. `chunk_bytes_max` is the record size of the largest chunk.
     pub(super) fn new(bytes_max: u64, chunk_bytes_max: u64) -> Self {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let bytes_max = to_usize(bytes_max).min(Semaphore::MAX_PERMITS);
@@ -46,16 +51,16 @@ impl ChunkMemory {
         Self { free: Arc::new(Semaphore::new(bytes_max)), bytes_max, reserved_bytes }
     }
 
-    /// Waits for the memory to build a chunk; first come, first served.
+    /// Waits, in FIFO order, for the memory to build a chunk.
     pub(super) async fn acquire(&self, content: ChunkContent) -> ChunkPermit {
         let permit = Arc::clone(&self.free).acquire_many_owned(self.build_bytes(content));
         ChunkPermit(permit.await.expect("the semaphore is never closed"))
     }
 
-    /// The memory to build a chunk ahead, if there is enough now.
+    /// Reserves the memory to build a chunk ahead, if enough is free now.
     pub(super) fn try_acquire_ahead(&self, content: ChunkContent) -> Option<ChunkPermit> {
         let build_bytes = self.build_bytes(content);
-        // Building ends soon, so only the object counts, which may wait for hours.
+        // Building finishes quickly, so count only the object, which may wait for hours.
         let object_bytes = usize::try_from(u64::from(build_bytes) / CHUNK_MEMORY).ok()?;
         if self.free.available_permits() < self.reserved_bytes.saturating_add(object_bytes) {
             return None;
@@ -63,7 +68,8 @@ impl ChunkMemory {
         Arc::clone(&self.free).try_acquire_many_owned(build_bytes).ok().map(ChunkPermit)
     }
 
-    /// At most all of the memory: one batch may be larger than a chunk should be.
+    /// Returns the memory needed to build a chunk. It is capped at the whole budget, because a
+    /// single batch may exceed the chunk size.
     fn build_bytes(&self, ChunkContent { record_bytes, batches_max }: ChunkContent) -> u32 {
         let build_bytes = record_bytes
             .saturating_mul(CHUNK_MEMORY)
@@ -75,7 +81,7 @@ impl ChunkMemory {
 }
 
 impl ChunkPermit {
-    /// Frees all but the memory of the object, once the chunk is built.
+    /// Releases all memory except that of the finished object.
     pub(super) fn shrink_to(&mut self, object_bytes: u64) {
         let object_bytes = usize::try_from(object_bytes).unwrap_or(usize::MAX);
         let unused = self.0.num_permits().saturating_sub(object_bytes);
@@ -91,13 +97,13 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// So many MiB of records, in batches too few to count.
+    /// Returns `count` MiB of records without batch overhead.
     fn mib(count: u64) -> ChunkContent {
         ChunkContent { record_bytes: count * MIB, batches_max: 0 }
     }
 
     #[test]
-    fn a_chunk_gives_memory_back_when_it_is_built() {
+    fn built_chunk_releases_memory() {
         let memory = ChunkMemory::new(64 * MIB, 8 * MIB);
         let free_mib = || memory.free.available_permits() >> 20;
         let mut first = memory.acquire(mib(8)).now_or_never().unwrap();
@@ -117,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_count_beside_their_records() {
+    fn batch_overhead_is_counted() {
         let memory = ChunkMemory::new(64 * MIB, 8 * MIB);
         let tiny = ChunkContent { record_bytes: 2 * MIB, batches_max: 100 << 10 };
         let _permit = memory.acquire(tiny).now_or_never().unwrap();
@@ -126,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_built_ahead_leave_memory_for_the_largest_chunk_of_another_stream() {
+    fn building_ahead_leaves_memory_for_other_streams() {
         // Two of the largest chunks fit, or only one.
         for largest in [10, 16] {
             let memory = ChunkMemory::new(60 * MIB, largest * MIB);

@@ -1,13 +1,13 @@
-//! Keeps the objects of living streams in order.
+//! The cleaner maintains the objects of existing streams.
 //!
-//! Each round trims what streams keep no longer, wraps keys again (`rewrap`), deletes the chunks that were
-//! marked long enough ago, and now and then looks for orphans: objects that attempts to upload have left
-//! and that no entry names. An object is an orphan only once it has looked like one for the whole of an
-//! age, of a Writer that ran all the time. The same look finds what the object store has lost: key objects
-//! are stored again, chunks are reported (`lost_chunks`).
+//! Each round applies retention, rewraps keys, and deletes the chunks that were marked long enough
+//! ago. Periodically a round also sweeps the store for orphans: objects from failed uploads that no
+//! log entry refers to. An object is deleted only after it has been unreferenced for the whole
+//! orphan age, as observed by one continuously running leader. The sweep also finds objects that
+//! the store has lost. It restores key objects and reports chunks.
 //!
-//! One stream or object that fails does not keep the others: it is logged, and tried again in the next
-//! round or sweep.
+//! A failure of one stream or object does not block the others. It is logged, and retried in the
+//! next round or sweep.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -29,23 +29,23 @@ use crate::log::appender::Failure;
 use crate::log::wal::Wal;
 use crate::state::{ControlRefused, State, Stream};
 
-/// Between two rounds.
+/// The pause between two rounds.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// When the first sweep is due. A Writer that restarts again and again does not list a large bucket each
-/// time, and one that seldom runs for long still repairs and reports what the object store has lost.
+/// The delay before the first sweep. A Writer in a crash loop should not list a large bucket on
+/// every start, but a short-lived one should still repair and report lost objects.
 const FIRST_SWEEP_AFTER: Duration = Duration::from_secs(60);
 
-/// The longest wait after a round that failed.
+/// The maximum pause after a failed round.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Failures of one round that are logged.
+/// The maximum number of failures or lost chunks that one round logs.
 const LOGGED_MAX: usize = 10;
 
-/// Marked chunks of a stream that are deleted in one round, before the log has that they are gone.
+/// The number of marked chunks per stream that one round deletes and then reports to the log.
 const DELETED_AT_ONCE: usize = 100;
 
-/// Orphans that are remembered. Others are found once these are gone.
+/// The maximum number of suspected orphans tracked. Others are found once these are deleted.
 const SUSPECTS_MAX: usize = 100_000;
 
 pub(super) struct Cleaner {
@@ -53,12 +53,11 @@ pub(super) struct Cleaner {
     wal: Wal,
     pub(super) deleter: Arc<Deleter>,
     orphan_age: Duration,
-    /// What looks like an orphan, and since when.
+    /// Unreferenced objects, and when each was first seen.
     suspects: BTreeMap<ObjectKey, Instant>,
     next_sweep: Instant,
-    /// What this round could not do, and for which stream if it was for one.
+    /// The failures of the current round, each with its stream if it has one.
     failures: Vec<(Option<StreamId>, Error)>,
-    /// When lost chunks were logged last.
     pub(super) logged_lost: Option<Instant>,
 }
 
@@ -87,7 +86,7 @@ impl Cleaner {
         loop {
             sleep(wait).await;
             let Some(running_ms) = self.handle.appender.running_ms() else {
-                // Whoever leads now looks for himself.
+                // The new leader rescans.
                 self.suspects.clear();
                 self.deleter.metrics.chunks_lost.set(0);
                 continue;
@@ -114,19 +113,19 @@ impl Cleaner {
                 stream = stream_id.map(|id| self.stream_name(id)),
                 error = error_chain(error),
                 failures = failures.len(),
-                "cleaning up the object store failed, retrying; logged once a minute"
+                "object store cleanup failed; retrying (logged once a minute)"
             );
         }
     }
 
-    /// The name of a stream, or its id if it was deleted.
+    /// Returns the name of a stream, or its id if it was deleted.
     pub(super) fn stream_name(&self, stream_id: StreamId) -> String {
         let name = |state: &State| state.stream(stream_id).map(|stream| stream.name.to_string());
         self.handle.view.read(|state, _| name(state)).unwrap_or_else(|| stream_id.to_string())
     }
 
-    /// Keeps the error of one stream or object for the log, so that the round continues with the next one.
-    /// Returns an error that the next one would meet as well.
+    /// Records the error of one stream or object so that the round can continue with the next.
+    /// Returns the error instead if it would affect all of them.
     pub(super) fn continue_after(
         &mut self,
         stream_id: Option<StreamId>,
@@ -144,7 +143,7 @@ impl Cleaner {
     async fn round(&mut self, running_ms: u64) -> Result<(), Error> {
         self.trim(running_ms).await?;
         self.delete_marked(running_ms).await?;
-        // This takes room in the log, and gives none back.
+        // Rewrapping uses log space and frees none.
         if !self.handle.usage(&self.wal).refuses_appends() {
             self.rewrap_keys().await?;
         }
@@ -156,7 +155,7 @@ impl Cleaner {
         Ok(())
     }
 
-    /// What a stream keeps is decided when the entry is applied.
+    /// Proposes `Retain` for streams with expired chunks. State decides what to trim on apply.
     async fn trim(&mut self, running_ms: u64) -> Result<(), Error> {
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
             let due = state.streams().filter(|one| one.kept_from(running_ms) > one.first);
@@ -166,7 +165,7 @@ impl Cleaner {
             let retain = Command::Retain(stored::Retain { stream_id: stream_id.get() });
             let trimmed = self.tell(retain).await;
             if matches!(trimmed, Err(Error::Log(Failure::LogFull))) {
-                // The log keeps its last part for what ships and deletes chunks.
+                // The log reserves its remaining space for shipping and deleting chunks.
                 break;
             }
             self.continue_after(Some(stream_id), trimmed)?;
@@ -188,7 +187,7 @@ impl Cleaner {
         Ok(())
     }
 
-    /// Deletes the marked chunks of a stream, up to the one that begins at `last`.
+    /// Deletes the marked chunks of a stream, up to and including the one with base offset `last`.
     async fn delete_marked_upto(&self, stream_id: StreamId, last: u64) -> Result<(), Error> {
         let marked = self
             .handle
@@ -204,14 +203,14 @@ impl Cleaner {
         if !matches!(deleted, Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))) {
             return deleted;
         }
-        // An object that the store refuses to delete is an orphan from now on. Else State would keep all
-        // later ones of the stream as well.
+        // An object that the store refuses to delete becomes an orphan. Otherwise it would keep all
+        // later marked chunks of the stream in State.
         let (stream_id, base_offset) = (stream_id.get(), last);
         self.tell(Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset })).await?;
         deleted
     }
 
-    /// Where the last marked chunk begins that may be deleted now.
+    /// Returns the base offset of the last marked chunk that may be deleted now.
     fn due(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
         let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.handle.snapshots);
         let due = stream.marked.iter().take(DELETED_AT_ONCE).take_while(|one| {
@@ -222,7 +221,7 @@ impl Cleaner {
 
     pub(super) async fn tell(&self, command: Command) -> Result<(), Error> {
         match self.deleter.tell_log(command).await {
-            // Deleted meanwhile, with all that it had.
+            // The stream was deleted concurrently, with all its objects.
             Ok(()) | Err(Error::Refused(ControlRefused::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -239,7 +238,7 @@ impl Cleaner {
             loop {
                 let page = self.deleter.list(&prefix, after.as_ref()).await?;
                 after = page.objects.last().map(|object| object.key.clone());
-                // What State says after the listing holds for all that is in it.
+                // State is read after the listing, so its verdict holds for every listed object.
                 self.handle.view.read(|state, _| {
                     let keys = page.objects.into_iter().map(|object| object.key);
                     for key in keys {
@@ -266,7 +265,7 @@ impl Cleaner {
             let stored = state.streams().filter(|stream| stream.key_object_r.is_some());
             stored.map(|stream| stream.id).filter(|id| !with_key.contains(id)).collect()
         });
-        // An orphan may be the last key object that opens.
+        // An orphan may be the last readable key object of its stream.
         unsure.extend(old.iter().filter_map(|key| names.parse_key_object(key)));
         let without_key = self.ensure_key_objects(unsure).await?;
         old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
@@ -274,22 +273,22 @@ impl Cleaner {
             let count = old.len();
             let deleted = self.deleter.delete_objects(old).await;
             if deleted.is_ok() {
-                tracing::info!(count, "deleted objects that attempts to upload had left");
+                tracing::info!(count, "deleted orphaned objects of failed uploads");
             }
             self.continue_after(None, deleted)?;
         }
         self.report_lost_chunks(&unlisted).await
     }
 
-    /// Returns the streams of which no key object may be deleted now: the one that State names was missing,
-    /// or could not be checked.
+    /// Verifies the key objects of `streams`. Returns the streams whose current key object was
+    /// missing or could not be checked; none of their key objects may be deleted now.
     async fn ensure_key_objects(
         &mut self,
         streams: BTreeSet<StreamId>,
     ) -> Result<BTreeSet<StreamId>, Error> {
         let mut without_key = BTreeSet::new();
         for stream_id in streams {
-            // Looked up only now: the key object of a stream that was just deleted must not come back.
+            // Look the stream up late, so the key object of a deleted stream is not restored.
             let stream = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
             if let Some(stream) = stream {
                 let restored = self.deleter.ensure_key_object(&stream).await;
@@ -303,19 +302,19 @@ impl Cleaner {
     }
 }
 
-/// The stream whose key object, as State names it, this is.
+/// Returns the stream whose current key object is `key`.
 fn stream_with_key(state: &State, names: &ObjectNames, key: &ObjectKey) -> Option<StreamId> {
     let stream = state.stream(names.parse_key_object(key)?)?;
     let r = stream.key_object_r?;
     (names.key_object(stream.id, r) == *key).then_some(stream.id)
 }
 
-/// Whether no entry will ever name the object, and no recovery needs it.
+/// Returns whether no entry will ever refer to the object and no recovery needs it.
 fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
     let is_gone = |id| state.is_id_used(id) && state.deleting(id).is_none();
     if let Some(chunk) = names.parse_chunk(key) {
         let ChunkName { stream_id, base_offset, intent, r } = chunk;
-        // A newer one may be all that a recovery finds of its range.
+        // A chunk that is newer than the snapshot may be the only copy that a recovery finds.
         let is_covered = state.snapshot().is_some_and(|newest| intent <= newest.index);
         return is_covered
             && state.stream(stream_id).map_or_else(
@@ -328,7 +327,7 @@ fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
     let Some(stream_id) = names.parse_key_object(key) else { return false };
     state.stream(stream_id).map_or_else(
         || is_gone(stream_id),
-        // The first one that the log was told of counts, and no other ever will.
+        // The first key object that was committed is final.
         |stream| stream.key_object_r.is_some_and(|r| names.key_object(stream_id, r) != *key),
     )
 }

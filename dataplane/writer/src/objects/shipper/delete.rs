@@ -1,14 +1,15 @@
-//! Takes the objects of deleted streams out of the object store. For trimmed chunks see `cleaner`.
+//! Deletes the objects of deleted streams. The cleaner deletes trimmed chunks.
 //!
-//! The deletion of a stream marks them: State has none of its chunks any more, so nobody is told
-//! where one lies. Then at least twice the life of a URL passes, so that whoever was told before has
-//! read it, and every attempt to upload has ended. Then they are deleted, and the log is told.
+//! Deleting a stream removes its chunks from State, so no new reader gets their locations. The
+//! deleter then waits at least twice the URL lifetime, so that earlier readers and uploads have
+//! finished. Finally it deletes the objects and commits that fact to the log.
 //!
-//! What is deleted is what lies below the stream's own prefixes, not what State knew of: an attempt to
-//! upload that was given up may have left an object that no entry names. A stream id is never used
-//! again, so nothing else is ever there.
+//! It deletes everything under the stream's prefixes, not only what State knew, because an
+//! abandoned upload may have left an unreferenced object. Stream ids are never reused, so nothing
+//! else is stored there.
 //!
-//! They also wait until no snapshot is from before the deletion: a recovery from it would miss them.
+//! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
+//! need the objects.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -36,49 +37,49 @@ use crate::objects::snapshot::Standing;
 use crate::state::view::View;
 use crate::state::{ControlOutcome, ControlRefused, Deleting, Stream};
 
-/// The first wait after a failure, and the longest.
+/// The backoff between attempts to delete a stream's objects.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// A call of the store that takes longer is given up, and made again later.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Streams whose objects are deleted at once, and calls for each of them.
+/// The number of streams deleted concurrently, and of concurrent requests for each.
 const STREAMS_AT_ONCE: usize = 4;
 const CALLS_AT_ONCE: usize = 8;
 
-/// Waits before another DELETE of an object whose last one has failed. A long series ends when the store is
-/// away, and not because one of its calls has failed.
+/// The delays before a failed DELETE is retried. A long series should stop when the store is
+/// unavailable, not because a single request failed.
 const DELETE_AGAIN_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 
-/// How often all of a stream's objects are looked for. One that is there after it was deleted so many
-/// times is a matter for a later attempt.
+/// How often one attempt lists and deletes a stream's objects. Objects that still exist after that
+/// are left to a later attempt.
 const LOOKS_MAX: usize = 3;
 
-/// Whether no snapshot names objects of the stream.
+/// Returns whether no snapshot refers to objects of the stream.
 pub(super) fn is_free(deleting: &Deleting, snapshots: &Standing) -> bool {
     !deleting.had_uploads || snapshots.are_after(deleting.index)
 }
 
-/// Whether everybody who was told where a stream's objects lie has had the time to read them.
+/// Returns whether all readers that got a chunk location have had time to fetch it.
 pub(super) fn is_due(deleting: &Deleting, running_ms: u64, wait: Duration) -> bool {
-    // Without an upload there was never a URL that somebody could still use, nor an object that comes
-    // late.
+    // Without an upload there is no valid URL and no object that could still arrive.
     !deleting.had_uploads || is_over(deleting.deleted_ms, running_ms, wait)
 }
 
-/// Whether a wait is over. Both times are running time, so that no jump of the wall clock ends it.
+/// Returns whether `wait` has elapsed. Both times are running time, so a wall clock jump cannot
+/// shorten the wait.
 pub(super) fn is_over(began_ms: u64, running_ms: u64, wait: Duration) -> bool {
     let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     running_ms.saturating_sub(began_ms) >= wait_ms
 }
 
-/// How many objects may be left of streams that are being deleted: what the operator is told.
+/// The number of objects that may remain for each deleted stream, as reported to the operator.
 #[derive(Clone, Default)]
 pub(super) struct Left(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 
 impl Left {
-    /// At least 1: only the log says that all are gone, or that there was never one.
+    /// Returns at least 1 if the stream had uploads: only the log can confirm that all are gone.
     pub(super) fn of(&self, stream_id: StreamId, deleting: &Deleting) -> u64 {
         if !deleting.had_uploads {
             return 0;
@@ -192,7 +193,7 @@ impl Deleter {
         }
     }
 
-    /// Deletes all objects of a deleted stream. Returns early when this replica stops leading.
+    /// Deletes all objects of a deleted stream. Returns early if this replica loses leadership.
     pub(super) async fn delete(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF_MIN;
         while self.leads() {
@@ -225,13 +226,13 @@ impl Deleter {
             tracing::warn!(
                 stream = %stream_id,
                 error = error_chain(error),
-                "objects of a deleted stream are not deleted yet; tried again, and told once a minute"
+                "deleting the objects of a deleted stream failed; retrying (logged once a minute)"
             );
         }
     }
 
     async fn attempt(&self, stream_id: StreamId) -> Result<(), Error> {
-        // Closed never: the semaphore lives as long as the deleter.
+        // The semaphore is never closed.
         let Ok(_slot) = self.slots.acquire().await else { return Ok(()) };
         let deleting = self.view.read(|state, _| state.deleting(stream_id).copied());
         let Some(deleting) = deleting else { return Ok(()) };
@@ -247,7 +248,7 @@ impl Deleter {
             if let Some(refused) = deletions.refused {
                 return Err(refused);
             }
-            // All were seen to be gone: of those that were deleted, none is listed any more.
+            // An empty listing confirms that all objects are gone.
             if deletions.done == 0 {
                 break;
             }
@@ -264,7 +265,7 @@ impl Deleter {
         }))
         .await?;
         self.left.forget(stream_id);
-        tracing::info!(stream = %stream_id, "all objects of a deleted stream are deleted");
+        tracing::info!(stream = %stream_id, "deleted all objects of a deleted stream");
         Ok(())
     }
 
@@ -272,7 +273,7 @@ impl Deleter {
         &self.chunks
     }
 
-    /// Stores the key of a stream under a name that was never used. Returns the `r` of that name.
+    /// Stores a stream key in a new key object. Returns the random part `r` of its name.
     pub(super) async fn put_key_object(
         &self,
         stream: &Stream,
@@ -284,9 +285,9 @@ impl Deleter {
         Ok(within_timeout(stored).await??)
     }
 
-    /// Ensures that the key object that State names for a stream is in the object store and opens. Returns
-    /// whether it had to be stored again. Other key objects of the stream may be deleted only if not: what
-    /// deletes objects there may delete this one again.
+    /// Ensures that the stream's current key object exists and is readable. Returns whether it had
+    /// to be restored. In that case the stream's other key objects must be kept, because whatever
+    /// deleted this one may do so again.
     pub(super) async fn ensure_key_object(&self, stream: &Stream) -> Result<bool, Error> {
         let Some(r) = stream.key_object_r else { return Ok(false) };
         self.check_bucket().await?;
@@ -296,8 +297,8 @@ impl Deleter {
             self.metrics.key_objects_restored.inc();
             tracing::warn!(
                 stream = %stream.id,
-                "the object store had lost or damaged the key object of a stream; the Writer has stored \
-                 it again: check what else deletes or changes objects there"
+                "restored the key object of a stream, which the object store had lost or damaged; \
+                 check what else deletes or modifies objects there"
             );
         }
         Ok(is_restored)
@@ -319,7 +320,7 @@ impl Deleter {
         within_timeout(self.chunks.store.list(prefix, after)).await?.map_err(Error::Store)
     }
 
-    /// The keys of all objects below a prefix.
+    /// Returns the keys of all objects under a prefix.
     pub(super) async fn list_all(&self, prefix: &str) -> Result<Vec<ObjectKey>, Error> {
         let mut keys = Vec::new();
         loop {
@@ -332,8 +333,8 @@ impl Deleter {
         }
     }
 
-    /// Deletes objects that belong to this cluster; none of them need be there. One that the store refuses
-    /// to delete does not keep the others: its error is returned after all of them.
+    /// Deletes objects of this cluster, which need not exist. If the store refuses to delete one,
+    /// the others are still deleted and the error is returned at the end.
     pub(super) async fn delete_objects(&self, keys: Vec<ObjectKey>) -> Result<(), Error> {
         if !keys.is_empty() {
             self.check_bucket().await?;
@@ -347,7 +348,7 @@ impl Deleter {
     async fn delete_object(&self, key: ObjectKey) -> Result<(), Error> {
         let mut waits = DELETE_AGAIN_AFTER.into_iter();
         loop {
-            // Another Writer may take the objects over during a long series of deletions.
+            // Another Writer may take over during a long series of deletions.
             within_timeout(self.bucket.check_again()).await?.map_err(Error::Bucket)?;
             let deleted = within_timeout(self.chunks.store.delete(&key)).await?;
             let is_repeated =
@@ -359,13 +360,13 @@ impl Deleter {
         }
     }
 
-    /// Neither the objects of another Writer may be deleted, nor may a store that is not the one with
-    /// the stream's chunks be taken for one that has lost them.
+    /// Verifies ownership of the bucket. This prevents deleting another Writer's objects, and
+    /// mistaking the wrong store for one that has lost the chunks.
     pub(super) async fn check_bucket(&self) -> Result<(), Error> {
         within_timeout(self.bucket.check()).await?.map_err(Error::Bucket)
     }
 
-    /// Deletes all that a listing shows, up to a page of which the store refuses to delete anything.
+    /// Deletes all objects under a prefix. Stops at a page from which nothing can be deleted.
     async fn delete_below(
         &self,
         prefix: &str,
@@ -402,7 +403,7 @@ impl Deleter {
     }
 }
 
-/// What became of a series of deletions.
+/// The result of a series of deletions.
 #[derive(Debug, Default)]
 struct Deletions {
     /// How many objects were deleted.
@@ -412,8 +413,8 @@ struct Deletions {
 }
 
 impl Deletions {
-    /// Waits for all of these, also after the store has refused one. Returns an error that the next one
-    /// would meet as well, and drops the others then.
+    /// Awaits all deletions, even if the store refuses some. An error that would affect all of them
+    /// is returned immediately and cancels the rest.
     async fn add(
         &mut self,
         deletions: impl futures::Stream<Item = Result<(), Error>>,
@@ -441,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_wait_for_readers_if_there_can_be_any() {
+    fn deletion_waits_for_readers_only_after_uploads() {
         let wait = Duration::from_secs(6);
         let of =
             |had_uploads| Deleting { index: 5, deleted_ms: 1_000, object_count: 0, had_uploads };
@@ -451,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn at_least_one_object_is_left_until_the_log_says_otherwise() {
+    fn remaining_count_stays_positive_until_log_confirms() {
         let (left, id) = (Left::default(), StreamId::new(7).unwrap());
         let (object_count, had_uploads) = (2, true);
         let deleting = Deleting { index: 5, deleted_ms: 1_000, object_count, had_uploads };
@@ -463,7 +464,7 @@ mod tests {
         left.forget(id);
         assert_eq!(left.of(id, &deleting), 2);
         let deleting = Deleting { object_count: 0, ..deleting };
-        assert_eq!(left.of(id, &deleting), 1, "of an upload that was given up");
+        assert_eq!(left.of(id, &deleting), 1, "an abandoned upload may have left an object");
         assert_eq!(left.of(id, &Deleting { had_uploads: false, ..deleting }), 0);
     }
 }

@@ -1,8 +1,9 @@
-//! Stores the key objects of streams, and stores one again that the object store has lost.
+//! Stores the key objects of streams, and restores those that the object store has lost.
 //!
-//! The Writer itself needs no key object, because State has the keys of all streams. A recovery from the
-//! bucket does: without a key object that opens, the chunks of its stream are lost. So each one is read
-//! back after it was written, and no other one is deleted before [`ensure`] has found it intact.
+//! The Writer itself needs no key objects, because State holds all stream keys. A recovery from the
+//! bucket does: without a readable key object, the stream's chunks are lost. So each key object is
+//! read back after it is written, and older ones are deleted only after [`ensure`] has found the
+//! current one intact.
 
 use bytes::Bytes;
 use pyramid_protocol::Entropy;
@@ -25,7 +26,7 @@ pub(super) enum Error {
     Damaged(#[source] Damaged),
 }
 
-/// Stores the key of a stream under a name that was never used. Returns the `r` of that name.
+/// Stores a stream key in a new key object. Returns the random part `r` of its name.
 pub(super) async fn store(
     chunks: &Chunks,
     entropy: &dyn Entropy,
@@ -39,8 +40,8 @@ pub(super) async fn store(
     Ok(r)
 }
 
-/// Ensures that the key object `r` of a stream is in the object store and opens. Returns whether it had to
-/// be stored again.
+/// Ensures that the key object `r` of a stream exists and is readable. Returns whether it had to be
+/// restored.
 pub(super) async fn ensure(
     chunks: &Chunks,
     entropy: &dyn Entropy,
@@ -55,7 +56,7 @@ pub(super) async fn ensure(
             if opened.is_ok() {
                 return Ok(false);
             }
-            // A bit may have changed on the way from the store; then the object itself is intact.
+            // If a bit was flipped in transit, the stored object is intact.
             let again = read(chunks, &name).await.map_err(Error::Store)?;
             if again.bytes != found.bytes {
                 return Err(damaged(&name));
@@ -94,7 +95,7 @@ async fn put(
 }
 
 async fn read(chunks: &Chunks, name: &ObjectKey) -> Result<Object, object_store::Error> {
-    // One byte more than the longest key object, so that a longer one is noticed.
+    // Read one byte more than the maximum length to detect an oversized object.
     chunks.store.get(name, 0..KEY_OBJECT_BYTES_MAX + 1).await
 }
 

@@ -19,11 +19,14 @@ use crate::state::State;
 /// Lost chunks that one sweep logs.
 const LOGGED_MAX: usize = 10;
 
-/// The committed chunks that a sweep has not listed yet, by stream.
+/// Counts, per stream, the committed chunks that a sweep has not listed yet.
+///
+/// A sweep lists all chunks anyway, so counting them is a cheap test for lost chunks. Only streams
+/// with a shortfall are listed again and compared chunk by chunk.
 pub(super) struct Unlisted(HashMap<StreamId, Committed>);
 
-/// The chunks of one stream that were committed before the sweep. A later one may lie on a page that was
-/// listed before its upload.
+/// The chunks of one stream that were committed before the sweep. A later chunk may belong on a
+/// page that was listed before its upload.
 struct Committed {
     upto: Offset,
     count: usize,
@@ -50,7 +53,7 @@ impl Unlisted {
         }
     }
 
-    /// Streams whose chunks were not all listed. Some may have been trimmed during the sweep.
+    /// Returns the streams with unlisted chunks. These may just have been trimmed during the sweep.
     fn streams(&self) -> impl Iterator<Item = StreamId> {
         self.0.iter().filter(|(_, committed)| committed.count > 0).map(|(id, _)| *id)
     }
@@ -61,7 +64,7 @@ impl Cleaner {
     pub(super) async fn report_lost_chunks(&mut self, unlisted: &Unlisted) -> Result<(), Error> {
         let streams: Vec<StreamId> = unlisted.streams().collect();
         if !streams.is_empty() {
-            // Another store than that of this cluster has not lost them.
+            // Do not report losses if this is simply the wrong store.
             self.deleter.check_bucket().await?;
         }
         let mut lost = Vec::new();
@@ -88,14 +91,14 @@ impl Cleaner {
         Ok(())
     }
 
-    /// The committed chunks of a stream that are not in the object store.
+    /// Returns the committed chunks of a stream that are missing from the object store.
     async fn lost_chunks(&self, stream_id: StreamId) -> Result<Vec<ChunkRef>, Error> {
         let find = || self.handle.view.read(|state, _| state.stream(stream_id).cloned());
         let Some(before) = find() else { return Ok(Vec::new()) };
         let names = &self.deleter.chunks().names;
         let listed = self.deleter.list_all(&names.chunks_prefix(stream_id)).await?;
         let listed: HashSet<ObjectKey> = listed.into_iter().collect();
-        // Chunks that were trimmed since may be deleted already.
+        // Chunks that were trimmed during the listing may already be deleted.
         let Some(stream) = find() else { return Ok(Vec::new()) };
         let lost = before.chunks.iter().filter(|chunk| {
             let base_offset = Offset::new(chunk.base_offset);

@@ -1,4 +1,4 @@
-//! When a stream is cut, and where; and which of its chunks is built next. Pure.
+//! Pure decisions of the shipper: when and where to seal a stream, and which chunk to build next.
 
 use std::time::Duration;
 
@@ -10,23 +10,23 @@ use super::Defaults;
 use crate::state::Stream;
 use crate::state::live_index::Unsealed;
 
-/// Largest size that a chunk may be cut at. With little memory it is smaller, see
-/// [`Defaults::chunk_bytes_max`]. Unit: bytes of records.
+/// The largest configurable chunk size, in record bytes. With little memory the effective limit is
+/// lower; see [`Defaults::chunk_bytes_max`].
 pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
-/// While the log is pressed for space, chunks may be this many times smaller and younger.
+/// While the log is under pressure, the size and age thresholds are divided by this factor.
 const PRESSURE: u64 = 8;
 
-/// When one stream is cut now.
+/// The thresholds at which one stream is sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
-    /// Most record bytes of a chunk with more than one batch.
+    /// The maximum record bytes of a chunk with more than one batch.
     pub(super) chunk_bytes: u64,
     seal_bytes: u64,
     seal_age_ms: u64,
 }
 
-/// Most record bytes of one chunk of this stream.
+/// Returns the maximum record bytes of one chunk of this stream.
 pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: Defaults) -> u64 {
     let bytes = if settings.chunk_bytes == 0 { defaults.chunk_bytes } else { settings.chunk_bytes };
     bytes.min(defaults.chunk_bytes_max)
@@ -43,8 +43,9 @@ impl Rule {
         Self { chunk_bytes, seal_bytes: chunk_bytes / part, seal_age_ms: age_ms / part }
     }
 
-    /// Whether it is time, and how much to seal then. Cheap: it is asked for every stream. Ages are
-    /// log time: after a jump of the wall clock a chunk is smaller than usual, or up to twice as old.
+    /// Returns how much to seal now, if anything. This runs for every stream, so it must be cheap.
+    /// Ages use log time: after a wall clock jump a chunk may be smaller than usual, or up to twice
+    /// as old.
     pub(super) fn due(&self, unsealed: &Unsealed, now_ms: u64) -> Option<Due> {
         if now_ms.saturating_sub(unsealed.oldest_ms) >= self.seal_age_ms {
             return Some(Due::All);
@@ -53,29 +54,29 @@ impl Rule {
     }
 }
 
-/// How much of a stream is sealed.
+/// How much of a stream to seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
-    /// All that there is: its oldest record is old.
+    /// Seal everything, because the oldest record has reached the age limit.
     All,
-    /// The first chunk's worth; the rest stays live.
+    /// Seal one chunk and leave the rest unsealed.
     OneChunk,
 }
 
-/// What to do next for the chunks of one stream.
+/// The next step in building the chunks of one stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum NextBuild {
-    /// Build this one. The stream has no other chunk that is built and not committed.
+    /// Build this chunk. The stream has no other chunk that is built but not committed.
     First(OpenSeal),
-    /// Build this one while those before it are uploaded, if there is memory to spare.
+    /// Build this chunk while earlier ones are uploaded, if memory allows.
     Ahead(OpenSeal),
-    /// Wait: all that is sealed is built, and more may be sealed before it is committed.
+    /// Wait. All seals are built, but more may arrive before the chunks are committed.
     Wait,
-    /// Nothing: all that was built is committed, or not by this uploader.
+    /// Stop. All built chunks are committed, by this uploader or another.
     Done,
 }
 
-/// The chunks of this stream are built up to `built`; `None`: none is.
+/// Returns the next step for a stream whose chunks are built up to `built`, if any are.
 pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
     let built = built.unwrap_or(stream.shipped);
     match stream.open_seals.iter().find(|seal| seal.base_offset == built.get()) {
@@ -116,19 +117,19 @@ mod tests {
     }
 
     #[test]
-    fn a_full_chunk_is_sealed_and_the_rest_stays_live() {
+    fn full_chunk_is_sealed_and_rest_stays_live() {
         assert_eq!(due(StreamSettings::default(), false, 8_000, 1_000), Some(Due::OneChunk));
         assert_eq!(due(StreamSettings::default(), false, 7_999, 1_000), None);
     }
 
     #[test]
-    fn an_old_record_seals_all() {
+    fn old_record_seals_everything() {
         assert_eq!(due(StreamSettings::default(), false, 1, 1_600), Some(Due::All));
         assert_eq!(due(StreamSettings::default(), false, 1, 1_599), None);
     }
 
     #[test]
-    fn a_stream_may_say_otherwise() {
+    fn stream_settings_override_defaults() {
         let settings =
             StreamSettings { chunk_bytes: 100, chunk_age_ms: 50, ..StreamSettings::default() };
         assert_eq!(due(settings, false, 100, 1_000), Some(Due::OneChunk));
@@ -137,14 +138,14 @@ mod tests {
     }
 
     #[test]
-    fn pressure_seals_smaller_and_younger() {
+    fn pressure_lowers_size_and_age_thresholds() {
         assert_eq!(due(StreamSettings::default(), true, 1_000, 1_000), Some(Due::OneChunk));
         assert_eq!(due(StreamSettings::default(), true, 999, 1_074), None);
         assert_eq!(due(StreamSettings::default(), true, 999, 1_075), Some(Due::All));
     }
 
     #[test]
-    fn a_chunk_never_has_more_than_fits_in_memory_whatever_a_stream_says() {
+    fn chunk_size_is_capped_by_memory() {
         let chunk_of = |bytes| {
             chunk_bytes(&StreamSettings { chunk_bytes: bytes, ..Default::default() }, DEFAULTS)
         };
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_built_in_order_and_ahead_of_their_commits() {
+    fn chunks_are_built_in_order_ahead_of_commits() {
         let mut log = Log::with_orders(1);
         for _ in 1..5 {
             log.appended(op(ORDERS, 1));

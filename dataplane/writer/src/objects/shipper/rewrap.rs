@@ -13,10 +13,10 @@ use super::cleaner::Cleaner;
 use super::delete::Error;
 use crate::state::{ControlRefused, State};
 
-/// Streams that are brought under another KEK in one round.
+/// The maximum number of streams rewrapped in one round.
 const REWRAPPED_AT_ONCE: usize = 1_000;
 
-/// Whether all is well: every key is under the KEK that the log was told of.
+/// Returns whether all stream keys and key objects use the active KEK.
 pub(super) fn is_done(state: &State) -> bool {
     state.streams().all(|stream| stream.is_under(state.kek_id()))
 }
@@ -28,7 +28,7 @@ impl Cleaner {
         let (is_known, due) = self.handle.view.read(|state, _| {
             let due = state.streams().filter(|stream| !stream.is_under(&newest));
             let due: Vec<StreamId> = due.map(|stream| stream.id).take(REWRAPPED_AT_ONCE).collect();
-            // A cluster that has never stored anything, and has one key, has nothing to tell of.
+            // A new cluster with a single KEK has no change to record.
             let is_new =
                 state.kek_id().is_empty() && state.stream_count() == 0 && keks.ids().count() == 1;
             (is_new || state.kek_id() == newest, due)
@@ -48,13 +48,13 @@ impl Cleaner {
         let Some(stream) = found else { return Ok(()) };
         let chunks = self.deleter.chunks();
         if stream.replaced_key_r.is_some() {
-            // Only this task stores one now, so that all others are left from before.
+            // Only this task stores key objects for the stream now, so all others are stale.
             let newest = stream.key_object_r.map(|r| chunks.names.key_object(stream_id, r));
             let mut older =
                 self.deleter.list_all(&chunks.names.key_objects_prefix(stream_id)).await?;
             older.retain(|key| Some(key) != newest.as_ref());
-            // An older key object may be the last one that opens. The object store may lose the newest one
-            // again, so the older ones stay until a later round finds it.
+            // An older key object may be the last readable one. If the newest had to be restored,
+            // the store may lose it again, so keep the older ones until a later round.
             if self.deleter.ensure_key_object(&stream).await? {
                 return Ok(());
             }
@@ -74,7 +74,7 @@ impl Cleaner {
         let stream_id = stream_id.get();
         let rewrap = stored::RewrapStreamKey { stream_id, wrapped_key, key_object_r };
         match self.tell(Command::RewrapStreamKey(rewrap)).await {
-            // Its first key object was stored meanwhile; the next round looks again.
+            // The first key object was stored concurrently. The next round retries.
             Err(Error::Refused(ControlRefused::OtherKeyObject)) => Ok(()),
             told => told,
         }

@@ -10,15 +10,15 @@ use crate::metrics::UploadFailure;
 /// How often the same kind of failure is logged, all streams together.
 pub(super) const TELL_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// What is in the way of shipping.
+/// The errors that currently block shipping.
 #[derive(Clone, Default)]
 pub(super) struct Trouble(Arc<Mutex<Told>>);
 
 #[derive(Default)]
 struct Told {
-    /// Why the newest attempt failed; empty if it did not.
+    /// The error of the last upload attempt, or empty if it succeeded.
     text: String,
-    /// Why the object store could not be used at its last check; empty if it could.
+    /// The error of the last object store check, or empty if it succeeded.
     away: String,
     logged: Option<(UploadFailure, Instant)>,
 }

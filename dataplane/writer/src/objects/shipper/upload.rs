@@ -1,12 +1,12 @@
-//! One stream's open seals → chunks in the object store, in offset order.
+//! Turns the open seals of a stream into chunks in the object store, in offset order.
 //!
-//! Build in memory, decrypt and compare, put under a name that was never used, read the head back,
-//! then `ChunkCommitted`. A process that ends between any two of these leaves at most an object
-//! that nothing refers to; the intent is still open, and the next attempt has a new name.
+//! The uploader builds a chunk in memory, decrypts and verifies it, puts it under a new name, reads
+//! its head back, and commits `ChunkCommitted`. A crash between any two steps leaves at most an
+//! orphaned object. The seal stays open, and the next attempt uses a new name.
 //!
-//! The next chunks are built while one is uploaded. Building needs only the log and the processor, and is
-//! bounded by [`ChunkMemory`]. Everything that needs the object store is part of the upload, and is bounded
-//! by [`UploadSlots`].
+//! Later chunks are built while one is uploaded. Building needs only the log and the CPU, and is
+//! limited by [`ChunkMemory`]. All object store requests belong to the upload, and are limited by
+//! [`UploadSlots`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,17 +37,17 @@ use crate::objects::shipper::{ShipperHandle, TICK, Trouble, key_objects};
 use crate::state::view::View;
 use crate::state::{ControlOutcome, ControlRefused, Stream};
 
-/// The first wait after a failure, and the longest.
+/// The backoff between upload attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// After a failed check of the object store, before the second one that confirms it.
+/// The delay before a failed object store check is repeated for confirmation.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
 
-/// Chunks of one stream that are built and wait for their upload at most, however small they are.
+/// The maximum number of built chunks per stream that wait for upload, regardless of size.
 const BUILT_MAX: usize = 64;
 
-/// Bytes of batches that are read from the log at once.
+/// The maximum number of batch bytes per read from the log.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Uploader {
@@ -65,7 +65,7 @@ pub(super) struct Uploader {
     pub(super) handle: ShipperHandle,
 }
 
-/// A chunk that is being built. When this is dropped before that has started, the chunk is not built.
+/// A chunk that is being built. Dropping it cancels the build unless it has already started.
 struct Building {
     seal: OpenSeal,
     chunk: AbortOnDropHandle<Result<(SealedChunk, ChunkPermit), Error>>,
@@ -142,7 +142,7 @@ impl From<key_objects::Error> for Error {
     }
 }
 
-/// One line for people; nothing else says why chunks stay in the log.
+/// Logs a failed upload. This line is the only explanation of why records stay in the log.
 fn tell(stream_id: StreamId, error: &Error, wait: Duration) {
     let retry_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     let (stream, causes) = (stream_id.get(), error_chain(error));
@@ -153,22 +153,22 @@ fn tell(stream_id: StreamId, error: &Error, wait: Duration) {
             stream,
             error = causes,
             retry_ms,
-            "a chunk was not shipped, until somebody mends this; tried again meanwhile"
+            "chunk upload failed and needs manual intervention; retrying"
         );
     } else {
         tracing::warn!(
             stream,
             error = causes,
             retry_ms,
-            "a chunk was not shipped; tried again, and told once a minute"
+            "chunk upload failed; retrying (logged once a minute)"
         );
     }
 }
 
 impl Uploader {
-    /// Reads `cluster.json` every few seconds. So this Writer answers a challenge of another one in
-    /// time, and reports wrong settings and a store that is away or not the right one before a chunk
-    /// has to wait. Appends do not wait for this.
+    /// Reads `cluster.json` every few seconds. This responds to challenges in time, and reports
+    /// wrong settings or an unavailable or wrong store before a chunk is delayed. Appends do not
+    /// wait for it.
     pub(super) async fn watch_store(self: Arc<Self>) {
         loop {
             let away = self.check_store().await;
@@ -176,17 +176,17 @@ impl Uploader {
             match away {
                 Some(error) if is_news => tracing::error!(
                     error,
-                    "the object store cannot be used now; the write-ahead log is kept until it can"
+                    "the object store is unavailable; the write-ahead log is retained until it \
+                     recovers"
                 ),
-                None if is_news => tracing::info!("the object store can be used again"),
+                None if is_news => tracing::info!("the object store is available again"),
                 Some(_) | None => {}
             }
             sleep(CHECK_EVERY).await;
         }
     }
 
-    /// Why the object store cannot be used now. `None` also while another Writer may answer that it
-    /// uses these objects.
+    /// Returns why the object store is unusable, if it is. A pending challenge is not an error.
     async fn check_store(&self) -> Option<String> {
         if self.bucket.check().await.is_ok() {
             return None;
@@ -198,7 +198,7 @@ impl Uploader {
         }
     }
 
-    /// Ships all open seals of a stream. Returns early when this replica stops leading.
+    /// Ships all open seals of a stream. Returns early if this replica loses leadership.
     pub(super) async fn ship(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF_MIN;
         while self.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
@@ -220,24 +220,24 @@ impl Uploader {
         self.view.read(|state, _| state.stream(stream_id).is_some_and(has_some))
     }
 
-    /// Builds chunks and uploads them at the same time, until one fails or all are committed. Each commit
+    /// Builds and uploads chunks concurrently until one fails or all are committed. Each commit
     /// resets `backoff`.
     async fn ship_open(&self, stream_id: StreamId, backoff: &mut Duration) -> Result<(), Error> {
-        // What is built ahead is lost with a failure. So after one, a single chunk shows first whether
-        // uploads succeed again.
+        // A failure discards the chunks that were built ahead, so after a failure probe with a
+        // single chunk first.
         let builds_ahead = *backoff == BACKOFF_MIN;
         let (queue, built) = mpsc::channel(BUILT_MAX);
         let progress = Notify::new();
         let building = self.build_open(stream_id, builds_ahead, queue, &progress);
-        // Chunks before one that cannot be built are still uploaded.
+        // If a build fails, the chunks before it are still uploaded.
         let building = async { Ok::<_, Error>(building.await) };
         let uploading = self.upload_built(stream_id, built, &progress, backoff);
         let (all_built, ()) = try_join!(building, uploading)?;
         all_built
     }
 
-    /// Builds the chunks of a stream in offset order. Several are built at the same time: each needs only the
-    /// digest of the one before. `progress` wakes it when a chunk is built or committed.
+    /// Builds the chunks of a stream in offset order. Builds overlap, because each needs only the
+    /// digest of its predecessor. `progress` is notified when a chunk is built or committed.
     async fn build_open(
         &self,
         stream_id: StreamId,
@@ -245,7 +245,7 @@ impl Uploader {
         queue: mpsc::Sender<Building>,
         progress: &Notify,
     ) -> Result<(), Error> {
-        // Where the newest chunk ends, and the digest there.
+        // The end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
         while self.appender.log_time_ms().is_some() {
             let found = self.view.read(|state, _| {
@@ -274,7 +274,7 @@ impl Uploader {
             };
             self.metrics.uploads.inc();
             let Some(batches) = self.batches(stream_id, seal).await? else {
-                // Without a wait, the next look at an open seal would be the same one.
+                // If the seal is still open, fail so that the caller backs off instead of spinning.
                 let is_open = self.open_stream(stream_id, seal).is_some();
                 return if is_open { Err(Error::Gone) } else { Ok(()) };
             };
@@ -284,14 +284,13 @@ impl Uploader {
             if queue.send(building).await.is_err() || !builds_ahead {
                 return Ok(());
             }
-            // A blocking task is lost only by a panic, which ends the process.
             let digest_after = digest_after.await.expect("the digest is sent before the chunk");
             newest = Some((Offset::new(seal.next_offset), digest_after));
         }
         Ok(())
     }
 
-    /// Uploads and commits the chunks of a stream, one after the other.
+    /// Uploads and commits the chunks of a stream sequentially.
     async fn upload_built(
         &self,
         stream_id: StreamId,
@@ -300,9 +299,8 @@ impl Uploader {
         backoff: &mut Duration,
     ) -> Result<(), Error> {
         while let Some(Building { seal, chunk }) = built.recv().await {
-            // A blocking task is lost only by a panic, which ends the process.
             let (sealed, _memory) = chunk.await.expect("sealing does not panic")?;
-            // It has given back most of its memory, which the next chunk may wait for.
+            // The chunk has released most of its memory, which the next build may be waiting for.
             progress.notify_one();
             let permit = self.slots.acquire().await;
             let uploaded = self.upload(stream_id, seal, &sealed).await;
@@ -312,7 +310,8 @@ impl Uploader {
                 Err(_) => UploadResult::Other,
             };
             self.slots.release(permit, result);
-            // Nothing is uploaded for a stream that was deleted, so it says nothing about the object store.
+            // Nothing is uploaded for a deleted stream, so that case proves nothing about the
+            // store.
             if uploaded? == UploadResult::Shipped {
                 self.trouble.is_over();
                 *backoff = BACKOFF_MIN;
@@ -322,7 +321,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// The stream of a seal that is still open.
+    /// Returns the stream if the seal is still open.
     fn open_stream(&self, stream_id: StreamId, seal: OpenSeal) -> Option<Arc<Stream>> {
         self.view.read(|state, _| {
             let stream = state.stream(stream_id)?;
@@ -350,21 +349,20 @@ impl Uploader {
         seal: OpenSeal,
         sealed: &SealedChunk,
     ) -> Result<UploadResult, Error> {
-        // Looked up only now: the stream may be deleted by the time there is a slot.
+        // Look the stream up late: it may have been deleted while waiting for a slot.
         let Some(stream) = self.open_stream(stream_id, seal) else {
             return Ok(UploadResult::Other);
         };
         let began = Instant::now();
         self.prepare(&stream).await?;
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await?;
-        // Without a time limit: the log may have no room for hours, and a new attempt would upload the chunk
-        // again.
+        // No timeout here: the log may be full for hours, and a retry would upload the chunk again.
         self.commit(stream_id, seal, sealed).await?;
         self.metrics.upload_latency.observe(began.elapsed());
         Ok(UploadResult::Shipped)
     }
 
-    /// Ensures that the object store may get chunks of this stream, and has its key.
+    /// Ensures that this Writer owns the bucket and that the stream's key object is stored.
     async fn prepare(&self, stream: &Stream) -> Result<(), Error> {
         self.bucket.claim().await.map_err(Error::Bucket)?;
         if stream.key_object_r.is_none() {
@@ -381,13 +379,14 @@ impl Uploader {
         let (stream_id, kek_id) = (stream.id.get(), keks.newest_id().to_owned());
         let command = Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id });
         match self.command(command).await {
-            // Deleted meanwhile: the next look finds nothing.
+            // The stream was deleted concurrently, which the next lookup notices.
             Ok(()) | Err(Error::Refused(ControlRefused::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// `None` if the range is not live any more: somebody else has shipped or deleted it.
+    /// Reads the batches of a seal. Returns `None` if the range was shipped or deleted
+    /// concurrently.
     async fn batches(
         &self,
         stream_id: StreamId,
@@ -411,8 +410,8 @@ impl Uploader {
         Ok(Some(batches))
     }
 
-    /// Starts to seal a chunk, and to open it again and compare it, on a thread that appends do not wait for.
-    /// The digest after the chunk is there long before the chunk.
+    /// Starts building and verifying a chunk on a background thread. The returned receiver yields
+    /// the stream digest after the chunk long before the chunk itself is ready.
     fn build(
         &self,
         stream: &Stream,
@@ -437,11 +436,11 @@ impl Uploader {
                 digest_before,
             };
             let digest_after = identity.digest_after(&batches);
-            // After a failure nothing waits for it.
+            // The receiver is gone after a failure.
             let _gone = sender.send(digest_after);
             let sealed = chunk::seal(&identity, &batches, digest_after, &*entropy);
             let sealed = sealed.map_err(Error::Seal)?;
-            // The digest stands for them.
+            // Verification needs only the digest.
             drop(batches);
             sealed.verify(&identity).map_err(Error::Damaged)?;
             memory.shrink_to(sealed.chunk_ref().total_len);
@@ -490,7 +489,7 @@ impl Uploader {
                 );
                 Ok(())
             }
-            // Another leader was faster, or the stream is deleted: the object is an orphan.
+            // Another leader was faster, or the stream was deleted. The object is now an orphan.
             Err(Error::Refused(ControlRefused::IntentClosed | ControlRefused::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }

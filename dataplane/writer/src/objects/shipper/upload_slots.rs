@@ -8,36 +8,40 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// What the end of an upload says about the line.
+/// What the result of an upload indicates about the available bandwidth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UploadResult {
-    /// The chunk is shipped.
+    /// The chunk was shipped.
     Shipped,
-    /// It took too long, or the object store did not complete it.
+    /// The upload timed out, or the object store did not complete it.
     Overloaded,
-    /// It failed for another reason, or there was nothing to ship.
+    /// The upload failed for another reason, or there was nothing to ship.
     Other,
 }
 
-/// Permits for uploads, first come, first served.
+/// An adaptive limit on concurrent uploads, with FIFO permits.
+///
+/// Uploads share the bandwidth. On a slow link, concurrent uploads can all time out and restart
+/// from their first byte. So each overload failure halves the limit, down to one, and each success
+/// raises it by one.
 pub(super) struct UploadSlots {
     permits: Semaphore,
     limit: Mutex<UploadLimit>,
 }
 
 impl UploadSlots {
-    /// Slots for at most `max` uploads at once, and for at least one.
+    /// Creates slots for at most `max` concurrent uploads, and for at least one.
     pub(super) fn new(max: usize) -> Self {
         let limit = UploadLimit::new(max);
         Self { permits: Semaphore::new(limit.permits), limit: Mutex::new(limit) }
     }
 
-    /// Waits for a slot. A permit that is dropped frees its slot and changes nothing else.
+    /// Waits for a slot. Dropping the permit frees the slot without changing the limit.
     pub(super) async fn acquire(&self) -> SemaphorePermit<'_> {
         self.permits.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// Takes a permit back after its upload has ended.
+    /// Releases the permit of a finished upload and adjusts the limit.
     pub(super) fn release(&self, permit: SemaphorePermit<'_>, result: UploadResult) {
         let freed = self.limit.lock().unwrap_or_else(PoisonError::into_inner).ended(result);
         permit.forget();
@@ -45,13 +49,13 @@ impl UploadSlots {
     }
 }
 
-/// The number of uploads at once. Pure.
+/// The state of the concurrency limit.
 #[derive(Debug, PartialEq, Eq)]
 struct UploadLimit {
     max: usize,
-    /// How many may run at once now; from 1 to `max`.
+    /// The current limit, from 1 to `max`.
     now: usize,
-    /// Permits in use and free ones. While more than `now` uploads run, it is their number.
+    /// Used plus free permits. While more than `now` uploads are running, this is their number.
     permits: usize,
 }
 
@@ -61,7 +65,7 @@ impl UploadLimit {
         Self { max, now: max, permits: max }
     }
 
-    /// An upload has ended. Returns how many permits are free in place of its own.
+    /// Records a finished upload. Returns how many permits to release in place of its own.
     fn ended(&mut self, result: UploadResult) -> usize {
         self.now = match result {
             UploadResult::Shipped => (self.now + 1).min(self.max),
@@ -79,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_halve_the_limit_and_successes_raise_it_by_one() {
+    fn failure_halves_limit_and_success_adds_one() {
         let mut limit = UploadLimit::new(4);
         let after = [
             UploadResult::Overloaded,
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_upload_starts_while_more_than_the_limit_run() {
+    async fn no_upload_starts_above_the_limit() {
         let slots = UploadSlots::new(4);
         let mut running = Vec::new();
         for _ in 0..4 {
@@ -110,11 +114,11 @@ mod tests {
             slots.release(running.pop().unwrap(), result);
             slots.permits.available_permits()
         };
-        // The limit is 2, then 1, and 3, 2 and 1 uploads still run.
+        // The limit drops to 2 and then 1, while 3, 2 and 1 uploads are still running.
         assert_eq!(end(UploadResult::Overloaded), 0);
         assert_eq!(end(UploadResult::Overloaded), 0);
         assert_eq!(end(UploadResult::Other), 0);
-        // The last one succeeds: 2 may run.
+        // The last upload succeeds, which raises the limit to 2.
         assert_eq!(end(UploadResult::Shipped), 2);
     }
 }

@@ -1,5 +1,5 @@
-//! Every crash: at each operation of many workloads, with each subset of what
-//! was not synced, also while the log is being opened again.
+//! Crash tests. They crash at every operation of many workloads, with every subset of the unsynced
+//! writes, and also while the log is being reopened.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use crate::tell;
 
 const STEPS: usize = 16;
 
-/// Up to so many pieces all subsets are tried, else so many random ones.
+/// All subsets are tried up to this many unsynced pieces. Above it, random subsets are sampled.
 const ALL_SUBSETS_PENDING_MAX: usize = 12;
 const RANDOM_SUBSETS: usize = 64;
 
-/// Each crash while opening is tried on one of so many states.
+/// Crashes during reopening are tried on one in this many states.
 const REOPEN_EVERY: usize = 40;
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct Counts {
 }
 
 #[test]
-fn a_crash_anywhere_loses_nothing_that_was_acknowledged() {
+fn crash_at_any_point_loses_no_acknowledged_entry() {
     let workloads = cases(50, 500);
     let mut counts = Counts::default();
     for seed in 0..workloads {
@@ -54,29 +54,29 @@ fn a_crash_anywhere_loses_nothing_that_was_acknowledged() {
     }
     tell(&format!("crash points of the log in {workloads} workloads: {counts:?}"));
     let workloads = usize::try_from(workloads).unwrap();
-    assert!(counts.crash_points > 10 * workloads, "too quiet: {counts:?}");
-    assert!(counts.states > 50 * workloads, "too quiet: {counts:?}");
-    assert!(counts.states_with_a_torn_tail > 5 * workloads, "too quiet: {counts:?}");
-    assert!(counts.states_that_lost_something > 5 * workloads, "too quiet: {counts:?}");
-    assert!(counts.crashes_while_opening > 5 * workloads, "too quiet: {counts:?}");
-    assert!(counts.acknowledged > 2 * workloads, "too quiet: {counts:?}");
-    assert!(counts.rolled > workloads / 10, "too quiet: {counts:?}");
+    assert!(counts.crash_points > 10 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.states > 50 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.states_with_a_torn_tail > 5 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.states_that_lost_something > 5 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.crashes_while_opening > 5 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.acknowledged > 2 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.rolled > workloads / 10, "too little coverage: {counts:?}");
 }
 
-/// How many segments became spares.
+/// Returns the number of segments that were recycled as spares.
 fn recycled(disk: &SimDisk) -> usize {
     let trace = disk.trace();
     let spares = |kind| {
         let of_kind = trace.iter().filter(|one| one.kind == kind);
         of_kind.filter(|one| one.path.starts_with("wal/spare")).count()
     };
-    // The others were made as spares.
+    // Newly created spares are renamed too, so subtract them.
     spares(OperationKind::Rename) - spares(OperationKind::Create)
 }
 
 #[test]
-fn a_crash_while_files_are_used_again_loses_nothing_that_was_acknowledged() {
-    // They fill whole segments, so each takes longer.
+fn crash_during_recycling_loses_no_acknowledged_entry() {
+    // These workloads fill whole segments, so they are slower.
     let workloads = usize::try_from(cases(2, 6)).unwrap();
     let recycling = (0..).filter_map(|seed| {
         let steps = generate_purging(seed, 25);
@@ -92,13 +92,13 @@ fn a_crash_while_files_are_used_again_loses_nothing_that_was_acknowledged() {
             crash_at(at, seed, &steps, &mut counts);
         }
     }
-    tell(&format!("crash points while files are used again in {workloads} workloads: {counts:?}"));
-    assert!(counts.states > 100 * workloads, "too quiet: {counts:?}");
+    tell(&format!("crash points during recycling in {workloads} workloads: {counts:?}"));
+    assert!(counts.states > 100 * workloads, "too little coverage: {counts:?}");
 }
 
-/// What a checkpoint says of the log may only save work.
+/// Starting from a checkpoint may save work, but must not change the result.
 #[test]
-fn a_start_from_a_checkpoint_finds_what_a_scan_of_all_finds() {
+fn start_from_checkpoint_matches_full_scan() {
     let seeds = cases(60, 300);
     let (mut skipped, mut compared) = (0, 0);
     for seed in 0..seeds {
@@ -124,7 +124,7 @@ fn a_start_from_a_checkpoint_finds_what_a_scan_of_all_finds() {
             compared += 1;
         }
     }
-    assert!(compared > seeds && skipped > seeds / 10, "too quiet: {skipped} of {compared}");
+    assert!(compared > seeds && skipped > seeds / 10, "too little coverage: {skipped} of {compared}");
 }
 
 fn crash_at(at: usize, seed: u64, steps: &[Step], counts: &mut Counts) {
@@ -162,7 +162,7 @@ fn subsets(pending: usize, random: &mut StdRng) -> Vec<Vec<bool>> {
         .collect()
 }
 
-/// Opens the log and compares it; then it goes on and is opened once more.
+/// Opens the log and compares it with the model. In some cases it then appends more and reopens.
 fn check(world: &World, disk: &SimDisk, context: &str, counts: &mut Counts) {
     let (wal, opened, driver) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     let found = Expected::read(&wal, &opened);
@@ -170,7 +170,7 @@ fn check(world: &World, disk: &SimDisk, context: &str, counts: &mut Counts) {
     counts.states += 1;
     counts.states_with_a_torn_tail += usize::from(opened.report.torn.is_some());
     counts.states_that_lost_something += usize::from(held < world.model.atoms.len());
-    assert_eq!(disk.pending(), 0, "{context}: what was opened is durable");
+    assert_eq!(disk.pending(), 0, "{context}: the recovered log must be durable");
     if !counts.states.is_multiple_of(4) {
         return;
     }
@@ -181,11 +181,11 @@ fn check(world: &World, disk: &SimDisk, context: &str, counts: &mut Counts) {
     next.run_on();
     let disk = next.disk.after_power_cut(|_| false);
     let (wal, opened, _driver) = open(&disk).unwrap_or_else(|error| panic!("{context}: {error}"));
-    assert_eq!(Expected::read(&wal, &opened), next.model.now, "{context}, went on");
+    assert_eq!(Expected::read(&wal, &opened), next.model.now, "{context}, after more appends");
 }
 
 impl World {
-    /// A vote and entries that are acknowledged.
+    /// Writes and flushes a vote and a few entries.
     fn run_on(&mut self) {
         self.vote();
         self.append(&[100, 0, 5000]);
@@ -212,7 +212,7 @@ fn crash_while_opening(world: &World, disk: &SimDisk, random: &mut StdRng, count
 }
 
 #[test]
-fn a_sync_that_fails_once_ends_the_log_and_loses_nothing_that_was_acknowledged() {
+fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
     let workloads = cases(10, 60);
     let mut counts = Counts::default();
     let mut failed = 0;
@@ -235,24 +235,24 @@ fn a_sync_that_fails_once_ends_the_log_and_loses_nothing_that_was_acknowledged()
             let context = format!("workload {seed}, failed {operation:?}");
             check(&world, &world.disk.after_power_cut(|_| true), &context, &mut counts);
             check(&world, &world.disk.after_kill(), &context, &mut counts);
-            // The cache still shows what the disk never got, and calls it clean.
-            shown_once_is_shown_for_ever(&world.disk.after_kill(), &context);
+            // After a failed sync, the page cache holds unwritten data and marks it clean.
+            assert_recovered_log_is_durable(&world.disk.after_kill(), &context);
             fail_while_opening(&world, &world.disk, &context);
         }
     }
     tell(&format!("failing syncs of the log: {failed} failed syncs, {counts:?}"));
-    assert!(failed > 4 * workloads, "too quiet: {failed}");
+    assert!(failed > 4 * workloads, "too little coverage: {failed}");
 }
 
-/// What an open log shows survives a power cut.
-fn shown_once_is_shown_for_ever(disk: &SimDisk, context: &str) {
+/// Asserts that everything that an opened log returns survives a power cut.
+fn assert_recovered_log_is_durable(disk: &SimDisk, context: &str) {
     let (wal, opened, _driver) = open(disk).unwrap();
     let shown = Expected::read(&wal, &opened);
     let (wal, opened, _driver) = open(&disk.after_power_cut(|_| false)).unwrap();
     assert_eq!(Expected::read(&wal, &opened), shown, "{context}");
 }
 
-/// Lets each operation of an open fail once; the next open must make good.
+/// Fails each operation of an open once, and checks that the next open recovers.
 fn fail_while_opening(world: &World, disk: &SimDisk, context: &str) {
     let whole = disk.after_kill();
     drop(open(&whole).unwrap());
@@ -261,13 +261,13 @@ fn fail_while_opening(world: &World, disk: &SimDisk, context: &str) {
         disk.fail_at(at, std::io::ErrorKind::Other);
         open(&disk).unwrap_err();
         let disk = disk.after_kill();
-        shown_once_is_shown_for_ever(&disk, context);
+        assert_recovered_log_is_durable(&disk, context);
         check(world, &disk, context, &mut Counts::default());
     }
 }
 
 #[test]
-fn a_failed_write_or_rename_ends_the_log() {
+fn failed_write_or_rename_stops_the_log() {
     let workloads = cases(6, 30);
     let mut failed = 0;
     for seed in 0..workloads {
@@ -289,5 +289,5 @@ fn a_failed_write_or_rename_ends_the_log() {
         }
     }
     tell(&format!("failing calls of the log: {failed} failed writes and renames"));
-    assert!(failed > 3 * workloads, "too quiet: {failed}");
+    assert!(failed > 3 * workloads, "too little coverage: {failed}");
 }

@@ -1,4 +1,4 @@
-//! Damage at rest: each class of bytes, and the verdict that it must get.
+//! Corruption at rest. Each class of bytes must lead to a specific verdict.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use super::cases;
 use super::workload::{IDENTITY, config, new_disk, open};
 use crate::tell;
 
-/// What a start makes of a log.
+/// The result of opening a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Every entry is there, and nothing was cut.
+    /// Every entry is present, and nothing was truncated.
     ServesAll,
-    /// So many entries are cut off at this LSN.
+    /// This many entries are truncated at this LSN.
     Cuts { at_lsn: u64, entries: usize },
-    /// Acknowledged data is damaged at this LSN; nothing was written.
+    /// Acknowledged data is damaged at this LSN. Nothing was written.
     Quarantines(u64),
-    /// Another replica's; nothing was written.
+    /// The log belongs to another replica. Nothing was written.
     RefusesForeign,
-    /// A newer program's; nothing was written.
+    /// A newer version wrote the log. Nothing was written.
     RefusesNewer(u64),
 }
 
@@ -80,12 +80,12 @@ fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
             let found = wal.entries(0..u64::MAX, None).unwrap();
             let kept = found.len();
             let all: Vec<LogEntry> = (1..=written).map(entry).collect();
-            assert_eq!(found, all[..kept], "what is served is what was written");
+            assert_eq!(found, all[..kept], "the entries read must equal those written");
             let entries = all.len() - kept;
             match opened.report.torn {
                 Some(torn) => Cuts { at_lsn: torn.at_lsn, entries },
                 None => {
-                    assert_eq!(entries, 0, "entries are gone without a word");
+                    assert_eq!(entries, 0, "entries were lost silently");
                     ServesAll
                 }
             }
@@ -102,12 +102,12 @@ fn every_flipped_bit_gets_its_verdict() {
     let disk = whole_log();
     let idle_is_cut = Cuts { at_lsn: 40960, entries: 0 };
     let table: &[(&str, &str, Range<usize>, Verdict)] = &[
-        ("founding: header", FIRST, 0..64, Quarantines(0)),
-        ("founding: frame header", FIRST, 64..96, Quarantines(0)),
-        ("founding: WAL id", FIRST, 96..112, Quarantines(0)),
-        ("founding: cluster id, node id, disk id", FIRST, 112..152, Quarantines(0)),
-        ("founding: marks", FIRST, 152..232, Quarantines(0)),
-        ("founding: zeros", FIRST, 232..260, ServesAll),
+        ("bootstrap: header", FIRST, 0..64, Quarantines(0)),
+        ("bootstrap: frame header", FIRST, 64..96, Quarantines(0)),
+        ("bootstrap: WAL id", FIRST, 96..112, Quarantines(0)),
+        ("bootstrap: cluster id, node id, disk id", FIRST, 112..152, Quarantines(0)),
+        ("bootstrap: marks", FIRST, 152..232, Quarantines(0)),
+        ("bootstrap: zeros", FIRST, 232..260, ServesAll),
         ("A: header", FIRST, 4096..4160, Quarantines(4096)),
         ("A: head", FIRST, 4160..4328, Quarantines(4096)),
         ("A: vote", FIRST, 4328..4384, Quarantines(4096)),
@@ -116,7 +116,7 @@ fn every_flipped_bit_gets_its_verdict() {
         ("A: zeros between frames", FIRST, 4516..4520, ServesAll),
         ("A: the next frame header", FIRST, 4520..4552, Quarantines(4096)),
         ("A: the next payload", FIRST, 4552..4755, Quarantines(4096)),
-        ("A: zeros behind the frames", FIRST, 4755..4800, ServesAll),
+        ("A: zeros after the frames", FIRST, 4755..4800, ServesAll),
         ("A: the last zeros", FIRST, 8180..8192, ServesAll),
         ("B: header", FIRST, 8192..8256, Quarantines(8192)),
         ("B: the second page", FIRST, 12288..12300, Quarantines(8192)),
@@ -137,7 +137,7 @@ fn every_flipped_bit_gets_its_verdict() {
         ("a spare", "wal/spare-1.wal", 0..64, ServesAll),
     ];
     assert_eq!(verdict(&disk), ServesAll);
-    // A usual run flips another bit in each byte than in the one before.
+    // A default run flips one bit per byte, and varies the bit from byte to byte.
     let bits_per_byte = usize::try_from(cases(1, 8)).unwrap();
     let mut flips = 0;
     for (class, path, range, expected) in table {
@@ -151,11 +151,11 @@ fn every_flipped_bit_gets_its_verdict() {
         }
     }
     tell(&format!("damage to the log: {flips} flipped bits in {} classes", table.len()));
-    assert!(flips > 1_250 * bits_per_byte, "too quiet: {flips}");
+    assert!(flips > 1_250 * bits_per_byte, "too little coverage: {flips}");
 }
 
 #[test]
-fn an_entry_is_read_without_the_blocks_before_it() {
+fn entry_is_read_without_earlier_blocks() {
     let disk = whole_log();
     let (wal, _, _driver) = open(&disk).unwrap();
     // The payload of entry 1, in block A.
@@ -165,10 +165,10 @@ fn an_entry_is_read_without_the_blocks_before_it() {
 }
 
 #[test]
-fn damage_of_a_block_that_was_not_acknowledged_cuts_it_off() {
+fn damaged_unacknowledged_block_is_truncated() {
     let disk = whole_log();
     let (wal, _, mut driver) = open(&disk).unwrap();
-    // The write is done and the sync is not.
+    // Crash between the write and the sync.
     disk.crash_at(disk.operations() + 1);
     wal.append(vec![entry(6), entry(7)], Box::new(|result| assert!(result.is_err()))).unwrap();
     driver.turn(Duration::ZERO);
@@ -182,12 +182,12 @@ fn damage_of_a_block_that_was_not_acknowledged_cuts_it_off() {
         assert_eq!(verdict_for(&disk, &IDENTITY, 7), expected, "byte {byte}");
         let after = disk.after_kill();
         drop(open(&after).unwrap());
-        assert_eq!(verdict(&after), ServesAll, "the cut is made once");
+        assert_eq!(verdict(&after), ServesAll, "the log is truncated only once");
     }
 }
 
 #[test]
-fn a_segment_without_its_full_length_is_damaged() {
+fn segment_of_wrong_length_is_damaged() {
     let disk = whole_log();
     for (path, start) in [(FIRST, 0), (SECOND, 24576)] {
         for len in [0, 1, 4096, 20480, 24575, 24577] {
@@ -199,7 +199,7 @@ fn a_segment_without_its_full_length_is_damaged() {
 }
 
 #[test]
-fn zeroed_ranges_are_damage_when_something_flushed_lies_behind() {
+fn zeroed_range_before_flushed_data_is_damage() {
     let disk = whole_log();
     for (path, range, expected) in [
         (FIRST, 0..512, Quarantines(0)),
@@ -220,7 +220,7 @@ fn zeroed_ranges_are_damage_when_something_flushed_lies_behind() {
 }
 
 #[test]
-fn blocks_in_the_wrong_place_never_count() {
+fn misplaced_blocks_are_never_accepted() {
     let disk = whole_log();
     let (first, second) = (disk.contents(FIRST).unwrap(), disk.contents(SECOND).unwrap());
     let copy = |from: &[u8], path: &str, at: usize| {
@@ -234,11 +234,11 @@ fn blocks_in_the_wrong_place_never_count() {
     assert_eq!(copy(d, SECOND, 0), Quarantines(16384), "D where C was");
     assert_eq!(copy(a, FIRST, 16384), ServesAll, "A in the gap");
     let cut = Cuts { at_lsn: 45056, entries: 0 };
-    assert_eq!(copy(d, SECOND, 20480), cut, "D once more behind the end");
+    assert_eq!(copy(d, SECOND, 20480), cut, "D again after the end");
 }
 
 #[test]
-fn an_older_copy_of_a_segment_is_damage_when_a_newer_one_follows() {
+fn stale_segment_before_a_newer_one_is_damage() {
     let disk = whole_log();
     for older in [4096, 8192] {
         let disk = disk.after_kill();
@@ -248,7 +248,7 @@ fn an_older_copy_of_a_segment_is_damage_when_a_newer_one_follows() {
 }
 
 #[test]
-fn a_missing_segment_is_damage_when_a_newer_one_follows() {
+fn missing_segment_before_a_newer_one_is_damage() {
     let disk = whole_log();
     disk.lose(FIRST).unwrap();
     assert_eq!(verdict(&disk), Quarantines(0));
@@ -266,13 +266,13 @@ fn a_missing_segment_is_damage_when_a_newer_one_follows() {
 
 /// With no later block and no checkpoint, a scan has nothing to compare with.
 #[test]
-fn the_loss_of_everything_behind_a_block_looks_like_a_clean_end() {
+fn lost_tail_looks_like_a_clean_end() {
     let disk = whole_log();
     disk.damage(SECOND, |bytes| bytes[12288..].fill(0)).unwrap();
     let (_wal, opened, _driver) = open(&disk).unwrap();
     assert_eq!((opened.last, opened.report.torn), (Some(entry(4).id), None));
 
-    // A recycled segment has old blocks as well, so they prove nothing.
+    // A recycled segment also holds old blocks, so these prove nothing.
     let disk = whole_log();
     let first = disk.contents(FIRST).unwrap();
     disk.damage(SECOND, |bytes| *bytes = first).unwrap();
@@ -281,7 +281,7 @@ fn the_loss_of_everything_behind_a_block_looks_like_a_clean_end() {
 }
 
 #[test]
-fn a_used_file_that_has_only_its_new_name_is_no_torn_tail() {
+fn renamed_but_unwritten_segment_is_not_a_torn_tail() {
     let disk = whole_log();
     let older = disk.contents(FIRST).unwrap();
     let file = disk.create("wal/000000000000c000.wal").unwrap();
@@ -292,7 +292,7 @@ fn a_used_file_that_has_only_its_new_name_is_no_torn_tail() {
 }
 
 #[test]
-fn files_of_another_size_are_no_damage_unless_one_was_cut() {
+fn segment_size_mismatch_is_distinguished_from_damage() {
     let opens = |disk: SimDisk, segment_bytes| {
         let config = wal::Config { segment_bytes, ..config() };
         Wal::open_driven(Arc::new(disk.after_kill()), config, &IDENTITY, None).map(drop)
@@ -313,7 +313,7 @@ fn files_of_another_size_are_no_damage_unless_one_was_cut() {
 }
 
 #[test]
-fn a_checkpoint_shows_that_the_end_of_the_log_is_lost() {
+fn checkpoint_reveals_a_lost_tail() {
     let disk = whole_log();
     let (wal, _, driver) = open(&disk).unwrap();
     let base = wal.base(entry(4).id);
@@ -331,7 +331,7 @@ fn a_checkpoint_shows_that_the_end_of_the_log_is_lost() {
 }
 
 #[test]
-fn a_torn_block_right_behind_a_checkpoint_is_cut() {
+fn torn_block_right_after_checkpoint_is_truncated() {
     let disk = new_disk();
     let (wal, _, mut driver) = open(&disk).unwrap();
     let mut append = |index| {
@@ -341,7 +341,7 @@ fn a_torn_block_right_behind_a_checkpoint_is_cut() {
     (1..=3).for_each(&mut append);
     let base = wal.base(entry(3).id);
     append(4);
-    // Of the block that begins the second segment only the first page has reached the disk.
+    // Only the first page of the second segment's first block reached the disk.
     disk.damage(SECOND, |bytes| bytes[4096..].fill(0)).unwrap();
     let disk = Arc::new(disk.after_kill());
     let (wal, opened, driver) =
@@ -349,7 +349,7 @@ fn a_torn_block_right_behind_a_checkpoint_is_cut() {
     let torn = opened.report.torn.map(|torn| (torn.at_lsn, torn.cut_bytes));
     assert_eq!((opened.last, torn), (Some(entry(3).id), Some((0x6000, 4096))));
 
-    // A checkpoint before the next block is written does not speak of that block.
+    // A checkpoint that is taken before the next block is written must not cover that block.
     let base = wal.base(entry(3).id);
     drop((wal, driver));
     let disk = Arc::new(disk.after_kill());
@@ -358,7 +358,7 @@ fn a_torn_block_right_behind_a_checkpoint_is_cut() {
 }
 
 #[test]
-fn the_log_of_another_replica_is_refused() {
+fn log_of_another_replica_is_refused() {
     let disk = whole_log();
     for other in [
         Identity { wal_id: [9; 16], ..IDENTITY },
@@ -377,9 +377,9 @@ fn the_log_of_another_replica_is_refused() {
 }
 
 #[test]
-fn what_a_newer_program_wrote_is_refused_and_not_cut() {
+fn newer_format_is_refused_not_truncated() {
     let disk = whole_log();
-    // A frame of type 8 in the place of the idle one, then an unknown flag.
+    // Replace the idle frame with a frame of type 8, or set an unknown flag.
     let newer_frame = |block: &mut [u8]| {
         block[64] = 8;
         block[88..92].fill(0);
@@ -408,9 +408,9 @@ fn what_a_newer_program_wrote_is_refused_and_not_cut() {
 }
 
 #[test]
-fn a_live_read_notices_damage() {
+fn live_read_detects_damage() {
     let disk = whole_log();
-    // The live cache holds the last 4 KiB only, so this one is read back.
+    // The live cache holds only the last 4 KiB, so this entry is read from disk.
     let (wal, _, _driver) = open(&disk).unwrap();
     assert_eq!(wal.entry(entry(3).id).unwrap(), entry(3));
     disk.damage(FIRST, |bytes| bytes[9000] ^= 1).unwrap();

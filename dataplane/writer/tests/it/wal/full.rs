@@ -1,4 +1,4 @@
-//! A full disk and a used-up budget.
+//! The WAL on a full disk and with an exhausted budget.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use pyramid_writer::log::wal::{Config, Driver, Fatal, LogEntry, LogId, Purged, T
 
 use super::workload::{IDENTITY, config, new_disk};
 
-/// One entry that fills half a segment.
+/// Returns one entry that fills half a segment.
 fn half(index: u64) -> Vec<LogEntry> {
     let id = LogId { term: 1, index };
     vec![LogEntry { id, payload: Bytes::from(vec![7; 10_000]) }]
@@ -53,18 +53,18 @@ impl Log {
 }
 
 #[test]
-fn a_full_disk_refuses_appends_and_is_retried_until_there_is_room() {
+fn full_disk_refuses_appends_and_is_retried() {
     let disk = new_disk();
     disk.set_capacity(Some(24 << 10));
     let mut log = Log::open(&disk, config());
     assert!(!log.wal.usage().refuses_appends());
     log.append();
     log.turn_at(0);
-    assert_eq!(log.counts(), (1, 0), "the segment that is there is written");
+    assert_eq!(log.counts(), (1, 0), "the existing segment is still written");
     assert!(log.wal.usage().refuses_appends() && log.wal.usage().is_under_pressure());
-    assert_eq!(disk.list("wal").unwrap(), ["0000000000000000.wal"], "no remains");
+    assert_eq!(disk.list("wal").unwrap(), ["0000000000000000.wal"], "no partial files");
 
-    // What needs the next segment waits; nothing fails.
+    // An entry that needs the next segment waits instead of failing.
     log.append();
     assert_eq!(log.turn_at(50), Turn::Idle(Some(Duration::from_millis(100))));
     let attempts = |disk: &SimDisk| {
@@ -73,7 +73,7 @@ fn a_full_disk_refuses_appends_and_is_retried_until_there_is_room() {
     };
     assert_eq!(attempts(&disk), 1);
     assert_eq!(log.turn_at(100), Turn::Idle(Some(Duration::from_millis(300))));
-    assert_eq!(attempts(&disk), 2, "the waits double");
+    assert_eq!(attempts(&disk), 2, "the retry delay doubles");
     assert_eq!(log.counts(), (1, 0));
 
     disk.set_capacity(None);
@@ -87,10 +87,10 @@ fn a_full_disk_refuses_appends_and_is_retried_until_there_is_room() {
 }
 
 #[test]
-fn no_room_at_any_step_of_a_spare_is_not_fatal() {
+fn enospc_while_creating_a_spare_is_not_fatal() {
     let whole = new_disk();
     Log::open(&whole, config()).turn_at(0);
-    // The start ends before the spare begins, and the last step makes its name durable.
+    // Skip the startup operations. The last step of creating a spare makes its name durable.
     let steps = whole.trace().into_iter().enumerate();
     let steps = steps.skip_while(|(_, operation)| !operation.path.contains("spare"));
     let mut tried = 0;
@@ -113,7 +113,7 @@ fn no_room_at_any_step_of_a_spare_is_not_fatal() {
     assert!(tried >= 5, "{tried} steps");
 }
 
-/// Fills three segments and begins the next one, then purges the three.
+/// Fills three segments and starts a fourth, then purges the three.
 fn purge_three_segments(disk: &SimDisk, config: Config) -> (Log, usize) {
     let mut log = Log::open(disk, config);
     for _ in 1..=6 {
@@ -130,7 +130,7 @@ fn purge_three_segments(disk: &SimDisk, config: Config) -> (Log, usize) {
 }
 
 #[test]
-fn no_room_at_any_step_of_giving_up_a_segment_is_not_fatal() {
+fn enospc_while_releasing_a_segment_is_not_fatal() {
     // A budget of eight segments keeps one spare, so the purged ones are removed.
     for (wal_bytes_max, kind) in
         [(1 << 20, OperationKind::Rename), (8 * (24 << 10), OperationKind::Remove)]
@@ -160,14 +160,14 @@ fn no_room_at_any_step_of_giving_up_a_segment_is_not_fatal() {
 }
 
 #[test]
-fn a_start_needs_no_room() {
+fn startup_needs_no_free_space() {
     let disk = new_disk();
     let mut log = Log::open(&disk, config());
     for _ in 0..3 {
         log.append();
         log.turn_at(0);
     }
-    // A torn block at the head of a segment that was just begun.
+    // Leave a torn block at the start of a new segment.
     disk.crash_at(disk.operations() + 3);
     log.append();
     log.turn_at(0);
@@ -185,14 +185,14 @@ fn a_start_needs_no_room() {
 }
 
 #[test]
-fn a_used_up_budget_refuses_then_uses_the_reserve_then_ends_the_log() {
+fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     let four_segments = Config { wal_bytes_max: 4 * (24 << 10), ..config() };
     let disk = new_disk();
     let mut log = Log::open(&disk, four_segments);
     let mut refused_at = None;
     let mut pressed_at = None;
-    // An entry and its head need half a segment, and the founding block takes
-    // the place of one: 4 + 4 segments hold 15.
+    // An entry with its header needs half a segment, and so does the bootstrap block. So 4 + 4
+    // segments hold 15 entries.
     for count in 1..=15 {
         log.append();
         log.turn_at(0);
@@ -205,7 +205,7 @@ fn a_used_up_budget_refuses_then_uses_the_reserve_then_ends_the_log() {
             refused_at.get_or_insert(usage.used_bytes);
         }
     }
-    // With the part of the last segment that appends leave.
+    // The usage includes the part of the last segment that is reserved for commands.
     assert_eq!(pressed_at, Some((72 << 10) + 1536), "above 70%");
     assert_eq!(refused_at, Some(96 << 10), "above 90%");
     let usage = log.wal.usage();
@@ -217,7 +217,7 @@ fn a_used_up_budget_refuses_then_uses_the_reserve_then_ends_the_log() {
     let fatal = runtime.block_on(log.wal.fatal());
     assert!(matches!(fatal, Fatal::BudgetUsedUp { wal_bytes_max: 98304 }), "{fatal}");
 
-    // A larger budget is all that a new start needs.
+    // A restart with a larger budget is enough to recover.
     let mut log = Log::open(&disk.after_kill(), config());
     assert_eq!(log.next, 16);
     log.append();
@@ -225,14 +225,14 @@ fn a_used_up_budget_refuses_then_uses_the_reserve_then_ends_the_log() {
     assert_eq!(log.counts(), (1, 0));
 }
 
-/// Lets the disk have no room but for what is on it.
+/// Shrinks the disk to the space that is in use.
 fn fill_up(disk: &SimDisk) {
     let Volume { total_bytes, free_bytes } = disk.volume().unwrap();
     disk.set_capacity(Some(total_bytes - free_bytes));
 }
 
 #[test]
-fn a_write_that_finds_no_room_takes_that_of_a_spare_and_appends_are_refused() {
+fn write_without_space_releases_a_spare() {
     let config = Config { spares_min: 2, ..config() };
     let disk = new_disk();
     disk.copy_on_write();
@@ -246,7 +246,7 @@ fn a_write_that_finds_no_room_takes_that_of_a_spare_and_appends_are_refused() {
     assert_eq!(log.counts(), (2, 0));
     assert!(log.wal.usage().refuses_appends());
 
-    // What is purged gives its room back, and is not kept as a spare.
+    // A purged segment is deleted to free space, not kept as a spare.
     let upto = LogId { term: 1, index: 1 };
     log.wal.save_committed(upto).unwrap();
     let purged = Purged { upto, complete_at: 1 };
@@ -263,7 +263,7 @@ fn a_write_that_finds_no_room_takes_that_of_a_spare_and_appends_are_refused() {
 }
 
 #[test]
-fn a_write_that_finds_no_room_is_retried_and_stops_neither_a_start_nor_a_stop() {
+fn write_without_space_blocks_neither_start_nor_stop() {
     let refused = || {
         let disk = new_disk();
         disk.copy_on_write();
@@ -295,7 +295,7 @@ fn a_write_that_finds_no_room_is_retried_and_stops_neither_a_start_nor_a_stop() 
 }
 
 #[test]
-fn no_room_at_any_step_of_an_append_loses_nothing_and_is_not_fatal() {
+fn enospc_during_append_loses_nothing() {
     let append_four = |log: &mut Log| {
         for _ in 1..=4 {
             log.append();
@@ -325,12 +325,12 @@ fn no_room_at_any_step_of_an_append_loses_nothing_and_is_not_fatal() {
 }
 
 #[test]
-fn all_files_of_the_log_stay_within_its_budget() {
+fn log_files_stay_within_budget() {
     let config = Config { wal_bytes_max: 4 * (24 << 10), spares_min: 2, ..config() };
     let disk = new_disk();
     let mut log = Log::open(&disk, config);
     let files = |disk: &SimDisk| disk.list("wal").unwrap().len();
-    // An entry needs half a segment, and the founding block takes the place of one: these fill three.
+    // An entry needs half a segment, and so does the bootstrap block. These fill three segments.
     for count in 1..=5 {
         log.append();
         log.turn_at(0);
@@ -338,8 +338,8 @@ fn all_files_of_the_log_stay_within_its_budget() {
         assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
     }
     let room = *log.wal.room().borrow();
-    assert!(room.is_last && room.append_bytes < 10_000, "appends leave the last spare: {room:?}");
-    assert!(log.wal.usage().refuses_appends(), "what makes the log shorter is due");
+    assert!(room.is_last && room.append_bytes < 10_000, "the last spare is reserved: {room:?}");
+    assert!(log.wal.usage().refuses_appends(), "only commands that free space are accepted");
     assert_eq!(room.bytes, 24 << 10);
 
     let upto = LogId { term: 1, index: 4 };
@@ -348,12 +348,12 @@ fn all_files_of_the_log_stay_within_its_budget() {
     log.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
     log.turn_at(0);
     assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
-    assert!(log.wal.room().borrow().append_bytes >= 24 << 10, "there is room again");
+    assert!(log.wal.room().borrow().append_bytes >= 24 << 10, "there is space again");
     assert!(!log.wal.usage().refuses_appends());
 }
 
 #[test]
-fn a_spare_gives_its_room_to_another_file_and_comes_back_later() {
+fn released_spare_is_recreated_later() {
     let config = Config { spares_min: 2, ..config() };
     let disk = new_disk();
     let mut log = Log::open(&disk, config);
@@ -374,7 +374,7 @@ fn a_spare_gives_its_room_to_another_file_and_comes_back_later() {
         assert!(log.wal.usage().refuses_appends());
     }
     log.turn_at(10_000);
-    assert_eq!(spares(&disk), 0, "the other file has time to take the room");
+    assert_eq!(spares(&disk), 0, "the other file gets time to use the space");
     log.turn_at(10_001);
     assert_eq!(spares(&disk), 2);
     assert!(!log.wal.usage().refuses_appends());

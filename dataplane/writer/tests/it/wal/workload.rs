@@ -1,4 +1,4 @@
-//! Generated workloads, run against a log and its model.
+//! Generated workloads, run against a log and a reference model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use rand::{RngExt as _, SeedableRng as _};
 pub(crate) const IDENTITY: Identity =
     Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
 
-/// Small, so that a few appends fill a segment.
+/// Returns a small configuration, so that a few appends fill a segment.
 pub(crate) fn config() -> Config {
     Config {
         segment_bytes: 24 << 10,
@@ -30,7 +30,7 @@ pub(crate) fn config() -> Config {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// Entries with payloads of these lengths.
+    /// Appends entries with payloads of these lengths.
     Append(Vec<usize>),
     Vote,
     Commit,
@@ -68,7 +68,7 @@ pub(crate) fn generate(seed: u64, steps: usize) -> Vec<Step> {
         .collect()
 }
 
-/// Fills segments and purges them, so that their files are used again.
+/// Generates a workload that fills and purges segments, so that they are recycled.
 pub(crate) fn generate_purging(seed: u64, steps: usize) -> Vec<Step> {
     let mut random = StdRng::seed_from_u64(seed);
     (0..steps)
@@ -86,8 +86,8 @@ pub(crate) fn generate_purging(seed: u64, steps: usize) -> Vec<Step> {
         .collect()
 }
 
-/// Mostly small, so that all subsets of their sectors can be tried, and sometimes
-/// larger than a block.
+/// Returns a payload length. Most are small, so that all subsets of their sectors can be tried, and
+/// some exceed a block.
 fn len(random: &mut StdRng) -> usize {
     match random.random_range(0..20) {
         0 => random.random_range(7000..10_000),
@@ -97,7 +97,7 @@ fn len(random: &mut StdRng) -> usize {
     }
 }
 
-/// A log on a disk, with the model of what it must hold.
+/// A log on a simulated disk, with the model of what it must contain.
 pub(crate) struct World {
     pub(crate) disk: SimDisk,
     pub(crate) model: Model,
@@ -112,7 +112,7 @@ pub(crate) fn open(disk: &SimDisk) -> Result<(Wal, Opened, Driver), wal::OpenErr
     Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None)
 }
 
-/// A disk with the log of a new replica.
+/// Returns a disk with the log of a new replica.
 pub(crate) fn new_disk() -> SimDisk {
     let disk = SimDisk::new();
     wal::create(&disk, &config(), &IDENTITY).unwrap();
@@ -144,15 +144,15 @@ impl World {
         self.turn();
     }
 
-    /// Opens the log, unless the disk has crashed, and compares.
+    /// Opens the log, unless the disk has crashed, and compares it with the model.
     pub(crate) fn start(&mut self) {
         let Ok((wal, opened, driver)) = open(&self.disk) else {
-            assert!(self.disk.crashed() || self.disk.failures_hit() > 0, "a healthy disk");
+            assert!(self.disk.crashed() || self.disk.failures_hit() > 0, "failed on a healthy disk");
             self.fatal = true;
             return;
         };
         let found = Expected::read(&wal, &opened);
-        // A term is used once, also by what was cut or lost.
+        // Never reuse a term, even if its entries were truncated or lost.
         self.term = self.term.max(self.model.last_term());
         self.model.settle(found, "reopened");
         self.running = Some((wal, driver));
@@ -187,7 +187,7 @@ impl World {
                 let callback = self.model.callback();
                 self.wal().purge(purged, callback).unwrap();
             }
-            // It changes nothing that the model knows.
+            // A comparison changes nothing that the model tracks.
             Step::Compare => self.wal().compared(Box::new(|_| ())).unwrap(),
             Step::Turn => self.turn(),
             Step::Wait => {
@@ -261,7 +261,7 @@ impl World {
     pub(crate) fn turn(&mut self) {
         let Some((wal, driver)) = &mut self.running else { return };
         if driver.turn(self.now) == Turn::Stopped {
-            assert!(self.disk.crashed() || self.disk.failures_hit() > 0, "a healthy disk");
+            assert!(self.disk.crashed() || self.disk.failures_hit() > 0, "failed on a healthy disk");
             let refused = wal.append(Vec::new(), Box::new(|_| ()));
             assert!(matches!(refused, Err(wal::Error::Stopped)), "{refused:?}");
             self.fatal = true;
@@ -282,7 +282,7 @@ impl World {
         assert_eq!(*wal.flushed().borrow(), self.model.now.last());
     }
 
-    /// Stops the log in order.
+    /// Stops the log cleanly.
     pub(crate) fn stop(&mut self) {
         let Some((wal, mut driver)) = self.running.take() else { return };
         drop(wal);
@@ -291,17 +291,16 @@ impl World {
     }
 }
 
-/// Without zeros, so that a lost sector is never the right one.
+/// Returns a payload without zeros, so that a lost sector never matches by accident.
 fn payload(number: usize, len: usize) -> Bytes {
     let seed = u8::try_from(number % 200).unwrap();
     (0..len).map(|at| 1 + seed.wrapping_add(u8::try_from(at % 50).unwrap()) % 255).collect()
 }
 
-// What a log must hold, computed the plain way.
+// The reference model of the log.
 //
-// Requests are taken apart into atoms, in order: one per frame. Whatever a
-// crash leaves, the log must be what some prefix of the atoms makes, and that
-// prefix must hold all that was acknowledged.
+// Requests are split into an ordered list of atoms, one per frame. After any crash the log must
+// equal some prefix of the atoms, and that prefix must include everything that was acknowledged.
 
 #[derive(Clone, Debug)]
 pub(crate) enum Atom {
@@ -312,7 +311,7 @@ pub(crate) enum Atom {
     Purged(Purged),
 }
 
-/// The log after some atoms.
+/// The contents of the log after a prefix of the atoms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Expected {
     pub(crate) vote: Option<Vote>,
@@ -345,7 +344,7 @@ impl Expected {
         last.or(self.purged.map(|purged| purged.upto))
     }
 
-    /// What an opened log holds, all of it read back.
+    /// Reads back the whole contents of an opened log.
     pub(crate) fn read(wal: &Wal, opened: &Opened) -> Self {
         let entries = wal.entries(0..u64::MAX, None).unwrap();
         let found = Self {
@@ -360,7 +359,7 @@ impl Expected {
     }
 }
 
-/// All that was asked for, and how much of it was acknowledged.
+/// All requested atoms, and how many of them were acknowledged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
     pub(crate) atoms: Vec<Atom>,
@@ -374,7 +373,7 @@ impl Model {
         self.atoms.push(atom);
     }
 
-    /// The highest term that was ever used.
+    /// Returns the highest term that was ever used.
     pub(crate) fn last_term(&self) -> u64 {
         let terms = self.atoms.iter().map(|atom| match atom {
             Atom::Entry(entry) => entry.id.term,
@@ -384,13 +383,13 @@ impl Model {
         terms.max().unwrap_or(0)
     }
 
-    /// To be told when all atoms up to now are durable.
+    /// Returns a callback that marks all atoms so far as acknowledged.
     pub(crate) fn callback(&self) -> Callback {
         let (acknowledged, atoms) = (Arc::clone(&self.acknowledged), self.atoms.len());
         Box::new(move |result| {
             if result.is_ok() {
                 let before = acknowledged.swap(atoms, Ordering::Relaxed);
-                assert!(before < atoms, "told {atoms} after {before}");
+                assert!(before < atoms, "acknowledged {atoms} after {before}");
             }
         })
     }
@@ -399,17 +398,17 @@ impl Model {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// How many atoms the log holds.
+    /// Returns the number of atoms that the log holds.
     ///
-    /// Panics if what was acknowledged is lost or changed, or something is
-    /// there that was never asked for.
+    /// Panics if an acknowledged atom is lost or changed, or if the log holds anything that was
+    /// never requested.
     pub(crate) fn check(&self, found: &Expected, context: &str) -> usize {
         let acknowledged = self.acknowledged();
         let mut expected = Expected::default();
         for atom in &self.atoms[..acknowledged] {
             expected.apply(atom);
         }
-        // Of all prefixes that fit the longest: marks may change nothing.
+        // Take the longest matching prefix, because some atoms change nothing.
         let mut fits = (expected == *found).then_some(acknowledged);
         for (at, atom) in self.atoms.iter().enumerate().skip(acknowledged) {
             expected.apply(atom);
@@ -431,12 +430,12 @@ impl Model {
         })
     }
 
-    /// Goes on from what the log holds.
+    /// Resets the model to what the log holds after a restart.
     pub(crate) fn settle(&mut self, found: Expected, context: &str) {
         let held = self.check(&found, context);
         self.atoms.truncate(held);
         self.now = found;
-        // Callbacks of the process before count no more.
+        // Ignore callbacks from the previous process.
         self.acknowledged = Arc::new(AtomicUsize::new(held));
     }
 }

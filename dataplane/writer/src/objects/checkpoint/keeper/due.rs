@@ -4,44 +4,44 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A checkpoint is due after so much log, if the last one was short. Unit: bytes.
+/// The default minimum number of log bytes between two checkpoints.
 pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
-/// A checkpoint is due after so many times the length of the last one …
+/// The log must also grow by this multiple of the last checkpoint's size.
 const IMAGES: u64 = 4;
 
-/// … and at the latest after this part of the log's budget.
+/// A checkpoint is due at the latest when the log has grown by its budget divided by this.
 const BUDGET_PART: u64 = 8;
 
-/// What keeps the candidate from being published is sealed after this part of the budget.
+/// Records that hold up the candidate are sealed when the log has grown by its budget divided by
+/// this.
 const LATE_PART: u64 = 4;
 
-/// The first wait after a failure, and the longest.
+/// The backoff after a failed checkpoint or snapshot.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// When checkpoints are due.
+/// The thresholds that trigger a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// After so much log, if the last one was short. Unit: bytes.
+    /// The minimum number of log bytes between two checkpoints.
     pub log_bytes_min: u64,
-    /// A change is in a checkpoint after this time.
+    /// The maximum time until a change is included in a checkpoint.
     pub age: Duration,
-    /// The budget of the log. Unit: bytes.
+    /// The size limit of the WAL.
     pub wal_bytes_max: u64,
 }
 
-/// What has happened since the last checkpoint.
+/// The activity since the last checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Since {
-    /// Unit: bytes of log.
     pub(super) log_bytes: u64,
-    /// Length of the last one.
+    /// The size of the last checkpoint.
     pub(super) len_bytes: u64,
     pub(super) age: Duration,
-    /// Something is in no checkpoint, or in no snapshot.
+    /// Some change is missing from the checkpoints or from the snapshots.
     pub(super) is_unsaved: bool,
-    /// Without another one the log cannot be purged, or an object not be deleted.
+    /// Purging the log or deleting an object is blocked until there is another checkpoint.
     pub(super) is_waited_for: bool,
 }
 
@@ -54,13 +54,13 @@ impl Limits {
             || since.is_waited_for
     }
 
-    /// Whether the candidate keeps too much log. Unit: bytes of log since it was taken.
+    /// Returns whether the candidate holds back too much log, given the log bytes written since.
     pub(super) fn is_late(&self, log_bytes: u64) -> bool {
         log_bytes >= self.wal_bytes_max / LATE_PART
     }
 }
 
-/// Waits that double while something fails.
+/// Delays the next attempt after a failure, with exponential backoff.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     wait: Option<Duration>,
@@ -100,7 +100,7 @@ mod tests {
     };
 
     #[test]
-    fn a_checkpoint_is_due_after_as_much_log_as_it_is_worth() {
+    fn checkpoint_interval_scales_with_checkpoint_size() {
         for (len_bytes, due) in [(0, 64), (16 * MIB, 64), (17 * MIB, 68), (500 * MIB, 1024)] {
             let at = |log_bytes| LIMITS.is_due(&Since { log_bytes, len_bytes, ..QUIET });
             assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_waits_for_its_age_and_an_idle_writer_for_ever() {
+    fn age_triggers_checkpoint_only_after_a_change() {
         let at = |age, is_unsaved| LIMITS.is_due(&Since { age, is_unsaved, ..QUIET });
         assert_eq!([at(AGE, true), at(AGE - Duration::from_millis(1), true)], [true, false]);
         assert!(!at(AGE * 100, false));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_until_it_succeeds() {
+    fn retry_delay_doubles_until_success() {
         let (mut backoff, now) = (Backoff::default(), Instant::now());
         assert!(backoff.is_over(now));
         for wait in [500, 1_000, 2_000].map(Duration::from_millis) {

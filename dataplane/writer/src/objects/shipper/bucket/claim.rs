@@ -1,8 +1,7 @@
-//! The next step of a Writer that claims the objects at its start, from `cluster.json`, its log,
-//! and what the process has done before.
+//! The state machine with which a starting Writer claims the objects. Its inputs are
+//! `cluster.json`, the log, and the earlier steps of this process.
 //!
-//! Each step is decided from what was read last, so it does not matter where an earlier process
-//! ended.
+//! Each step depends only on the latest read, so an earlier process may have crashed at any point.
 
 use std::time::Duration;
 
@@ -11,38 +10,38 @@ use pyramid_storage::cluster_file::{ClusterFile, Holder};
 use super::Id;
 use crate::state::Incarnation;
 
-/// How long the holder has to answer a challenge. It checks for one every
+/// How long the holder has to respond to a challenge. It checks for one every
 /// [`CHECK_EVERY`](super::CHECK_EVERY).
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// What decides the next step besides `cluster.json`.
+/// The inputs of the next step, other than `cluster.json`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Situation {
     /// Where this process runs.
     pub(crate) place: [u8; 32],
-    /// Whether an operator gave the objects to this Writer, with `--take-over`.
+    /// Whether an administrator assigned the objects to this Writer with `--take-over`.
     pub(crate) take_over: bool,
-    /// What the log says.
+    /// The incarnation in the log.
     pub(crate) own: Option<Incarnation>,
     /// Whether the log refers to objects.
     pub(crate) has_objects: bool,
-    /// The incarnation that this process has drawn.
+    /// The incarnation that this process has generated.
     pub(crate) drawn: Option<Id>,
-    /// The challenge that this process has written or found, and for how long it was open when
+    /// The challenge that this process has written or found, and how long it had been pending when
     /// `cluster.json` was read.
     pub(crate) challenge: Option<(Id, Duration)>,
 }
 
-/// The next step.
+/// The next step of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Ask the holder whether it still runs: write a challenge.
+    /// Write a challenge to find out whether the holder is still running.
     Challenge,
-    /// Wait for the answer to this challenge.
+    /// Wait for the response to this challenge.
     Wait(Id),
-    /// Draw an incarnation that takes the place of this one, and log it.
+    /// Generate a new incarnation and commit it to the log.
     Draw {
-        /// `None`: there is no `cluster.json`.
+        /// The incarnation to replace, or `None` if there is no `cluster.json`.
         before: Option<Id>,
         /// Whether the log accepts it only because of `--take-over`.
         take_over: bool,
@@ -51,25 +50,25 @@ pub(crate) enum Step {
     Write(Id),
     /// Log that `cluster.json` has the incarnation.
     Confirm(Incarnation),
-    /// Nothing is left to do: the objects belong to this process.
+    /// The claim is complete: this process owns the objects.
     Done,
 }
 
-/// Why the objects do not belong to this Writer.
+/// The reason why this Writer does not own the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conflict {
     /// `cluster.json` is missing, and the log refers to objects.
     NoFile,
-    /// Another Writer has used the objects since this log did, and may run.
+    /// Another Writer has used the objects since this log did, and may still be running.
     InUse,
-    /// Another Writer has used the objects since this log did, and does not run.
+    /// Another Writer has used the objects since this log did, and has stopped.
     Superseded,
-    /// The holder has answered the challenge. The log must remember that, because the holder cannot
-    /// answer again while it is stopped.
+    /// The holder has responded to the challenge. The log must record this, because the holder
+    /// cannot respond again while it is stopped.
     Answered,
 }
 
-/// Whether the holder may run in another place than this process.
+/// Returns whether the holder may be running somewhere other than `place`.
 pub(crate) fn runs_elsewhere(holder: Holder, place: [u8; 32]) -> bool {
     holder.running && holder.place != place
 }
@@ -91,20 +90,20 @@ impl Situation {
         let (found, holder) = (file.incarnation, file.holder);
         let is_known = match own {
             Some(own) => found == own.current || own.before == Some(found),
-            // The cluster was founded before, and nothing else was stored.
+            // The cluster was bootstrapped before, but nothing else was stored.
             None => !has_objects,
         };
-        // A take-over is for one incarnation: of two Writers that do it at once, one stays.
+        // A takeover applies to one incarnation, so only one of two racing Writers wins.
         if !is_known && (!take_over || is_drawn) {
             let is_running = runs_elsewhere(holder, place);
             return Err(if is_running { Conflict::InUse } else { Conflict::Superseded });
         }
         if holder.place != place && !take_over {
             match (challenge, file.challenger) {
-                // An orderly stop leaves the challenge.
+                // A clean shutdown leaves the challenge in place, so this is a response.
                 (Some((open, _)), found) if found != Some(open) => return Err(Conflict::Answered),
                 (Some((open, waited)), _) if waited < ANSWER_WITHIN => return Ok(Step::Wait(open)),
-                // The holder is dead, or has stopped before it was asked.
+                // The holder is dead, or it stopped before the challenge.
                 (Some(_), _) => {}
                 (None, _) if !holder.running => {}
                 (None, None) => return Ok(Step::Challenge),
@@ -140,13 +139,13 @@ mod tests {
         Some(Incarnation { current: id(current), before: before.map(id) })
     }
 
-    /// A process that has just started.
+    /// Returns the situation of a process that has just started.
     fn started(own: Option<Incarnation>, has_objects: bool) -> Situation {
         let (drawn, challenge) = (None, None);
         Situation { place: HERE, take_over: false, own, has_objects, drawn, challenge }
     }
 
-    /// A file whose holder ended here.
+    /// Returns a file whose holder crashed on this machine.
     fn file(incarnation: u8) -> ClusterFile {
         ClusterFile {
             cluster_id: ClusterId::new([7; 16]),
@@ -157,7 +156,7 @@ mod tests {
         }
     }
 
-    /// A file whose holder may run elsewhere.
+    /// Returns a file whose holder may be running elsewhere.
     fn held_elsewhere(incarnation: u8) -> ClusterFile {
         let holder = Holder { place: ELSEWHERE, running: true };
         ClusterFile { holder, ..file(incarnation) }
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_logs_its_incarnation_before_it_writes_it() {
+    fn new_cluster_logs_incarnation_before_writing_it() {
         let new = started(None, false);
         assert_eq!(new.next_step(None), draw(None));
         let drawn = Situation { own: own(1, None), drawn: Some(id(1)), ..new };
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_start_takes_the_place_of_the_last_incarnation() {
+    fn each_start_replaces_the_last_incarnation() {
         let again = started(own(1, None), true);
         assert_eq!(again.next_step(Some(&file(1))), draw(Some(1)));
         let drawn = Situation { own: own(2, Some(1)), drawn: Some(id(2)), ..again };
@@ -189,17 +188,17 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_process_left_half_done_is_settled_first() {
+    fn interrupted_claim_is_completed_first() {
         let logged = started(own(2, Some(1)), true);
         assert_eq!(logged.next_step(Some(&file(1))), Ok(Step::Write(id(2))));
         let confirmed = own(2, None).unwrap();
         assert_eq!(logged.next_step(Some(&file(2))), Ok(Step::Confirm(confirmed)));
-        // Killed after the first entry of a new cluster.
+        // The process was killed after the first entry of a new cluster.
         assert_eq!(started(own(1, None), false).next_step(None), Ok(Step::Write(id(1))));
     }
 
     #[test]
-    fn an_incarnation_that_the_log_does_not_know_belongs_to_another_writer() {
+    fn unknown_incarnation_belongs_to_another_writer() {
         for own in [None, own(2, None), own(2, Some(1))] {
             let copy = started(own, true);
             assert_eq!(copy.next_step(Some(&file(3))), Err(Conflict::Superseded));
@@ -208,18 +207,18 @@ mod tests {
     }
 
     #[test]
-    fn a_store_without_the_objects_of_the_log_is_another_one() {
+    fn missing_cluster_file_conflicts_with_known_objects() {
         for own in [None, own(1, None), own(2, Some(1))] {
             assert_eq!(started(own, true).next_step(None), Err(Conflict::NoFile));
         }
     }
 
     #[test]
-    fn a_holder_elsewhere_is_asked_and_its_answer_counts() {
+    fn remote_holder_is_challenged_and_its_response_wins() {
         let copy = started(own(1, None), true);
         let holder = held_elsewhere(1);
         assert_eq!(copy.next_step(Some(&holder)), Ok(Step::Challenge));
-        // A closure with `..copy` is more than the compiler can take.
+        // The compiler cannot handle a closure with `..copy` here.
         fn asked(copy: Situation, waited: Duration) -> Situation {
             Situation { challenge: Some((id(8), waited)), ..copy }
         }
@@ -239,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn a_challenge_that_is_open_already_is_waited_for() {
+    fn pending_challenge_is_awaited() {
         let open = ClusterFile { challenger: Some(id(8)), ..held_elsewhere(1) };
         let copy = started(own(1, None), true);
         assert_eq!(copy.next_step(Some(&open)), Ok(Step::Wait(id(8))));
     }
 
     #[test]
-    fn a_holder_that_has_stopped_or_ran_here_is_not_asked() {
+    fn stopped_or_local_holder_is_not_challenged() {
         let stopped = Holder { place: ELSEWHERE, running: false };
         let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
         for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_take_over_replaces_a_foreign_or_missing_file_once() {
+    fn takeover_replaces_unknown_or_missing_file_once() {
         let copy = Situation { take_over: true, ..started(own(1, None), true) };
         for (file, before) in [(None, None), (Some(held_elsewhere(5)), Some(id(5)))] {
             let step = copy.next_step(file.as_ref());
@@ -267,6 +266,6 @@ mod tests {
             let other = held_elsewhere(7);
             assert_eq!(drawn.next_step(Some(&other)), Err(Conflict::InUse));
         }
-        assert_eq!(copy.next_step(Some(&held_elsewhere(1))), draw(Some(1)), "without a question");
+        assert_eq!(copy.next_step(Some(&held_elsewhere(1))), draw(Some(1)), "no challenge is needed");
     }
 }
