@@ -18,7 +18,7 @@ tests_for() {
     case $1 in
         AcknowledgesBeforeFlush) echo survives_power_cut ;;
         CutsDamagedData) echo wal::damage ;;
-        PurgesBeforeCommit | CheckpointsBeforeFlush) echo checkpoint::keeper ;;
+        PurgesBeforeCommit | CheckpointsBeforeFlush) echo checkpointer:: ;;
         CommitsOutOfOrder) echo state::tests::shipping ;;
         ForgetsProducers) echo state::tests::images ;;
         IgnoresStreamId | SkipsAtFirstPush) echo negotiation::tests ;;
@@ -29,7 +29,7 @@ tests_for() {
     esac
 }
 
-if ! run 0 survives_power_cut wal::damage checkpoint::keeper state::tests:: negotiation::tests; then
+if ! run 0 survives_power_cut wal::damage checkpointer:: state::tests:: negotiation::tests; then
     tail -n 50 "$logs/0.log" >&2
     echo "the suites fail without a planted bug" >&2
     exit 1

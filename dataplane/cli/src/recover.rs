@@ -148,9 +148,9 @@ impl RecoveryJob {
             Ok((recovery, report, expected))
         })
         .await?;
-        ignore_closed(print_report(&report, &self.names, None, output))?;
-        let code = if report.is_whole() { 0 } else { INCOMPLETE };
-        if !should_verify {
+        unless_closed(print_report(&report, &self.names, None, output))?;
+        let code = if report.is_complete() { 0 } else { INCOMPLETE };
+        if !verifies {
             return Ok(code);
         }
         let now = async { recovery.plan().await.map(|(_, now)| now).map_err(explain) };
@@ -216,7 +216,7 @@ where
 }
 
 fn explain(error: Error) -> anyhow::Error {
-    if error.is_of_store() {
+    if error.is_store_failure() {
         return anyhow::Error::from(error).context(verify::Unreadable);
     }
     error.into()
@@ -348,7 +348,7 @@ fn to_json(report: &Report, names: &ObjectNames, next: Option<&str>) -> Value {
         unreadable.map(|one| json!({"object": one.key.to_string(), "reason": one.reason}));
     json!({
         "recovered": next.is_some(),
-        "complete": report.is_whole(),
+        "complete": report.is_complete(),
         "cluster_id": names.cluster_id().to_string(),
         "epoch": report.epoch,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),

@@ -12,7 +12,7 @@ use pyramid_telemetry::logs;
 use crate::log::admission;
 use crate::log::raft::Timing;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
-use crate::objects::checkpoint::keeper::CHECKPOINT_BYTES;
+use crate::objects::checkpointer::CHECKPOINT_BYTES;
 use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, Defaults};
 
 /// The maximum bytes in flight per stream.

@@ -88,14 +88,14 @@ fn frames(bytes: &[u8]) {
 fn with_checksums(bytes: &[u8]) -> Bytes {
     let mut bytes = bytes.to_vec();
     let mut rest = bytes.as_mut_slice();
-    while let Some((head, behind)) = rest.split_first_chunk_mut::<{ frame::HEADER_LEN }>() {
+    while let Some((head, tail)) = rest.split_first_chunk_mut::<{ frame::HEADER_LEN }>() {
         let len = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        let Some(payload) = behind.get(..len) else { break };
+        let Some(payload) = tail.get(..len) else { break };
         head[24..28].fill(0);
         let crc = crc32c::crc32c_append(crc32c::crc32c(head), payload);
         head[24..28].copy_from_slice(&crc.to_le_bytes());
-        rest = behind.get_mut(len.next_multiple_of(frame::ALIGN)..).unwrap_or_default();
+        rest = tail.get_mut(len.next_multiple_of(frame::ALIGN)..).unwrap_or_default();
     }
     bytes.into()
 }
@@ -105,7 +105,7 @@ fn with_checksums(bytes: &[u8]) -> Bytes {
 fn written(bytes: &[u8]) {
     let disk = Arc::new(SimDisk::new());
     wal::create(&*disk, &CONFIG, &IDENTITY).expect("the disk is empty and has space");
-    Writing::new(&disk, bytes).all();
+    BlockWriter::new(&disk, bytes).all();
     let open = |base| Wal::open_driven(Arc::clone(&disk) as Arc<dyn Disk>, CONFIG, &IDENTITY, base);
     let Ok((wal, opened, _driver)) = open(None) else { return };
     let (state, entries) = read(&wal);
@@ -132,20 +132,20 @@ fn read(wal: &Wal) -> (wal::LogState, Vec<LogEntry>) {
 }
 
 /// Writes the blocks that the input describes. Everything else is written as a correct WAL would.
-struct Writing<'a> {
+struct BlockWriter<'a> {
     disk: &'a SimDisk,
     input: &'a [u8],
     position: u64,
     prev_header_crc: u32,
     open_count: u32,
     /// The state that the head of the next segment repeats.
-    said: SegmentHead,
+    head: SegmentHead,
     last: LogId,
 }
 
-impl<'a> Writing<'a> {
+impl<'a> BlockWriter<'a> {
     fn new(disk: &'a SimDisk, input: &'a [u8]) -> Self {
-        let said = SegmentHead {
+        let head = SegmentHead {
             identity: IDENTITY,
             vote: None,
             committed: None,
@@ -155,9 +155,9 @@ impl<'a> Writing<'a> {
         };
         let last = LogId { term: 1, index: 0 };
         let mut writing =
-            Self { disk, input, position: 0, prev_header_crc: 0, open_count: 0, said, last };
+            Self { disk, input, position: 0, prev_header_crc: 0, open_count: 0, head, last };
         // Rewrite the existing first block.
-        writing.block(&[Frame::SegmentHead(said)], 0);
+        writing.block(&[Frame::SegmentHead(head)], 0);
         writing
     }
 
@@ -193,7 +193,7 @@ impl<'a> Writing<'a> {
             let is_first = self.position.is_multiple_of(SEGMENT_BYTES);
             let mut frames = Vec::new();
             if is_first && form & 128 == 0 {
-                frames.push(Frame::SegmentHead(self.said));
+                frames.push(Frame::SegmentHead(self.head));
             }
             for _ in 0..form >> 4 & 7 {
                 frames.push(self.frame());
@@ -206,7 +206,7 @@ impl<'a> Writing<'a> {
         match self.byte() % 16 {
             1 => self.vote(),
             2 => {
-                self.said.committed = Some(self.last);
+                self.head.committed = Some(self.last);
                 Frame::Committed(self.last)
             }
             3 => Frame::Committed(self.log_id()),
@@ -219,18 +219,18 @@ impl<'a> Writing<'a> {
             5 => Frame::TruncateAfter(None),
             6 => {
                 let purged = Purged { upto: self.log_id(), complete_at: self.number() };
-                self.said.purged = Some(purged);
+                self.head.purged = Some(purged);
                 Frame::Purged(purged)
             }
             7 => Frame::SegmentHead(SegmentHead {
-                vote: self.said.vote.filter(|_| self.byte() == 0),
+                vote: self.head.vote.filter(|_| self.byte() == 0),
                 committed: Some(self.log_id()),
-                purged: self.said.purged,
+                purged: self.head.purged,
                 opened_at: Some(self.number()),
                 open_count: 1,
-                ..self.said
+                ..self.head
             }),
-            8 => Frame::SegmentHead(SegmentHead { opened_at: Some(self.number()), ..self.said }),
+            8 => Frame::SegmentHead(SegmentHead { opened_at: Some(self.number()), ..self.head }),
             9 => Frame::Idle,
             10 => {
                 self.last = self.log_id();
@@ -247,7 +247,7 @@ impl<'a> Writing<'a> {
     fn vote(&mut self) -> Frame {
         let (term, node_id) = (self.number(), self.number());
         let vote = Vote { term, node_id, committed: self.byte() == 0 };
-        self.said.vote = Some(vote);
+        self.head.vote = Some(vote);
         Frame::Vote(vote)
     }
 
@@ -266,7 +266,7 @@ impl<'a> Writing<'a> {
             lsn: self.position,
             prev_header_crc: self.prev_header_crc,
             open_count: self.open_count,
-            term: self.said.vote.map_or(0, |vote| vote.term),
+            term: self.head.vote.map_or(0, |vote| vote.term),
             is_first: self.position.is_multiple_of(SEGMENT_BYTES),
             is_used: form & 2 != 0,
             is_idle: form & 4 != 0,
@@ -436,15 +436,15 @@ fn checkpoint(bytes: &[u8]) {
     created.and_then(|created| created.write_at(&file, 0)).expect("the disk has space");
     let found = checkpoint::find(&disk, &CLUSTER).expect("the header has the current version");
     if let Some(found) = found.newest {
-        goes_on(found);
+        check_checkpoint(found);
     }
 }
 
-fn goes_on(found: Checkpoint) {
+fn check_checkpoint(found: Checkpoint) {
     let (mut state, mut live) = (found.image.state, found.image.live);
     let ids: Vec<StreamId> = state.streams().map(|stream| stream.id).collect();
     for id in &ids {
-        batches_follow(&state, &live, *id);
+        assert_contiguous(&state, &live, *id);
     }
     // Skip log indexes and entry numbers near overflow, which are never reached in practice.
     let term = state.applied().map_or(1, |last| last.term);
@@ -462,7 +462,7 @@ fn goes_on(found: Checkpoint) {
     let applied = state.apply(next_id(&state), &Entry::Batch { stamp, ops, data: Bytes::new() });
     live.apply(&applied);
     for id in &ids {
-        batches_follow(&state, &live, *id);
+        assert_contiguous(&state, &live, *id);
     }
     let again = State::from_image(state.to_image());
     assert_eq!(again.as_ref(), Ok(&state), "the next image cannot be read");
@@ -470,7 +470,7 @@ fn goes_on(found: Checkpoint) {
 }
 
 /// Asserts that the live batches are contiguous up to the end of the stream.
-fn batches_follow(state: &State, live: &LiveIndex, id: StreamId) {
+fn assert_contiguous(state: &State, live: &LiveIndex, id: StreamId) {
     let stream = state.stream(id).expect("the stream was listed");
     // A replica that started from a snapshot does not know the batches before it.
     let mut next = live.live_from(id).unwrap_or(stream.next);
@@ -488,7 +488,7 @@ fn batches_follow(state: &State, live: &LiveIndex, id: StreamId) {
         assert!(
             range.base == unsealed.base && range.base < range.next && range.next <= stream.next
         );
-        assert_eq!(live.is_border(id, range.next), Some(true), "a seal cuts a batch");
+        assert_eq!(live.is_boundary(id, range.next), Some(true), "a seal cuts a batch");
     }
 }
 

@@ -43,9 +43,9 @@ use crate::member::Phase;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::checkpoint;
-use crate::objects::keks::HeldKeks;
+use crate::objects::keks::SharedKeks;
 use crate::objects::recover::{self, Options, Progress, Recovery, Report, Source};
-use crate::objects::shipper::bucket;
+use crate::objects::bucket;
 use crate::ops::Ops;
 use crate::ops::health::Vitals;
 
@@ -121,7 +121,7 @@ impl Error {
             Self::Bucket(stop) => match stop {
                 bucket::Stop::Superseded { .. }
                 | bucket::Stop::Recovered { .. }
-                | bucket::Stop::SetBack { .. }
+                | bucket::Stop::RolledBack { .. }
                 | bucket::Stop::OtherVolume { .. } => 75,
                 bucket::Stop::OtherWriter { .. } => 76,
             },
@@ -282,7 +282,7 @@ struct Parts {
     lock_location: String,
     disk: Arc<dyn Disk>,
     store: Arc<dyn ObjectStore>,
-    keks: HeldKeks,
+    keks: SharedKeks,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     threads: Threads,
@@ -297,9 +297,9 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     /// The object store for chunks and snapshots.
     pub store: Arc<dyn ObjectStore>,
-    /// The key-encryption keys.
-    pub keks: HeldKeks,
-    /// The wall clock.
+    /// What wraps keys.
+    pub keks: SharedKeks,
+    /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// The source of randomness for ids, keys and elections.
     pub entropy: Arc<dyn Entropy>,
@@ -340,7 +340,7 @@ impl Environment {
         ops: Option<SocketAddr>,
     ) -> Result<(Self, Addresses), Error> {
         open_files::raise_limit();
-        let keks = HeldKeks::load(&config.kek_file)
+        let keks = SharedKeks::load(&config.kek_file)
             .map_err(settings(format!("--kek-file {}", config.kek_file.display())))?;
         let disk = RealDisk::open(&config.data_dir)
             .map_err(settings(format!("--data-dir {}", config.data_dir.display())))?;
@@ -453,10 +453,10 @@ fn bootstrap(
     }
 }
 
-/// The data that is loaded from a directory at startup.
-struct LoadedData {
-    /// The checkpoints on disk. The state starts from the newest one.
-    checkpoints: checkpoint::Found,
+/// What a directory holds.
+struct Held {
+    /// Checkpoints; the newest one is where the state begins.
+    checkpoints: checkpoint::CheckpointScan,
     wal: Wal,
     opened: wal::Opened,
     /// The task that runs the WAL driver, if it has no thread.
@@ -540,8 +540,8 @@ async fn recover(
             Err(error) => error,
         };
         let causes = error_chain(&error);
-        if !error.is_of_store() {
-            tracing::error!(error = causes, "the recovery failed; fix the cause and restart");
+        if !error.is_store_failure() {
+            tracing::error!(error = causes, "the recovery failed; remove the cause and restart");
             return pb::Recovery { error: causes, ..pb::Recovery::default() };
         }
         tracing::warn!(error = causes, "the recovery failed, retrying");
@@ -562,7 +562,7 @@ async fn try_recover(
     let source = Source {
         store: Arc::clone(store),
         names: names.expect("the prefix was checked when the settings were read"),
-        keks: (*keks.now()).clone(),
+        keks: (*keks.current()).clone(),
         entropy: Arc::clone(entropy),
         threads: *threads,
     };

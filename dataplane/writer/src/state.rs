@@ -46,7 +46,7 @@ pub use self::outcome::{
     Appended, Applied, Change, ControlOutcome, ControlRefused, Grown, Outcome, ProducerReady,
     Refused, Written,
 };
-use self::producers::Known;
+use self::producers::DuplicateCheck;
 pub use self::producers::{Producer, Producers};
 use self::stream::Shards;
 pub use self::stream::{Chunks, DIGEST_LEN, Deleting, FIRST_DIGEST, FIRST_REVISION, Stream};
@@ -125,7 +125,7 @@ impl State {
         };
         match entry {
             Entry::Batch { stamp, ops, .. } => {
-                if self.take(at, *stamp) {
+                if self.accept(at, *stamp) {
                     self.append_all(ops, &mut applied);
                 } else {
                     applied.voided = true;
@@ -133,7 +133,7 @@ impl State {
                 }
             }
             Entry::Control { stamp, command } => {
-                let outcome = if self.take(at, *stamp) {
+                let outcome = if self.accept(at, *stamp) {
                     self.control(at, command, &mut applied.change)
                 } else {
                     applied.voided = true;
@@ -149,7 +149,7 @@ impl State {
 
     /// Accepts an entry if it is the next one in the appender's numbering, and returns whether it
     /// was. Log time and running time then advance to the entry's, but never move backwards.
-    fn take(&mut self, at: LogId, stamp: Stamp) -> bool {
+    fn accept(&mut self, at: LogId, stamp: Stamp) -> bool {
         let number = self.last_number(at.term).checked_add(1);
         if stamp.term != at.term || number != Some(stamp.number) {
             return false;
@@ -298,7 +298,7 @@ impl State {
     /// Returns whether a subscription in the stream's namespace allows the identity to read it.
     #[must_use]
     pub fn subscription_lets_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
-        self.subscriptions.let_read(identity, stream)
+        self.subscriptions.allows_read(identity, stream)
     }
 }
 
@@ -378,19 +378,19 @@ impl State {
 /// Runs the checks that follow the stream lookup. Their order determines which refusal is returned.
 fn verdict(stream: &Stream, op: &Op, epoch: u32) -> Verdict {
     if let Some(producer) = op.producer {
-        match stream.producers.known(producer, op) {
-            Known::At(batch) => return Verdict::Duplicate(Some(batch)),
-            Known::LongAgo => return Verdict::Duplicate(None),
-            Known::No => {}
+        match stream.producers.check_duplicate(producer, op) {
+            DuplicateCheck::Recent(batch) => return Verdict::Duplicate(Some(batch)),
+            DuplicateCheck::Old => return Verdict::Duplicate(None),
+            DuplicateCheck::New => {}
         }
     }
-    match checked(stream, op, epoch) {
+    match check_append(stream, op, epoch) {
         Ok(next) => Verdict::Write { next },
         Err(refused) => Verdict::Refuse(refused),
     }
 }
 
-fn checked(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, Refused> {
+fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, Refused> {
     if op.stream_revision != stream.revision {
         return Err(Refused::StaleRevision { revision: stream.revision });
     }
@@ -399,7 +399,7 @@ fn checked(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, Refused> {
     }
     if let Some(producer) = op.producer {
         stream.producers.check(producer, op)?;
-        producer.first_sequence().checked_add(op.record_count.into()).ok_or(Refused::UsedUp)?;
+        producer.first_sequence().checked_add(op.record_count.into()).ok_or(Refused::Overflow)?;
     }
     if let Some(expectation) = op.expectation {
         if expectation.epoch() > epoch {
@@ -415,5 +415,5 @@ fn checked(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, Refused> {
             return Err(Refused::WrongOffset { next: stream.next });
         }
     }
-    stream.next.advance(op.record_count.into()).ok_or(Refused::UsedUp)
+    stream.next.advance(op.record_count.into()).ok_or(Refused::Overflow)
 }

@@ -418,7 +418,7 @@ async fn create(
     settings: pb::StreamSettings,
     rights: &pb::StreamRights,
 ) -> Result<ControlOutcome, Refusal> {
-    let keks = member.chunks.keks.now();
+    let keks = member.chunks.keks.current();
     let kek_id = keks.newest_id().to_owned();
     // The state machine only accepts stream keys that are wrapped by its current KEK.
     let is_known =
@@ -517,7 +517,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let log = member.wal.log_state();
     let leads = member.consensus.leads().is_some();
     let keks = keks(member);
-    let shipping_error = member.shipper.trouble();
+    let shipping_error = member.shipper.last_error();
     member.view.read(|state, _| {
         let applied = state.applied();
         pb::GetInfoResponse {
@@ -545,7 +545,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
 }
 
 fn keks(member: &Member) -> Vec<pb::KekInfo> {
-    let keks = member.chunks.keks.now();
+    let keks = member.chunks.keks.current();
     let keks = keks.ids().map(|id| {
         let stream_count = member
             .view

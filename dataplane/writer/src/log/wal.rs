@@ -38,12 +38,12 @@ mod read;
 pub mod recovery;
 mod segment;
 
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use crate::state::entry::LogId;
 pub use driver::{Driver, Turn};
 pub use handle::{LogState, Wal, WriteOn};
 use pyramid_protocol::Priority;
@@ -54,20 +54,7 @@ pub use segment::{DIR, create, create_after};
 
 use crate::log::disk::Volume;
 
-/// Identifies a Raft entry by its term and index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LogId {
-    /// The term in which the entry was created.
-    pub term: u64,
-    /// The log index. `u64::MAX` is reserved to encode "none" on disk.
-    pub index: u64,
-}
 
-impl fmt::Display for LogId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.term, self.index)
-    }
-}
 
 /// Identifies a replica, its volume and its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -103,7 +103,7 @@ pub(crate) fn refusal(refused: Refused) -> Refusal {
             ),
         )
         .with_detail(Detail::NextOffset(next.get())),
-        Refused::UsedUp => Refusal::new(Reason::Invalid, "the stream has run out of offsets"),
+        Refused::Overflow => Refusal::new(Reason::Invalid, "the stream's offsets are used up"),
     }
 }
 
@@ -190,10 +190,10 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
     match refused {
         ControlRefused::Voided => failure(Failure::Dropped),
         ControlRefused::Invalid { what } => invalid(*what),
-        ControlRefused::NotFounded => {
-            Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
+        ControlRefused::NotBootstrapped => {
+            Refusal::new(Reason::Unavailable, "the cluster is not founded yet; retry")
         }
-        ControlRefused::Foreign => {
+        ControlRefused::OtherCluster => {
             Refusal::new(Reason::Foreign, "this replica belongs to another cluster")
         }
         ControlRefused::NotFound => {
@@ -217,7 +217,7 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
                  generation"
             ),
         ),
-        ControlRefused::DeclaredSince => Refusal::new(
+        ControlRefused::DeclarationChanged => Refusal::new(
             Reason::AlreadyExists,
             "another client has declared the stream since it was read; read it again",
         ),
@@ -243,8 +243,8 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefused::UsedUp => invalid("a counter of the stream is exhausted"),
-        // Only the shipper's commands can get these refusals, and it handles them itself.
+        ControlRefused::Overflow => invalid("a counter of the stream is used up"),
+        // Only the shipper sends commands that can be refused so, and it looks at them itself.
         ControlRefused::NotContiguous { .. }
         | ControlRefused::KeyNotStored
         | ControlRefused::OtherKeyObject

@@ -1,16 +1,16 @@
 //! A checkpoint is a file with the applied state, so that startup need not replay the whole log.
 //!
 //! ```text
-//! checkpoint/<index:016x>.ckpt   named after the last entry that it holds
+//! checkpoint/<index:016x>.ckpt   named after the last entry that it covers
 //!
 //!  0  8 "PYRCKPT1"    8  4 version (1)   12 4 zero
 //! 16 16 cluster id
-//! 32  8 term         40  8 index         of the last entry that it holds
+//! 32  8 term         40  8 index         of the last entry that it covers
 //! 48  8 lsn           the log was flushed up to here
-//! 56  8 purgeable     entries up to here are of no use to a start from this file; all ones: none
+//! 56  8 purgeable     a start from this file needs no entry up to here (all ones: none)
 //! 64  8 body_len
 //! 72    body: stored.v1.Checkpoint
-//! .. 32 SHA-256 of all before
+//! .. 32 SHA-256 of all preceding bytes
 //! ```
 //!
 //! All integers are little endian. A file is written under a temporary name, synced and renamed,
@@ -19,7 +19,6 @@
 //!
 //! The [checkpointer](super::checkpointer) decides when to write one.
 
-pub mod keeper;
 
 use std::io;
 use std::sync::Arc;
@@ -80,7 +79,7 @@ pub enum Error {
 
 /// The metadata of a checkpoint file on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct CheckpointInfo {
     /// The index of the last entry that the checkpoint covers.
     pub index: u64,
     /// A start from this checkpoint needs no entry up to this index.
@@ -91,28 +90,22 @@ pub struct Kept {
 
 /// The checkpoints found at startup.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct CheckpointScan {
     /// The newest intact checkpoint.
     pub newest: Option<Checkpoint>,
     /// All checkpoints that appear usable, oldest first.
-    pub kept: Vec<Kept>,
+    pub kept: Vec<CheckpointInfo>,
 }
 
-/// What a file is worth.
-enum Read {
-    Whole(Box<Checkpoint>),
-    /// Of another cluster, cut or changed.
-    Damaged,
-}
 
 impl Checkpoint {
     /// Returns the metadata that is kept in memory.
     #[must_use]
-    pub fn kept(&self) -> Kept {
+    pub fn info(&self) -> CheckpointInfo {
         let snapshot = self.image.snapshot.as_ref().map(|snapshot| snapshot.index);
         // A replica whose log is purged needs a snapshot to offer to other replicas.
         let wal::Base { covers, flushed_lsn, .. } = self.base;
-        Kept { index: covers.index, purgeable: snapshot, flushed_lsn }
+        CheckpointInfo { index: covers.index, purgeable: snapshot, flushed_lsn }
     }
 
     /// Writes the file durably, and returns its length in bytes.
@@ -159,7 +152,7 @@ impl Checkpoint {
         bytes.put_u64_le(self.base.covers.term);
         bytes.put_u64_le(self.base.covers.index);
         bytes.put_u64_le(self.base.flushed_lsn);
-        bytes.put_u64_le(self.kept().purgeable.unwrap_or(NONE));
+        bytes.put_u64_le(self.info().purgeable.unwrap_or(NONE));
         bytes.put_u64_le(u64::try_from(body_len).unwrap_or(u64::MAX));
         body.encode_raw(&mut bytes);
         let hash = Sha256::digest(&bytes);
@@ -168,13 +161,9 @@ impl Checkpoint {
     }
 
     fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
-        let (checked, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_LEN)?)?;
-        let header = Header::decode(checked)?;
-        let body = checked.get(HEADER_LEN..)?;
-        let is_whole = header.cluster_id == *cluster_id
-            && u64::try_from(body.len()) == Ok(header.body_len)
-            && Sha256::digest(checked).as_slice() == hash;
-        if !is_whole {
+        let checked = strip_hash(bytes)?;
+        let (header, body) = (Header::decode(checked)?, checked.get(HEADER_LEN..)?);
+        if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
             return None;
         }
         // Decode from a slice, so that State does not keep the whole file in memory.
@@ -237,29 +226,22 @@ impl Header {
 /// # Errors
 ///
 /// Fails on an I/O error or an unsupported version. A damaged file is logged and skipped.
-pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<Found, Error> {
-    let mut found = Found::default();
+pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<CheckpointScan, Error> {
+    let mut found = CheckpointScan::default();
     for index in indexes(disk)?.into_iter().rev() {
         let path = path(index);
         if found.newest.is_some() {
-            found.kept.extend(header(disk, &path)?.map(|header| Kept {
+            found.kept.extend(header(disk, &path)?.map(|header| CheckpointInfo {
                 index,
                 purgeable: header.purgeable,
                 flushed_lsn: header.lsn,
             }));
             continue;
         }
-        match read(disk, &path, cluster_id)? {
-            Read::Whole(checkpoint) => {
-                found.kept.push(checkpoint.kept());
-                found.newest = Some(*checkpoint);
-            }
-            Read::Damaged => {
-                tracing::error!(
-                    path,
-                    "a checkpoint is damaged; falling back to an older one if there is any"
-                );
-            }
+        found.newest = open(disk, cluster_id, index)?;
+        match &found.newest {
+            Some(checkpoint) => found.kept.push(checkpoint.info()),
+            None => tracing::error!(path, "a checkpoint is damaged; trying an older one"),
         }
     }
     found.kept.reverse();
@@ -276,10 +258,19 @@ pub fn open(
     cluster_id: &[u8; 16],
     index: u64,
 ) -> Result<Option<Checkpoint>, Error> {
-    match read(disk, &path(index), cluster_id)? {
-        Read::Whole(checkpoint) => Ok(Some(*checkpoint)),
-        Read::Damaged => Ok(None),
+    let path = &path(index);
+    let file = disk.open(path).map_err(failed("open", path))?;
+    let len = file.len().map_err(failed("measure", path))?;
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+    let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    bytes.truncate(read);
+    let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
+        rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && strip_hash(&bytes).is_some()
+    });
+    if is_newer {
+        return Err(Error::Unsupported { path: path.to_owned() });
     }
+    Ok(Checkpoint::decode(&bytes, cluster_id))
 }
 
 /// Removes all checkpoint files, including unfinished ones, except those with these indexes.
@@ -333,25 +324,11 @@ fn header(disk: &dyn Disk, path: &str) -> Result<Option<Header>, Error> {
     Ok(Header::decode(bytes.get(..read).unwrap_or_default()))
 }
 
-fn read(disk: &dyn Disk, path: &str, cluster_id: &[u8; 16]) -> Result<Read, Error> {
-    let file = disk.open(path).map_err(failed("open", path))?;
-    let len = file.len().map_err(failed("measure", path))?;
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
-    bytes.truncate(read);
-    let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
-        rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && has_its_hash(&bytes)
-    });
-    if is_newer {
-        return Err(Error::Unsupported { path: path.to_owned() });
-    }
-    Ok(Checkpoint::decode(&bytes, cluster_id)
-        .map_or(Read::Damaged, |checkpoint| Read::Whole(Box::new(checkpoint))))
-}
 
-fn has_its_hash(bytes: &[u8]) -> bool {
-    let parts = bytes.len().checked_sub(HASH_LEN).and_then(|len| bytes.split_at_checked(len));
-    parts.is_some_and(|(checked, hash)| Sha256::digest(checked).as_slice() == hash)
+/// Returns the bytes before the trailing hash, or `None` if the hash does not match them.
+fn strip_hash(bytes: &[u8]) -> Option<&[u8]> {
+    let (checked, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_LEN)?)?;
+    (Sha256::digest(checked).as_slice() == hash).then_some(checked)
 }
 
 fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Error {
@@ -369,7 +346,7 @@ mod tests {
 
     const CLUSTER: [u8; 16] = *b"a cluster's name";
 
-    /// The checkpoint of a log with `appends` appends to one stream.
+    /// Returns the checkpoint of a log with `appends` appends to one stream.
     fn checkpoint(appends: u32) -> Checkpoint {
         let mut log = Log::with_orders(0);
         for _ in 0..appends {
@@ -412,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_found_after_a_power_cut() {
+    fn written_checkpoint_survives_power_cut() {
         let disk = SimDisk::new();
         assert!(found(&disk).is_none());
         let (first, second) = (checkpoint(400), checkpoint(500));
@@ -421,12 +398,12 @@ mod tests {
         let disk = disk.after_power_cut(|_| false);
         assert_same(found(&disk).as_ref(), &second);
         let found = find(&disk, &CLUSTER).unwrap();
-        assert_eq!(found.kept, [first.kept(), second.kept()]);
+        assert_eq!(found.kept, [first.info(), second.info()]);
         assert_same(open(&disk, &CLUSTER, first.base.covers.index).unwrap().as_ref(), &first);
     }
 
     #[test]
-    fn a_damaged_one_counts_as_none_and_the_older_one_is_used() {
+    fn damaged_checkpoint_falls_back_to_older_one() {
         let disk = SimDisk::new();
         let (first, second) = (checkpoint(3), checkpoint(4));
         first.write(&disk, &CLUSTER).unwrap();
@@ -443,11 +420,11 @@ mod tests {
             disk.damage(&path, |bytes| bytes.truncate(cut)).unwrap();
             assert_same(found(&disk).as_ref(), &first);
         }
-        assert!(find(&disk, &[9; 16]).unwrap().newest.is_none(), "of another cluster");
+        assert!(find(&disk, &[9; 16]).unwrap().newest.is_none(), "the checkpoints belong to another cluster");
     }
 
     #[test]
-    fn a_crash_while_one_is_written_leaves_the_older_one_or_the_new_one() {
+    fn crash_during_write_leaves_old_or_new_checkpoint() {
         let (first, second) = (checkpoint(3), checkpoint(4));
         let before = SimDisk::new();
         first.write(&before, &CLUSTER).unwrap();
@@ -468,11 +445,11 @@ mod tests {
                 assert_eq!(disk.list(DIR).unwrap(), [file_name(first.base.covers.index)]);
             }
         }
-        assert!(older > 10 && newer > 0, "too quiet: {older} {newer}");
+        assert!(older > 10 && newer > 0, "too few cases covered: {older} {newer}");
     }
 
     #[test]
-    fn a_full_disk_leaves_no_remains() {
+    fn full_disk_leaves_no_partial_file() {
         let disk = SimDisk::new();
         let first = checkpoint(3);
         let len = first.write(&disk, &CLUSTER).unwrap();
@@ -483,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_program_wrote_is_refused_and_not_passed_over() {
+    fn newer_version_is_refused_not_skipped() {
         let disk = SimDisk::new();
         let first = checkpoint(3);
         first.write(&disk, &CLUSTER).unwrap();
@@ -500,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_is_the_golden_file() {
+    fn encoding_matches_golden_file() {
         let expected = checkpoint(3);
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/checkpoint_v1.ckpt");
         if std::env::var_os("UPDATE_GENERATED").is_some() {

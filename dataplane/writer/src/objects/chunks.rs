@@ -10,22 +10,8 @@ use pyramid_storage::chunk::{ChunkReader, LocateError, Start, location};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
 
-use crate::objects::keks::HeldKeks;
+use crate::objects::keks::SharedKeks;
 use crate::state::Stream;
-
-/// Timeout for an object store request without a payload.
-const CALL_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The lowest transfer rate that the timeout allows for, in bytes per second.
-const TRANSFER_RATE_MIN: u64 = 4 << 10;
-
-/// Returns the timeout for an object store request that transfers `len` bytes.
-///
-/// The timeout only catches requests that would never return. A network store aborts a stalled
-/// transfer much earlier, and lets a slow one continue.
-pub(crate) fn call_timeout(len: u64) -> Duration {
-    CALL_TIMEOUT + Duration::from_secs(len / TRANSFER_RATE_MIN)
-}
 
 /// The object store, the object names and the keys of one cluster.
 #[derive(Clone)]
@@ -35,7 +21,7 @@ pub struct Chunks {
     /// The naming scheme of the objects.
     pub names: ObjectNames,
     /// The KEKs that wrap and unwrap stream keys.
-    pub keks: HeldKeks,
+    pub keks: SharedKeks,
     /// How long a presigned URL stays valid.
     pub url_life: Duration,
     /// The threads on which chunks are built and decrypted.
@@ -60,7 +46,7 @@ impl Chunks {
     ///
     /// Fails if no KEK unwraps the key, which means that the key file belongs to another cluster.
     pub fn stream_key(&self, stream: &Stream) -> Result<StreamKey, UnwrapError> {
-        self.keks.now().unwrap(&stream.wrapped_key)
+        self.keks.current().unwrap(&stream.wrapped_key)
     }
 
     /// Returns the location from which a reader can fetch a chunk, with the keys of only that

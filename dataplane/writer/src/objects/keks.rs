@@ -3,35 +3,36 @@
 //! The key file is reloaded periodically. The last key in the file wraps new stream keys, and the
 //! cleaner rewraps the keys that older KEKs have wrapped.
 
+
 use std::path::{Path, PathBuf};
+use std::sync::{Arc};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration};
 
-use pyramid_protocol::Threads;
-use pyramid_protocol::text::error_chain;
-use pyramid_storage::Keks;
-use pyramid_storage::keys::LoadError;
-use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
+use parking_lot::{RwLock};
+use pyramid_protocol::{Threads};
+use pyramid_protocol::text::{error_chain};
+use pyramid_storage::{Keks};
+use pyramid_storage::keys::{LoadError};
+use tokio::time::{timeout};
+use tokio_util::sync::{CancellationToken};
 
-use crate::state::view::View;
+use crate::objects::retry::{LogLimiter};
+use crate::state::view::{View};
 
 /// How often the key file is reloaded.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often it is told that a file is not taken: a restart would not find the keys.
-const TELL_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// The KEKs currently in use. Clones share the same keys.
 #[derive(Clone, Debug)]
-pub struct HeldKeks {
+pub struct SharedKeks {
     keks: Arc<RwLock<Arc<Keks>>>,
     file: Option<PathBuf>,
     is_refused: Arc<AtomicBool>,
 }
 
-impl HeldKeks {
+impl SharedKeks {
     /// Creates a fixed set of keys that is never reloaded.
     #[must_use]
     pub fn new(keks: Keks) -> Self {
@@ -50,8 +51,8 @@ impl HeldKeks {
     /// Returns the current keys. An operation that uses them several times should call this only
     /// once, because a reload can replace them.
     #[must_use]
-    pub fn now(&self) -> Arc<Keks> {
-        Arc::clone(&self.keks.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn current(&self) -> Arc<Keks> {
+        Arc::clone(&self.keks.read())
     }
 
     /// Returns whether the last reload was refused. The keys in use then exist only in memory.
@@ -62,40 +63,38 @@ impl HeldKeks {
 
     /// Reloads the key file periodically until `shutdown`. A file is ignored if it cannot be read,
     /// or if it lacks the active KEK or a KEK that a stream still needs.
-    pub(crate) async fn follow(
+    pub(crate) async fn reload_periodically(
         self,
         view: Arc<View>,
         threads: Threads,
         shutdown: CancellationToken,
     ) {
         let Some(file) = self.file.clone() else { return };
-        let mut told = None::<(String, Instant)>;
-        while timeout(LOOK_EVERY, shutdown.cancelled()).await.is_err() {
+        let mut log_limiter = LogLimiter::new();
+        while timeout(RELOAD_INTERVAL, shutdown.cancelled()).await.is_err() {
             let path = file.clone();
             let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
-            let trouble = self.take(loaded.expect("reading a key file does not panic"), &view);
-            self.is_refused.store(trouble.is_some(), Ordering::Relaxed);
-            let Some(error) = trouble else {
-                told = None;
+            let rejection = self.try_switch(loaded.expect("reading a key file does not panic"), &view);
+            self.is_refused.store(rejection.is_some(), Ordering::Relaxed);
+            let Some(error) = rejection else {
+                log_limiter = LogLimiter::new();
                 continue;
             };
-            if told.as_ref().is_none_or(|(of, at)| *of != error || at.elapsed() >= TELL_AGAIN_AFTER)
-            {
+            if log_limiter.admit(error.clone()) {
                 tracing::error!(
                     error,
                     file = %file.display(),
                     "key file rejected; the previous keys stay in use but would be lost on \
                      restart: restore them to the file"
                 );
-                told = Some((error, Instant::now()));
             }
         }
     }
 
     /// Switches to the loaded keys if they are usable. Otherwise returns the reason.
-    fn take(&self, loaded: Result<Keks, LoadError>, view: &View) -> Option<String> {
+    fn try_switch(&self, loaded: Result<Keks, LoadError>, view: &View) -> Option<String> {
         let keks = match loaded {
-            Ok(keks) if keks == *self.now() => return None,
+            Ok(keks) if keks == *self.current() => return None,
             Ok(keks) => keks,
             Err(error) => return Some(error_chain(&error)),
         };
@@ -104,14 +103,14 @@ impl HeldKeks {
         let wrapping = state.kek_id();
         // A pending `CreateStream` entry may have been wrapped with this KEK.
         if !wrapping.is_empty() && keks.ids().all(|id| id != wrapping) {
-            return Some(format!("the key {wrapping:?} is missing, which wraps new keys"));
+            return Some(format!("the key {wrapping:?} is missing, but it is the active KEK"));
         }
         let opened = state.streams().try_for_each(|one| keks.unwrap(&one.wrapped_key).map(drop));
         if let Err(error) = opened {
             return Some(error_chain(&error));
         }
         tracing::info!(?keks, "reloaded the key file");
-        *self.keks.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keks);
+        *self.keks.write() = Arc::new(keks);
         None
     }
 }

@@ -15,40 +15,39 @@
 //! two concurrent recoveries, one fails with [`Error::Overtaken`].
 
 mod chain;
-mod fence;
-mod objects;
+mod scan;
 mod plan;
-mod report;
+pub use self::plan::{LostStream, RecoveredStream, Report, UnreadableSnapshot};
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::{BTreeMap};
+use std::{fmt};
+use std::sync::{Arc};
+use std::time::{Duration};
 
-use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::{Entropy, Priority, StreamId, Threads};
-use pyramid_storage::cluster_file;
-use pyramid_storage::key_object::OpenError;
-use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_store::{self, RetryingStore};
-use pyramid_storage::verify::WriterView;
+use pyramid_protocol::pb::stored::v1::{SnapshotDescriptor};
 use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore};
+use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
+use pyramid_storage::key_object::{OpenError};
+use pyramid_storage::keys::{UnwrapError};
+use pyramid_storage::object_store::{self, PatientStore, Version};
+use pyramid_storage::verify::{WriterView};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use self::fence::Fence;
-use self::objects::Snapshots;
-use self::plan::{Begin, Plan};
-pub use self::report::{LostStream, RecoveredStream, Report, UnreadableSnapshot};
 use crate::log::data_dir::{self, Contents, DataDir, Identity};
-use crate::log::wal;
-use crate::objects::checkpoint::Checkpoint;
-use crate::objects::chunks::Chunks;
-use crate::objects::keks::HeldKeks;
-use crate::objects::snapshot;
-use crate::state::entry::LogId;
-use crate::state::view::Image;
+use crate::log::{wal};
+use crate::objects::bucket::{self, CHECK_INTERVAL, CHECK_VALID_FOR, FileVersion, CHALLENGE_POLL_INTERVAL};
+use crate::objects::bucket::claim::{Conflict, Id, ClaimState, Step};
+use crate::objects::checkpoint::{Checkpoint};
+use crate::objects::chunks::{Chunks};
+use crate::objects::keks::{SharedKeks};
+use crate::objects::{snapshot};
 use crate::state::{ImageError, State};
+use crate::state::entry::{LogId};
+use crate::state::view::{Image};
+use self::plan::{PlanInputs, Plan};
+use self::scan::{Snapshots};
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -56,10 +55,10 @@ const TRIES_MAX: u32 = 12;
 /// How often the bucket is listed before an object counts as missing, and the delay between
 /// listings. Some stores return stale listings.
 const LISTINGS_MAX: u32 = 3;
-const LIST_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The number of attempts to store the snapshot.
-const STORES_MAX: u32 = 3;
+const STORE_ATTEMPTS_MAX: u32 = 3;
 
 /// The inputs of a recovery.
 pub struct Source {
@@ -103,7 +102,7 @@ pub struct Progress {
 pub enum Phase {
     /// Verifying that the key file decrypts the objects.
     #[default]
-    Proving,
+    VerifyingKey,
     /// Claiming the objects, which may include waiting for their Writer to respond.
     Claiming,
     /// Listing all objects.
@@ -119,7 +118,7 @@ impl Phase {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Self::Proving => "checking the key",
+            Self::VerifyingKey => "checking the key",
             Self::Claiming => "claiming the objects; their last Writer has 20 seconds to respond",
             Self::Listing => "listing the objects",
             Self::Reading => "reading chunk heads",
@@ -213,7 +212,7 @@ pub enum Error {
 impl Error {
     /// Returns whether the object store failed, so that nothing is known about the objects.
     #[must_use]
-    pub fn is_of_store(&self) -> bool {
+    pub fn is_store_failure(&self) -> bool {
         match self {
             Self::ClusterFile(cluster_file::Error::Store(_))
             | Self::Store(_)
@@ -241,7 +240,7 @@ pub struct Recovery {
     /// Limits the number of concurrent reads.
     gets: Semaphore,
     /// The id of a KEK that has successfully decrypted an object.
-    proven: String,
+    verified_kek: String,
     /// The epoch of the newest snapshot, even if that snapshot is unreadable.
     epoch_max: u32,
 }
@@ -261,20 +260,20 @@ impl Recovery {
         let chunks = Chunks {
             store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
             names,
-            keks: HeldKeks::new(keks),
+            keks: SharedKeks::new(keks),
             url_life: Duration::ZERO,
             threads,
         };
-        let gets = Semaphore::new(objects::GETS_MAX);
-        let (proven, epoch_max) = (String::new(), 0);
-        let mut recovery = Self { chunks, entropy, options, progress, gets, proven, epoch_max };
-        recovery.begin(Phase::Proving, 0);
+        let gets = Semaphore::new(scan::GETS_MAX);
+        let (verified_kek, epoch_max) = (String::new(), 0);
+        let mut recovery = Self { chunks, entropy, options, progress, gets, verified_kek, epoch_max };
+        recovery.set_phase(Phase::VerifyingKey, 0);
         let file = recovery.read_file().await?;
         let snapshots = recovery.snapshots(None).await?;
         recovery.epoch_max = snapshots.names.last().map_or(0, |newest| newest.epoch);
-        recovery.proven = match snapshots.newest {
+        recovery.verified_kek = match snapshots.newest {
             Some(newest) => newest.kek_id,
-            None => recovery.prove_key().await?,
+            None => recovery.verify_key().await?,
         };
         if file.is_none() && !options.take_over {
             return Err(Error::NoClusterFile { key: recovery.chunks.names.cluster_file() });
@@ -290,9 +289,9 @@ impl Recovery {
     /// Fails if the objects cannot be read or decrypted, or contradict each other.
     pub async fn plan(&self) -> Result<(Report, WriterView), Error> {
         let epoch = self.read_file().await?.map_or(0, |(file, _)| file.epoch).max(self.epoch_max);
-        let fence = Fence { incarnation: self.draw(), epoch: epoch.saturating_add(1) };
+        let fence = Fence { incarnation: self.generate(), epoch: epoch.saturating_add(1) };
         let (plan, snapshots) = self.read(&fence, self.identity(&fence)).await?;
-        let expected = report::expected(&plan.state);
+        let expected = plan::expected(&plan.state);
         Ok((to_report(plan, snapshots), expected))
     }
 
@@ -306,11 +305,11 @@ impl Recovery {
             return Err(Error::DataDir(data_dir::Error::Foreign { node_id }));
         }
         data_dir::check_room(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
-        let fence = self.take().await?;
+        let fence = self.fence().await?;
         let identity = self.identity(&fence);
         let (plan, snapshots) = self.read(&fence, identity).await?;
         self.check(&fence).await?;
-        self.begin(Phase::Writing, 0);
+        self.set_phase(Phase::Writing, 0);
         let checkpoint = self.store(plan.state.clone()).await?;
         directory.begin_with(&identity, &checkpoint, wal).map_err(Error::DataDir)?;
         // Check as late as possible, so that a recovery that has taken over since then wins.
@@ -328,10 +327,10 @@ impl Recovery {
 
     /// Scans the bucket and plans the new State. Lists again if objects are missing.
     async fn read(&self, fence: &Fence, identity: Identity) -> Result<(Plan, Snapshots), Error> {
-        let snapshots = self.snapshots(Some(&self.proven)).await?;
+        let snapshots = self.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
-        let keks = self.chunks.keks.now();
-        let begin = Begin {
+        let keks = self.chunks.keks.current();
+        let inputs = PlanInputs {
             epoch: fence.epoch,
             incarnation: fence.incarnation,
             identity,
@@ -345,16 +344,16 @@ impl Recovery {
         };
         let (mut streams, mut listings) = (BTreeMap::new(), 0);
         let plan = loop {
-            self.begin(Phase::Listing, 0);
+            self.set_phase(Phase::Listing, 0);
             self.list_streams(snapshot, &mut streams).await?;
-            self.read_streams(snapshot, &self.proven, &mut streams).await?;
-            let plan = plan::plan(snapshot, &streams, &begin).map_err(Error::Image)?;
+            self.read_streams(snapshot, &self.verified_kek, &mut streams).await?;
+            let plan = plan::plan(snapshot, &streams, &inputs).map_err(Error::Image)?;
             listings += 1;
-            let is_whole = report::is_whole(&plan.streams, &plan.lost_streams);
-            if is_whole || listings == LISTINGS_MAX {
+            let is_complete = plan::is_complete(&plan.streams, &plan.lost_streams);
+            if is_complete || listings == LISTINGS_MAX {
                 break plan;
             }
-            sleep(LIST_AGAIN_AFTER).await;
+            sleep(LIST_RETRY_DELAY).await;
         };
         Ok((plan, snapshots))
     }
@@ -368,7 +367,7 @@ impl Recovery {
             let (chunks, entropy) = (&self.chunks, &self.entropy);
             match snapshot::store(chunks, entropy, image, complete_at, Priority::Normal).await {
                 Ok(snapshot) => break snapshot,
-                Err(error) if stores == STORES_MAX => return Err(Error::Snapshot(error)),
+                Err(error) if stores == STORE_ATTEMPTS_MAX => return Err(Error::Snapshot(error)),
                 Err(_) => stores += 1,
             }
         };
@@ -381,7 +380,7 @@ impl Recovery {
         Ok(Checkpoint { image, base: wal::Base { covers, flushed_lsn: 0, terms: Vec::new() } })
     }
 
-    fn begin(&self, phase: Phase, total: usize) {
+    fn set_phase(&self, phase: Phase, total: usize) {
         self.progress.send_replace(Progress { phase, done: 0, total });
     }
 }
@@ -393,5 +392,124 @@ fn to_report(plan: Plan, snapshots: Snapshots) -> Report {
         unreadable_snapshots: snapshots.unreadable,
         streams: plan.streams,
         lost_streams: plan.lost_streams,
+    }
+}
+
+// Fencing.
+//
+// A Writer reads the file every few seconds and before it commits a chunk. When it finds a new
+// incarnation, it knows that it no longer owns the objects and stops.
+
+/// The maximum number of reads to get two identical results in a row.
+const READS_MAX: u32 = 10;
+
+/// The new owner of the objects.
+#[derive(Clone, Copy, Debug)]
+struct Fence {
+    incarnation: Id,
+    epoch: u32,
+}
+
+impl Recovery {
+    /// Claims the objects with a new epoch. A Writer that may still be running is challenged first,
+    /// unless the administrator passed `--take-over`.
+    async fn fence(&self) -> Result<Fence, Error> {
+        let (place, incarnation) = (self.generate(), self.generate());
+        let (mut first, mut challenge, mut may_run) = (None, None::<(Id, Instant)>, false);
+        self.set_phase(Phase::Claiming, 0);
+        loop {
+            let started = Instant::now();
+            let found = self.read_file().await?;
+            // During a slow read, the holder may have been unable to respond.
+            if started.elapsed() > CHECK_INTERVAL {
+                challenge = None;
+            }
+            let file = found.as_ref().map(|(file, _)| file);
+            let held_by = file.map(|file| file.incarnation);
+            if let Some(own) = file.filter(|file| file.incarnation == incarnation) {
+                if may_run {
+                    // The other Writer may delete objects until its last check expires.
+                    sleep(CHECK_VALID_FOR).await;
+                }
+                return Ok(Fence { incarnation, epoch: own.epoch });
+            }
+            if *first.get_or_insert(held_by) != held_by {
+                return Err(self.overtaken());
+            }
+            let claim_state = ClaimState {
+                place,
+                take_over: self.options.take_over,
+                own: None,
+                has_objects: false,
+                generated: None,
+                challenge: challenge
+                    .map(|(id, since)| (id, started.saturating_duration_since(since))),
+            };
+            match claim_state.next_step(file) {
+                Ok(Step::Challenge) => {
+                    if let Some((file, version)) = found {
+                        let challenger = Some(self.generate());
+                        self.write(&ClusterFile { challenger, ..file }, Some(&version)).await?;
+                    }
+                }
+                Ok(Step::Wait(open)) => {
+                    challenge.get_or_insert_with(|| (open, Instant::now()));
+                    sleep(CHALLENGE_POLL_INTERVAL).await;
+                }
+                Ok(Step::Generate { .. } | Step::Write(_) | Step::Confirm(_) | Step::Done) => {
+                    may_run =
+                        self.options.take_over && file.is_some_and(|file| file.holder.running);
+                    let epoch =
+                        file.map_or(0, |file| file.epoch).max(self.epoch_max).saturating_add(1);
+                    // Mark the holder as stopped, so the new Writer need not challenge it.
+                    let holder = Holder { place, running: false };
+                    let cluster_id = self.chunks.names.cluster_id();
+                    let challenger = None;
+                    let own = ClusterFile { cluster_id, epoch, incarnation, holder, challenger };
+                    self.write(&own, found.as_ref().map(|(_, version)| version)).await?;
+                }
+                Err(
+                    Conflict::HolderResponded | Conflict::InUse | Conflict::Superseded | Conflict::NoFile,
+                ) => return Err(Error::InUse { key: self.chunks.names.cluster_file() }),
+            }
+        }
+    }
+
+    /// Checks that no other recovery or Writer has taken over since the claim.
+    async fn check(&self, fence: &Fence) -> Result<(), Error> {
+        match self.read_file().await? {
+            Some((file, _)) if file.incarnation == fence.incarnation => Ok(()),
+            Some(_) | None => Err(self.overtaken()),
+        }
+    }
+
+    fn overtaken(&self) -> Error {
+        Error::Overtaken { key: self.chunks.names.cluster_file() }
+    }
+
+    /// Reads the file until two reads agree, because a bit may be flipped in transit.
+    async fn read_file(&self) -> Result<FileVersion, Error> {
+        let mut before = bucket::read_file(&self.chunks).await;
+        for _ in 1..READS_MAX {
+            let found = bucket::read_file(&self.chunks).await;
+            if found == before {
+                break;
+            }
+            before = found;
+        }
+        before.map_err(Error::ClusterFile)
+    }
+
+
+    /// Replaces the version that was read. The caller must read the file again, because another
+    /// process may have won the race.
+    async fn write(&self, file: &ClusterFile, read: Option<&Version>) -> Result<(), Error> {
+        bucket::write_file(&self.chunks, file, read).await.map(drop).map_err(Error::ClusterFile)
+    }
+
+    fn draw<const N: usize>(&self) -> [u8; N] {
+        let mut bytes = [0; N];
+        self.entropy.fill(&mut bytes);
+        bytes
     }
 }

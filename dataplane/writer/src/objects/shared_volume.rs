@@ -30,10 +30,10 @@ pub(crate) struct SharedVolume {
 
 impl SharedVolume {
     /// Tries to free space for an object that did not fit. Returns whether a retry may succeed.
-    async fn give_room(&self, object_bytes: u64) -> bool {
+    async fn free_space(&self, object_bytes: u64) -> bool {
         let disk = Arc::clone(&self.disk);
-        let asked = self.threads.spawn_blocking(move || disk.volume()).await;
-        let free_bytes = match asked {
+        let queried = self.threads.spawn_blocking(move || disk.volume()).await;
+        let free_bytes = match queried {
             Ok(Ok(volume)) => volume.free_bytes,
             Ok(Err(_)) | Err(_) => 0,
         };
@@ -53,8 +53,8 @@ impl ObjectStore for SharedVolume {
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         loop {
             let put = self.store.put(key, bytes.clone(), condition.clone()).await;
-            let is_full = matches!(put, Err(Error::StorageFull { .. }));
-            if !is_full || !self.give_room(len).await {
+            let is_full = matches!(put, Err(Error::NoRoom { .. }));
+            if !is_full || !self.free_space(len).await {
                 return put;
             }
         }

@@ -8,28 +8,31 @@
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
 //! an unreferenced object, which the next snapshot removes.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::command::Command;
+use std::sync::{Arc};
+
+use bytes::{Bytes};
+use parking_lot::{Mutex};
 use pyramid_protocol::{Entropy, Priority};
-use pyramid_storage::object_names::SnapshotName;
-use pyramid_storage::object_store::{self, Condition};
-use pyramid_storage::snapshot_object::{self, SnapshotId};
+use pyramid_protocol::pb::stored::{v1 as stored};
+use pyramid_protocol::pb::stored::v1::command::{Command};
 use pyramid_storage::{ObjectKey, ObjectStore, key_object};
+use pyramid_storage::object_names::{SnapshotName};
+use pyramid_storage::object_store::{self, Condition};
+use pyramid_storage::snapshot_object::{self, SnapshotPlace};
 use sha2::{Digest as _, Sha256};
-use tokio::time::timeout;
+use tokio::time::{timeout};
 
 use crate::log::appender::{AppenderHandle, Failure};
-use crate::objects::checkpoint;
-use crate::objects::chunks::{self, Chunks};
-use crate::objects::shipper::bucket::{self, Bucket};
-use crate::state::entry::LogId;
-use crate::state::{ControlOutcome, ControlRefused, State};
+use crate::objects::bucket::{self, Bucket};
+use crate::objects::{checkpoint};
+use crate::objects::chunks::{Chunks};
+use crate::objects::retry::{Pages, call_timeout};
+use crate::state::{ControlRefused, State};
+use crate::state::entry::{LogId};
 
 /// The number of snapshots retained in the object store.
-const KEPT: usize = 3;
+const RETAINED: usize = 3;
 
 /// An error from publishing a snapshot. The checkpointer retries.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +54,7 @@ pub enum Error {
     Sealed(#[source] key_object::OpenError),
     /// The object that was read back differs from the one that was written.
     #[error("{key} differs from what was written")]
-    OtherBytes {
+    ReadBackMismatch {
         /// The key of the object.
         key: ObjectKey,
     },
@@ -85,7 +88,7 @@ impl Error {
             Self::Damaged | Self::TooLarge { .. } | Self::Refused(_) => true,
             Self::Checkpoint(_)
             | Self::Sealed(_)
-            | Self::OtherBytes { .. }
+            | Self::ReadBackMismatch { .. }
             | Self::Bucket(_)
             | Self::Store(_)
             | Self::Timeout
@@ -130,10 +133,7 @@ impl Publisher {
             .command_when_room(Command::SnapshotPublished(published))
             .await
             .map_err(Error::Log)?;
-        match &applied.control {
-            Some(ControlOutcome::Refused(refused)) => Err(Error::Refused(refused.clone())),
-            Some(_) | None => Ok(()),
-        }
+        applied.command_result().map_err(Error::Refused)
     }
 
     /// Deletes all but the newest few snapshots, and the leftovers of abandoned attempts. Returns
@@ -157,12 +157,12 @@ impl Publisher {
         self.bucket.check().await.map_err(Error::Bucket)?;
         let stored::SnapshotDescriptor { epoch, index, term, r, .. } = *newest;
         let key = self.chunks.names.snapshot(epoch, index, term, r);
-        if !names.iter().any(|(there, _)| *there == key) {
+        if !names.iter().any(|(stored_name, _)| *stored_name == key) {
             return Err(Error::Missing { key });
         }
         let oldest = oldest_kept(names.iter().map(|(_, name)| name), newest);
         for (key, name) in &names {
-            if is_superfluous(name, newest, oldest, applied) {
+            if is_obsolete(name, newest, oldest, applied) {
                 within_timeout(0, store.delete(key)).await?.map_err(Error::Store)?;
             }
         }
@@ -216,7 +216,7 @@ async fn seal(
     applied: LogId,
     priority: Priority,
 ) -> Result<Bytes, Error> {
-    let (keks, entropy) = (chunks.keks.now(), Arc::clone(entropy));
+    let (keks, entropy) = (chunks.keks.current(), Arc::clone(entropy));
     let cluster_id = chunks.names.cluster_id();
     let place = SnapshotId { index: applied.index, term: applied.term };
     let sealing = chunks.threads.spawn_background(priority, move || {
@@ -244,7 +244,7 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
     if stored.total_len == len && stored.bytes == bytes {
         Ok(())
     } else {
-        Err(Error::OtherBytes { key: key.clone() })
+        Err(Error::ReadBackMismatch { key: key.clone() })
     }
 }
 
@@ -259,11 +259,11 @@ fn oldest_kept<'a>(
     // An unreferenced snapshot may be newer than the published one. It is not counted.
     places.retain(|place| *place <= published);
     places.dedup();
-    let oldest = places.len().saturating_sub(KEPT);
+    let oldest = places.len().saturating_sub(RETAINED);
     places.get(oldest).copied().unwrap_or(published)
 }
 
-fn is_superfluous(
+fn is_obsolete(
     name: &SnapshotName,
     newest: &stored::SnapshotDescriptor,
     oldest: (u32, u64),
@@ -278,24 +278,19 @@ fn is_superfluous(
 /// Lists all snapshots in the store, oldest first.
 async fn list(chunks: &Chunks) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
     let prefix = chunks.names.snapshots_prefix();
-    let (mut found, mut after) = (Vec::new(), None);
-    loop {
-        let listing = chunks.store.list(&prefix, after.as_ref());
-        let page = within_timeout(0, listing).await?.map_err(Error::Store)?;
-        after = page.objects.last().map(|object| object.key.clone());
-        found.extend(page.objects.into_iter().filter_map(|object| {
+    let (mut found, mut pages) = (Vec::new(), Pages::new(&*chunks.store, &prefix));
+    while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
+        found.extend(page.into_iter().filter_map(|object| {
             let name = chunks.names.parse_snapshot(&object.key)?;
             Some((object.key, name))
         }));
-        if !page.more || after.is_none() {
-            return Ok(found);
-        }
     }
+    Ok(found)
 }
 
-/// Bounds a call that carries `len` bytes.
+/// Applies the timeout for a request that transfers `len` bytes.
 async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T, Error> {
-    timeout(chunks::call_timeout(len), call).await.map_err(|_| Error::Timeout)
+    timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
 }
 
 /// The snapshot indexes that hold back the deletion of objects. Clones share the same state.
@@ -303,7 +298,7 @@ async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T,
 /// A snapshot refers to the objects that existed when it was taken. A recovery from it needs them,
 /// so they are kept until every snapshot is newer than their deletion.
 #[derive(Clone, Debug, Default)]
-pub struct Standing(Arc<Mutex<Indexes>>);
+pub struct SnapshotRetention(Arc<Mutex<Indexes>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Indexes {
@@ -313,12 +308,12 @@ struct Indexes {
     oldest: Option<u64>,
 }
 
-impl Standing {
+impl SnapshotRetention {
     /// Returns whether all snapshots are at or after `index`, so that the objects marked by that
     /// entry may be deleted.
     #[must_use]
-    pub fn are_after(&self, index: u64) -> bool {
-        let Indexes { candidate, oldest } = *self.indexes();
+    pub fn all_at_or_after(&self, index: u64) -> bool {
+        let Indexes { candidate, oldest } = *self.0.lock();
         oldest.is_some_and(|oldest| oldest >= index)
             && candidate.is_none_or(|candidate| candidate >= index)
     }
@@ -326,25 +321,22 @@ impl Standing {
     /// Returns the index of the checkpoint that is waiting to be published.
     #[must_use]
     pub fn candidate(&self) -> Option<u64> {
-        self.indexes().candidate
+        self.0.lock().candidate
     }
 
     /// Returns whether the oldest snapshot in the store is known.
     pub(crate) fn is_known(&self) -> bool {
-        self.indexes().oldest.is_some()
+        self.0.lock().oldest.is_some()
     }
 
     pub(crate) fn set_candidate(&self, candidate: Option<u64>) {
-        self.indexes().candidate = candidate;
+        self.0.lock().candidate = candidate;
     }
 
     pub(crate) fn set_oldest(&self, oldest: Option<u64>) {
-        self.indexes().oldest = oldest;
+        self.0.lock().oldest = oldest;
     }
 
-    fn indexes(&self) -> MutexGuard<'_, Indexes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[cfg(test)]
@@ -353,13 +345,13 @@ mod tests {
 
     /// Returns the oldest retained index and the retained `(index, r)` pairs. The last applied
     /// entry is 9.
-    fn kept(there: &[(u64, u64)], newest: (u64, u64)) -> (u64, Vec<(u64, u64)>) {
+    fn kept(stored_name: &[(u64, u64)], newest: (u64, u64)) -> (u64, Vec<(u64, u64)>) {
         let name = |(index, r)| SnapshotName { epoch: 1, index, term: 1, r };
-        let names: Vec<_> = there.iter().copied().map(name).collect();
+        let names: Vec<_> = stored_name.iter().copied().map(name).collect();
         let (index, r) = newest;
         let newest = stored::SnapshotDescriptor { epoch: 1, index, r, ..Default::default() };
         let oldest = oldest_kept(names.iter(), &newest);
-        let stay = names.iter().filter(|name| !is_superfluous(name, &newest, oldest, (1, 9)));
+        let stay = names.iter().filter(|name| !is_obsolete(name, &newest, oldest, (1, 9)));
         (oldest.1, stay.map(|name| (name.index, name.r)).collect())
     }
 
@@ -379,11 +371,11 @@ mod tests {
 
     #[test]
     fn objects_are_kept_while_an_older_snapshot_exists() {
-        let standing = Standing::default();
-        assert!(!standing.are_after(0), "the snapshots have not been listed yet");
-        standing.set_oldest(Some(7));
-        assert_eq!([6, 7, 8].map(|index| standing.are_after(index)), [true, true, false]);
-        standing.set_candidate(Some(6));
-        assert_eq!([6, 7].map(|index| standing.are_after(index)), [true, false]);
+        let retention = SnapshotRetention::default();
+        assert!(!retention.all_at_or_after(0), "the snapshots have not been listed yet");
+        retention.set_oldest(Some(7));
+        assert_eq!([6, 7, 8].map(|index| retention.all_at_or_after(index)), [true, true, false]);
+        retention.set_candidate(Some(6));
+        assert_eq!([6, 7].map(|index| retention.all_at_or_after(index)), [true, false]);
     }
 }

@@ -168,7 +168,7 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
 
 /// Returns the number of KEKs in use. The newest one always counts.
 fn keys_needed(member: &Member) -> u64 {
-    let keks = member.chunks.keks.now();
+    let keks = member.chunks.keks.current();
     count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
 }
 

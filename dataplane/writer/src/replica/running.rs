@@ -20,11 +20,11 @@ use crate::log::raft::{self, Consensus, RaftThread};
 use crate::log::wal::Wal;
 use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
-use crate::objects::checkpoint::Kept;
-use crate::objects::checkpoint::keeper::{self, Keeper};
+use crate::objects::checkpoint::CheckpointInfo;
+use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::Chunks;
 use crate::objects::shared_volume::SharedVolume;
-use crate::objects::shipper::bucket::{Bucket, Claimant};
+use crate::objects::bucket::{Bucket, Claimant};
 use crate::objects::shipper::{Shipper, ShipperHandle};
 use crate::objects::snapshot::Publisher;
 use crate::replica::{Error, LoadedData, Parts, load, settings};
@@ -95,9 +95,8 @@ pub(super) struct Running {
     wal_task: JoinSet<()>,
     raft_thread: RaftThread,
     appender: tokio::task::JoinHandle<()>,
-    /// The checkpoint task, which is joined separately because it writes a final checkpoint after
-    /// the other tasks have stopped.
-    keeper: JoinSet<Keeper>,
+    /// One, once it serves. It has something to do after all others.
+    checkpointer: JoinSet<Checkpointer>,
     tasks: JoinSet<()>,
 }
 
@@ -160,7 +159,7 @@ impl Running {
             wal_task,
             raft_thread,
             appender,
-            keeper: JoinSet::new(),
+            checkpointer: JoinSet::new(),
             tasks: JoinSet::new(),
         };
         let bucket_wait = if opened.last.is_some() { BUCKET_WAIT } else { NEW_LOG_BUCKET_WAIT };
@@ -175,23 +174,23 @@ impl Running {
         Ok(running)
     }
 
-    /// Spawns the background tasks.
-    fn spawn_tasks(&mut self, parts: &Parts, kept: Vec<Kept>, shutdown: &CancellationToken) {
+    /// Starts what a replica does by itself.
+    fn begin_work(&mut self, parts: &Parts, kept: Vec<CheckpointInfo>, shutdown: &CancellationToken) {
         let Parts { config, wal, keks, threads, .. } = parts;
         let member = Arc::clone(&self.member);
         let (keks, view) = (keks.clone(), Arc::clone(&member.view));
-        self.tasks.spawn(keks.follow(view, *threads, shutdown.clone()));
-        self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
+        self.tasks.spawn(keks.reload_periodically(view, *threads, shutdown.clone()));
+        self.tasks.spawn(Arc::clone(&member).follow_free_disk(*threads));
         let (serving, leads) = (member.appender.serving(), self.consensus.clone());
         let attachments = member.attachments.clone();
         self.tasks.spawn(attachments.follow_terms(serving, leads, shutdown.clone()));
-        let limits = keeper::Limits {
+        let limits = checkpointer::Limits {
             log_bytes_min: config.checkpoint_bytes,
             age: config.chunks.chunk_age,
             wal_bytes_max: wal.wal_bytes_max,
         };
-        let keeper = Keeper::new(self.keeper_parts(), limits, kept);
-        self.keeper.spawn(keeper.run(shutdown.clone()));
+        let checkpointer = Checkpointer::new(self.checkpointer_parts(), limits, kept);
+        self.checkpointer.spawn(checkpointer.run(shutdown.clone()));
         let shipper = Shipper::new(
             member.shipper.clone(),
             self.wal.clone(),
@@ -203,7 +202,7 @@ impl Running {
         self.tasks.spawn(shipper.run(shutdown.clone()));
     }
 
-    fn keeper_parts(&self) -> keeper::Parts {
+    fn checkpointer_parts(&self) -> checkpointer::Parts {
         let Member { cluster_id, view, appender, disk, chunks, shipper, entropy, .. } =
             &*self.member;
         let publisher = Publisher {
@@ -212,7 +211,7 @@ impl Running {
             appender: appender.clone(),
             entropy: Arc::clone(entropy),
         };
-        keeper::Parts {
+        checkpointer::Parts {
             disk: Arc::clone(disk),
             cluster_id: *cluster_id,
             view: Arc::clone(view),
@@ -277,14 +276,14 @@ impl Running {
             tracing::warn!(%error, "the appender did not stop cleanly");
         }
         while self.tasks.join_next().await.is_some() {}
-        let keeper = self.keeper.join_next().await;
+        let checkpointer = self.checkpointer.join_next().await;
         self.bucket.release().await;
         let consensus = self.consensus.clone();
         let raft_stops = self.raft_thread.run(async move { consensus.shutdown().await });
         or_stop_log(&self.wal, raft_stops).await;
         self.raft_thread.stop();
-        if let Some(Ok(keeper)) = keeper {
-            keeper.finish().await;
+        if let Some(Ok(checkpointer)) = checkpointer {
+            checkpointer.finish().await;
         }
         self.wal.stop();
         while self.wal_task.join_next().await.is_some() {}

@@ -41,7 +41,7 @@ impl State {
             return self.bootstrap(command, change);
         }
         if self.cluster_id.is_none() {
-            return Err(ControlRefused::NotFounded);
+            return Err(ControlRefused::NotBootstrapped);
         }
         match command {
             Command::Bootstrap(command) => self.bootstrap(command, change),
@@ -80,9 +80,9 @@ impl State {
                 *change = Some(Change::Cluster);
             }
             Some(present) if present == cluster_id => {}
-            Some(_) => return Err(ControlRefused::Foreign),
+            Some(_) => return Err(ControlRefused::OtherCluster),
         }
-        Ok(ControlOutcome::Founded)
+        Ok(ControlOutcome::Bootstrapped)
     }
 
     fn create_stream(
@@ -136,11 +136,11 @@ impl State {
 
     fn put_stream(&mut self, command: &stored::PutStream, change: &mut Option<Change>) -> Result {
         let object = object(command.object.as_ref())?;
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         if command.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
-            return Err(ControlRefused::DeclaredSince);
+            return Err(ControlRefused::DeclarationChanged);
         }
-        not_older(&stream.object, object)?;
+        check_generation(&stream.object, object)?;
         let id = stream.id;
         let settings = command.settings.unwrap_or_default();
         let rights = command.rights.clone().unwrap_or_default();
@@ -148,11 +148,11 @@ impl State {
         // not reopen it.
         let opens = command.opens_for_another && stream.closed && stream.object.uid != object.uid;
         let revision = match opens {
-            true => stream.revision.checked_add(1).ok_or(ControlRefused::UsedUp)?,
+            true => stream.revision.checked_add(1).ok_or(ControlRefused::Overflow)?,
             false => stream.revision,
         };
         if stream.object != *object || stream.settings != settings || *stream.rights != rights {
-            let stream = self.alive_mut(id)?;
+            let stream = self.existing_mut(id)?;
             stream.object = object.clone();
             stream.settings = settings;
             stream.rights = Arc::new(rights);
@@ -175,7 +175,7 @@ impl State {
         let running_ms = self.running_ms;
         let stream =
             self.streams.delete(id, at.index, running_ms).ok_or(ControlRefused::NotFound)?;
-        if !stream.is_under(&self.kek_id) {
+        if !stream.uses_only_kek(&self.kek_id) {
             // Its remaining objects need an older KEK, and no entry will rewrap its key.
             self.keys_changed_index = at.index;
         }
@@ -184,13 +184,13 @@ impl State {
     }
 
     fn set_closed(&mut self, command: &stored::SetClosed, change: &mut Option<Change>) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         if stream.closed == command.closed {
             return Ok(ControlOutcome::ClosedSet { revision: stream.revision });
         }
-        let revision = stream.revision.checked_add(1).ok_or(ControlRefused::UsedUp)?;
+        let revision = stream.revision.checked_add(1).ok_or(ControlRefused::Overflow)?;
         let id = stream.id;
-        let stream = self.alive_mut(id)?;
+        let stream = self.existing_mut(id)?;
         stream.closed = command.closed;
         stream.revision = revision;
         *change = Some(Change::StreamChanged { stream_id: id });
@@ -199,7 +199,7 @@ impl State {
 
     /// The proposer ensures that the range covers whole batches; see the `state` module.
     fn seal(&mut self, at: LogId, command: &stored::Seal, change: &mut Option<Change>) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         let (base, next) = (Offset::new(command.base_offset), Offset::new(command.next_offset));
         if base >= next {
             return Err(invalid("an empty range"));
@@ -211,7 +211,7 @@ impl State {
             return Err(ControlRefused::BeyondNext { next: stream.next });
         }
         let (id, intent, sealed_running_ms) = (stream.id, at.index, self.running_ms);
-        self.alive_mut(id)?.open_seals.push(stored::OpenSeal {
+        self.existing_mut(id)?.open_seals.push(stored::OpenSeal {
             base_offset: base.get(),
             next_offset: next.get(),
             intent,
@@ -228,7 +228,7 @@ impl State {
         command: &stored::ChunkCommitted,
         change: &mut Option<Change>,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         let chunk = command.chunk.as_ref().ok_or(invalid("no chunk"))?;
         let digest_before = digest(&command.digest_before)?;
         let digest_after = digest(&command.digest_after)?;
@@ -244,6 +244,8 @@ impl State {
             return Err(ControlRefused::OtherRange);
         }
         let is_next = chunk.base_offset == stream.shipped.get();
+        // The canary is a deliberate bug for `make canaries`: it commits chunks out of order. It is
+        // never active in a normal build.
         if !is_next && !Canary::CommitsOutOfOrder.is_planted() {
             return Err(ControlRefused::AboveShipped { shipped: stream.shipped });
         }
@@ -253,7 +255,7 @@ impl State {
         let (id, next) = (stream.id, Offset::new(chunk.next_offset));
         let chunk = stored::ChunkRef { sealed_running_ms: seal.sealed_running_ms, ..chunk.clone() };
         let running_ms = self.running_ms;
-        let stream = self.alive_mut(id)?;
+        let stream = self.existing_mut(id)?;
         stream.commit(chunk, digest_after);
         // The chunk may have been trimmed while it was being uploaded.
         stream.mark_trimmed(at.index, running_ms);
@@ -294,12 +296,12 @@ impl State {
         command: &stored::StreamKeyStored,
         change: &mut Option<Change>,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         if let Some(r) = stream.key_object_r {
             return Ok(ControlOutcome::KeyStored { r });
         }
         let id = stream.id;
-        let stream = self.alive_mut(id)?;
+        let stream = self.existing_mut(id)?;
         stream.key_object_r = Some(command.r);
         stream.key_object_kek_id.clone_from(&command.kek_id);
         *change = Some(Change::KeyStored { stream_id: id });
@@ -317,15 +319,15 @@ impl State {
             return Err(invalid("id of the producer"));
         }
         let running_ms = self.running_ms;
-        let id = self.alive(command.stream_id)?.id;
-        let who = Init {
+        let id = self.existing(command.stream_id)?.id;
+        let request = Init {
             identity: &command.identity,
             name: &command.name,
             resumes: command.resume_sequence.is_some(),
             new_id: command.new_id,
         };
-        let producers = &mut self.alive_mut(id)?.producers;
-        Arc::make_mut(producers).init(&who, running_ms).map(ControlOutcome::ProducerReady)
+        let producers = &mut self.existing_mut(id)?.producers;
+        Arc::make_mut(producers).init(&request, running_ms).map(ControlOutcome::ProducerReady)
     }
 
     fn put_subscription(
@@ -338,7 +340,7 @@ impl State {
         let name = &subscription.name;
         if let Some(present) = self.subscriptions.get(name) {
             let present_object = object(present.object.as_ref())?;
-            not_older(present_object, object(subscription.object.as_ref())?)?;
+            check_generation(present_object, object(subscription.object.as_ref())?)?;
             if **present == *subscription {
                 return Ok(ControlOutcome::SubscriptionPut);
             }
@@ -377,11 +379,11 @@ impl State {
         Ok(ControlOutcome::FeatureLevelSet)
     }
 
-    pub(super) fn alive(&self, id: u64) -> Result<&Arc<Stream>> {
+    pub(super) fn existing(&self, id: u64) -> Result<&Arc<Stream>> {
         StreamId::new(id).and_then(|id| self.streams.stream(id)).ok_or(ControlRefused::NotFound)
     }
 
-    pub(super) fn alive_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
+    pub(super) fn existing_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
         self.streams.stream_mut(id).ok_or(ControlRefused::NotFound)
     }
 }
@@ -430,7 +432,7 @@ pub(super) fn object(object: Option<&stored::ObjectRef>) -> Result<&stored::Obje
 
 /// Refuses an older generation of the same object. A different uid is a new object with the same
 /// name, whose generations start over.
-fn not_older(present: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
+fn check_generation(present: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
     if present.uid == put.uid && put.generation < present.generation {
         return Err(ControlRefused::OlderGeneration { generation: present.generation });
     }
@@ -455,7 +457,7 @@ impl State {
         command: &stored::Trim,
         change: &mut Option<Change>,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         let first = Offset::new(command.first_offset);
         if first > stream.next {
             return Err(ControlRefused::BeyondNext { next: stream.next });
@@ -469,8 +471,8 @@ impl State {
         command: &stored::Retain,
         change: &mut Option<Change>,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
-        let first = stream.kept_from(self.running_ms);
+        let stream = self.existing(command.stream_id)?;
+        let first = stream.retained_from(self.running_ms);
         self.trim_to(at, stream.id, first, change)
     }
 
@@ -482,11 +484,11 @@ impl State {
         change: &mut Option<Change>,
     ) -> Result {
         let running_ms = self.running_ms;
-        let stream = self.alive(id.get())?;
+        let stream = self.existing(id.get())?;
         if first <= stream.first {
             return Ok(ControlOutcome::Trimmed { first: stream.first });
         }
-        let stream = self.alive_mut(id)?;
+        let stream = self.existing_mut(id)?;
         stream.first = first;
         stream.mark_trimmed(at.index, running_ms);
         *change = Some(Change::Trimmed { stream_id: id });
@@ -499,11 +501,11 @@ impl State {
         command: &stored::ChunksDeleted,
         change: &mut Option<Change>,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         let id = stream.id;
         let left = stream.marked.partition_point(|one| one.base_offset <= command.base_offset);
         if left > 0 {
-            Arc::make_mut(&mut self.alive_mut(id)?.marked).drain(..left);
+            Arc::make_mut(&mut self.existing_mut(id)?.marked).drain(..left);
             *change = Some(Change::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
@@ -516,7 +518,7 @@ impl Stream {
     /// A closed stream retains everything, because a missing Kubernetes object must never cause
     /// data loss.
     #[must_use]
-    pub fn kept_from(&self, running_ms: u64) -> Offset {
+    pub fn retained_from(&self, running_ms: u64) -> Offset {
         if self.closed {
             return self.first;
         }
@@ -597,7 +599,7 @@ impl State {
         at: LogId,
         command: &stored::RewrapStreamKey,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
         if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
             return Err(invalid("length of the wrapped key"));
@@ -608,7 +610,7 @@ impl State {
             return Err(ControlRefused::OtherKeyObject);
         }
         let id = stream.id;
-        let stream = self.alive_mut(id)?;
+        let stream = self.existing_mut(id)?;
         stream.replaced_key_r = stream.key_object_r;
         stream.key_object_r = command.key_object_r;
         stream.key_object_kek_id.clear();
@@ -622,10 +624,10 @@ impl State {
         command: &stored::KeyObjectDeleted,
         change: &mut Option<Change>,
     ) -> Result {
-        let stream = self.alive(command.stream_id)?;
+        let stream = self.existing(command.stream_id)?;
         let id = stream.id;
         if stream.replaced_key_r.is_some() {
-            self.alive_mut(id)?.replaced_key_r = None;
+            self.existing_mut(id)?.replaced_key_r = None;
             *change = Some(Change::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
@@ -645,7 +647,7 @@ impl Stream {
 
     /// Returns whether the stream's key and key object use this KEK and no other.
     #[must_use]
-    pub fn is_under(&self, kek_id: &str) -> bool {
+    pub fn uses_only_kek(&self, kek_id: &str) -> bool {
         let sealing = &self.key_object_kek_id;
         self.wrapped_key.kek_id == kek_id
             && self.replaced_key_r.is_none()
@@ -700,10 +702,10 @@ impl State {
     pub(super) fn set_incarnation(&mut self, command: &stored::SetIncarnation) -> Result {
         let new = Incarnation::from_bytes(&command.incarnation, &command.before)
             .ok_or(invalid("bytes of the incarnation"))?;
-        let follows = self.incarnation.is_none_or(|held| {
-            new == held
-                || new == held.confirmed()
-                || (held.before.is_none() && new.before == Some(held.current))
+        let follows = self.incarnation.is_none_or(|current| {
+            new == current
+                || new == current.confirmed()
+                || (current.before.is_none() && new.before == Some(current.current))
         });
         if !follows && !command.force {
             return Err(ControlRefused::OtherIncarnation);

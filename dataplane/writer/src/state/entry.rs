@@ -23,7 +23,7 @@
 //! or comes from a newer version, and stops the replica. A payload has no checksum of its own,
 //! because the enclosing WAL frame has one.
 
-pub use crate::log::wal::LogId;
+use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -54,6 +54,21 @@ const KIND_MEMBERSHIP: u16 = 4;
 
 /// Encodes "no expectation" in an op. No stream ever ends at this offset.
 const NO_OFFSET: u64 = u64::MAX;
+
+/// The id of a Raft log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LogId {
+    /// The term of the leader that created the entry.
+    pub term: u64,
+    /// The position in the log. On disk, `u64::MAX` means "none", so it is never a valid index.
+    pub index: u64,
+}
+
+impl fmt::Display for LogId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.term, self.index)
+    }
+}
 
 /// The ordering and time information that the appender adds to each of its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -47,7 +47,7 @@ impl State {
     /// Fails if the bytes are not a valid image, or contain a field unknown to this version.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
         let image = stored::State::decode(bytes.clone())
-            .map_err(|error| wrong(format!("not a protobuf message: {error}")))?;
+            .map_err(|error| invalid(format!("not a protobuf message: {error}")))?;
         let state = Self::from_image(image)?;
         check(state.encode() == bytes, || "not in canonical form, or written by a newer version".into())?;
         Ok(state)
@@ -108,7 +108,7 @@ impl State {
     pub fn from_image(image: stored::State) -> Result<Self> {
         let cluster_id = match image.cluster_id.as_ref() {
             [] => None,
-            id => Some(id.try_into().map_err(|_| wrong("length of the cluster id"))?),
+            id => Some(id.try_into().map_err(|_| invalid("length of the cluster id"))?),
         };
         check((1..=FEATURE_LEVEL_MAX).contains(&image.feature_level), || {
             format!("feature level {}, known up to {FEATURE_LEVEL_MAX}", image.feature_level)
@@ -117,13 +117,13 @@ impl State {
         let membership = match (membership_id, image.membership) {
             (Some(at), Some(membership)) => Some((at, Arc::new(membership))),
             (None, None) => None,
-            (Some(_), None) | (None, Some(_)) => return Err(wrong("incomplete membership")),
+            (Some(_), None) | (None, Some(_)) => return Err(invalid("incomplete membership")),
         };
         let incarnation = match (image.incarnation.as_ref(), image.incarnation_before.as_ref()) {
             ([], []) => None,
             (current, before) => Some(
                 Incarnation::from_bytes(current, before)
-                    .ok_or(wrong("bytes of the incarnation"))?,
+                    .ok_or(invalid("bytes of the incarnation"))?,
             ),
         };
         let mut streams = streams(image.streams, &image.used_stream_ids, image.epoch)?;
@@ -134,14 +134,14 @@ impl State {
         })?;
         for subscription in image.subscriptions {
             check_subscription(&subscription)
-                .map_err(|refused| wrong(format!("subscription: {refused:?}")))?;
+                .map_err(|refused| invalid(format!("subscription: {refused:?}")))?;
             subscriptions.insert(subscription);
         }
         check(image.removed_node_ids.is_sorted_by(|a, b| a < b), || {
             "removed nodes are not sorted".into()
         })?;
         if let Some(snapshot) = &image.snapshot {
-            check_snapshot(snapshot).map_err(wrong)?;
+            check_snapshot(snapshot).map_err(invalid)?;
         }
         let removed_node_ids: BTreeSet<u64> = image.removed_node_ids.into_iter().collect();
         Ok(Self {
@@ -171,13 +171,13 @@ fn streams(images: Vec<stored::Stream>, deleted: &[u64], epoch: u32) -> Result<S
     for image in images {
         let id = image.id;
         let stream = Stream::from_image(image, epoch)
-            .map_err(|error| wrong(format!("stream {id}: {}", error.what)))?;
+            .map_err(|error| invalid(format!("stream {id}: {}", error.what)))?;
         check(streams.id(&stream.name).is_none(), || format!("stream {id}: name used twice"))?;
         streams.insert(stream);
     }
     check(deleted.is_sorted_by(|a, b| a < b), || "used ids are not sorted".into())?;
     for id in deleted {
-        let id = StreamId::new(*id).ok_or(wrong("used id out of range"))?;
+        let id = StreamId::new(*id).ok_or(invalid("used id out of range"))?;
         check(streams.stream(id).is_none(), || format!("stream {id}: alive and deleted"))?;
         streams.remember_deleted(id);
     }
@@ -192,7 +192,7 @@ fn deleting(streams: &mut Shards, images: Vec<stored::DeletingStream>) -> Result
         let stored::DeletingStream { stream_id, index, deleted_ms, object_count, had_uploads } =
             image;
         let id = StreamId::new(stream_id).filter(|id| streams.is_deleted(*id));
-        let id = id.ok_or_else(|| wrong(format!("stream {stream_id}: not deleted")))?;
+        let id = id.ok_or_else(|| invalid(format!("stream {stream_id}: not deleted")))?;
         streams.remember_deleting(id, Deleting { index, deleted_ms, object_count, had_uploads });
     }
     Ok(())
@@ -208,6 +208,8 @@ impl Deleting {
 
 impl Stream {
     fn to_image(&self) -> stored::Stream {
+        // The canary is a deliberate bug for `make canaries`: it omits the producers. It is never
+        // active in a normal build.
         let producers = self.producers.iter().filter(|_| !Canary::ForgetsProducers.is_planted());
         stored::Stream {
             id: self.id.get(),
@@ -236,11 +238,11 @@ impl Stream {
 
     fn from_image(image: stored::Stream, epoch: u32) -> Result<Self> {
         let object =
-            object(image.object.as_ref()).map_err(|refused| wrong(format!("{refused:?}")))?.clone();
-        let wrapped_key = image.wrapped_key.ok_or(wrong("no wrapped key"))?;
+            object(image.object.as_ref()).map_err(|refused| invalid(format!("{refused:?}")))?.clone();
+        let wrapped_key = image.wrapped_key.ok_or(invalid("no wrapped key"))?;
         check(wrapped_key.wrapped.len() == WRAPPED_KEY_LEN, || "length of the key".into())?;
         let last_digest = <[u8; DIGEST_LEN]>::try_from(image.last_digest.as_ref())
-            .map_err(|_| wrong("length of the digest"))?;
+            .map_err(|_| invalid("length of the digest"))?;
         check(image.first_offset <= image.next_offset, || "first above next".into())?;
         check(image.shipped_offset <= image.next_offset, || "shipped above next".into())?;
         let safe = &image.safe_offsets;
@@ -249,8 +251,8 @@ impl Stream {
             "safe offset of a later epoch".into()
         })?;
         let mut stream = Self {
-            id: StreamId::new(image.id).ok_or(wrong("id out of range"))?,
-            name: image.name.parse::<StreamName>().map_err(|error| wrong(error.to_string()))?,
+            id: StreamId::new(image.id).ok_or(invalid("id out of range"))?,
+            name: image.name.parse::<StreamName>().map_err(|error| invalid(error.to_string()))?,
             object,
             closed: image.closed,
             revision: image.revision,
@@ -361,9 +363,9 @@ fn from_numbers(term: u64, index: u64) -> Option<LogId> {
 }
 
 fn check(holds: bool, what: impl FnOnce() -> String) -> Result<()> {
-    if holds { Ok(()) } else { Err(wrong(what())) }
+    if holds { Ok(()) } else { Err(invalid(what())) }
 }
 
-fn wrong(what: impl Into<String>) -> ImageError {
+fn invalid(what: impl Into<String>) -> ImageError {
     ImageError { what: what.into() }
 }

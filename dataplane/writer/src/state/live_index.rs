@@ -10,12 +10,12 @@
 //! sealed. See [`LiveIndex::seal_range`] and the `state` module.
 //!
 //! ```text
-//! stream = blocks of BLOCK_LEN batches; the first batch of each is written out (the skip point),
-//! each of the others is a row of LEB128 numbers, about 6 bytes:
+//! stream = blocks of BLOCK_LEN batches; the first batch of each is stored in full (the skip point),
+//! and each of the others is a row of LEB128 numbers, about 6 bytes:
 //!
-//!   log index - that of the batch before
-//!   if that is 0:  op - op of the batch before - 1
-//!   else:          time_ms - that of the batch before, op
+//!   log index - previous log index
+//!   if that is 0:  op - previous op - 1
+//!   else:          time_ms - previous time_ms, op
 //!   record_count, len_bytes
 //! ```
 //!
@@ -105,14 +105,14 @@ struct Stream {
     /// The total record bytes since this stream's index was created.
     end_bytes: u64,
     /// The first live batch. The first block may also hold earlier, shipped batches.
-    live: Border,
+    live: Boundary,
     /// The first unsealed batch, or `None` if all are sealed.
-    unsealed: Option<Border>,
+    unsealed: Option<Boundary>,
 }
 
 /// The start of a batch.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Border {
+struct Boundary {
     batch: LiveBatch,
     /// The record bytes before the batch, counted since this stream's index was created.
     bytes_before: u64,
@@ -161,7 +161,7 @@ impl LiveIndex {
         self.streams
             .get(&stream_id)
             .into_iter()
-            .flat_map(move |stream| stream.borders(offset).map(|border| border.batch))
+            .flat_map(move |stream| stream.boundaries(offset).map(|boundary| boundary.batch))
     }
 
     /// Returns the first live batch that was appended at or after `time_ms`.
@@ -170,7 +170,7 @@ impl LiveIndex {
         let stream = self.streams.get(&stream_id)?;
         let later = stream.blocks.partition_point(|block| block.first().time_ms < time_ms);
         let from = stream.blocks.get(later.saturating_sub(1))?.first().base;
-        stream.borders(from).map(|border| border.batch).find(|batch| batch.time_ms >= time_ms)
+        stream.boundaries(from).map(|boundary| boundary.batch).find(|batch| batch.time_ms >= time_ms)
     }
 
     /// Returns the first live offset of a stream, or `None` if it has no live batch.
@@ -187,7 +187,7 @@ impl LiveIndex {
 
     /// Returns whether `offset` is a batch boundary, or `None` if it is outside the live range.
     #[must_use]
-    pub fn is_border(&self, stream_id: StreamId, offset: Offset) -> Option<bool> {
+    pub fn is_boundary(&self, stream_id: StreamId, offset: Offset) -> Option<bool> {
         let stream = self.streams.get(&stream_id)?;
         if offset == stream.last.next() {
             return Some(true);
@@ -210,7 +210,7 @@ impl LiveIndex {
     pub fn unsealed_upto(&self, index: u64) -> impl Iterator<Item = (StreamId, Offset)> + '_ {
         let streams = self.streams.iter();
         let holding = streams.filter(move |(_, stream)| {
-            stream.unsealed.is_some_and(|border| border.batch.index <= index)
+            stream.unsealed.is_some_and(|boundary| boundary.batch.index <= index)
         });
         holding.map(|(id, stream)| (*id, stream.last.next()))
     }
@@ -309,55 +309,55 @@ impl LiveIndex {
 
 impl Stream {
     fn new(batch: LiveBatch) -> Self {
-        let border = Border { batch, bytes_before: 0 };
+        let boundary = Boundary { batch, bytes_before: 0 };
         Self {
-            blocks: VecDeque::from([Block::new(border)]),
+            blocks: VecDeque::from([Block::new(boundary)]),
             last: batch,
             end_bytes: batch.len_bytes.into(),
-            live: border,
-            unsealed: Some(border),
+            live: boundary,
+            unsealed: Some(boundary),
         }
     }
 
     fn push(&mut self, batch: LiveBatch) {
-        let border = Border { batch, bytes_before: self.end_bytes };
+        let boundary = Boundary { batch, bytes_before: self.end_bytes };
         match self.blocks.back_mut() {
             Some(block) if !block.is_full() => block.push(&self.last, &batch),
-            Some(_) | None => self.blocks.push_back(Block::new(border)),
+            Some(_) | None => self.blocks.push_back(Block::new(boundary)),
         }
         self.end_bytes += u64::from(batch.len_bytes);
         self.last = batch;
-        self.unsealed.get_or_insert(border);
+        self.unsealed.get_or_insert(boundary);
     }
 
     /// Returns the live batches, starting with the one that holds `offset`.
-    fn borders(&self, offset: Offset) -> impl Iterator<Item = Border> + '_ {
+    fn boundaries(&self, offset: Offset) -> impl Iterator<Item = Boundary> + '_ {
         let offset = offset.max(self.live.batch.base);
         let later = self.blocks.partition_point(|block| block.first().base <= offset);
         self.blocks
             .range(later.saturating_sub(1)..)
-            .flat_map(Block::borders)
-            .skip_while(move |border| border.batch.next() <= offset)
+            .flat_map(Block::boundaries)
+            .skip_while(move |boundary| boundary.batch.next() <= offset)
     }
 
     /// Returns the first batch at or after `next`. Seals and chunks end at batch boundaries. If an
     /// invalid one did not, the batch that it splits would stay whole.
-    fn border_at(&self, next: Offset) -> Option<Border> {
-        let border = self.borders(next).next();
+    fn boundary_at(&self, next: Offset) -> Option<Boundary> {
+        let boundary = self.boundaries(next).next();
         debug_assert!(
-            border.is_none_or(|border| border.batch.base >= next),
-            "{next} cuts the batch {border:?}"
+            boundary.is_none_or(|boundary| boundary.batch.base >= next),
+            "{next} cuts the batch {boundary:?}"
         );
-        border
+        boundary
     }
 
     fn seal(&mut self, next: Offset) {
-        self.unsealed = self.border_at(next);
+        self.unsealed = self.boundary_at(next);
     }
 
     /// Drops the batches below `next`. Returns `false` if no live batch remains.
     fn ship(&mut self, next: Offset) -> bool {
-        let Some(live) = self.border_at(next) else { return false };
+        let Some(live) = self.boundary_at(next) else { return false };
         self.live = live;
         // Drop a block once the first live batch is in a later one.
         while self.blocks.get(1).is_some_and(|block| block.first().base <= live.batch.base) {
@@ -367,7 +367,7 @@ impl Stream {
     }
 
     fn unsealed(&self) -> Option<Unsealed> {
-        let Border { batch, bytes_before } = self.unsealed?;
+        let Boundary { batch, bytes_before } = self.unsealed?;
         Some(Unsealed {
             base: batch.base,
             next: self.last.next(),
@@ -378,7 +378,7 @@ impl Stream {
 
     /// The range ends at the last boundary within `bytes_max`, whose block is found by skip points.
     fn seal_range(&self, bytes_max: u64) -> Option<SealRange> {
-        let Border { batch: first, bytes_before } = self.unsealed?;
+        let Boundary { batch: first, bytes_before } = self.unsealed?;
         let base = first.base;
         let limit = bytes_before.saturating_add(bytes_max);
         let blocks_before = self.blocks.partition_point(|block| block.first().base <= base);
@@ -388,28 +388,28 @@ impl Stream {
             return Some(SealRange { base, next, len_bytes });
         }
         let reached =
-            self.blocks.partition_point(|block| block.first_border().bytes_before <= limit);
+            self.blocks.partition_point(|block| block.first_boundary().bytes_before <= limit);
         let reached = reached.min(blocks_end);
         let last = self
             .blocks
             .range(reached.saturating_sub(1)..reached)
-            .flat_map(Block::borders)
-            .take_while(|border| border.bytes_before <= limit)
-            .filter(|border| border.batch.base > base)
+            .flat_map(Block::boundaries)
+            .take_while(|boundary| boundary.bytes_before <= limit)
+            .filter(|boundary| boundary.batch.base > base)
             .last();
         Some(last.map_or(
             SealRange { base, next: first.next(), len_bytes: first.len_bytes.into() },
-            |border| SealRange {
+            |boundary| SealRange {
                 base,
-                next: border.batch.base,
-                len_bytes: border.bytes_before - bytes_before,
+                next: boundary.batch.base,
+                len_bytes: boundary.bytes_before - bytes_before,
             },
         ))
     }
 
     fn range_bytes(&self, range: Range<Offset>) -> u64 {
         let bytes_before =
-            |offset| self.border_at(offset).map_or(self.end_bytes, |border| border.bytes_before);
+            |offset| self.boundary_at(offset).map_or(self.end_bytes, |boundary| boundary.bytes_before);
         bytes_before(range.end).saturating_sub(bytes_before(range.start))
     }
 
@@ -444,13 +444,13 @@ const BLOCK_LEN: u32 = 128;
 /// Up to [`BLOCK_LEN`] batches of one stream: the first in full, the others as packed rows.
 #[derive(Clone, Debug, PartialEq)]
 struct Block {
-    first: Border,
+    first: Boundary,
     rows: Arc<Vec<u8>>,
     count: u32,
 }
 
 impl Block {
-    fn new(first: Border) -> Self {
+    fn new(first: Boundary) -> Self {
         Self { first, rows: Arc::default(), count: 1 }
     }
 
@@ -458,7 +458,7 @@ impl Block {
         &self.first.batch
     }
 
-    fn first_border(&self) -> &Border {
+    fn first_boundary(&self) -> &Boundary {
         &self.first
     }
 
@@ -486,7 +486,7 @@ impl Block {
     }
 
     fn to_image(&self) -> LiveBlock {
-        let Border { batch, bytes_before } = self.first;
+        let Boundary { batch, bytes_before } = self.first;
         LiveBlock {
             base_offset: batch.base.get(),
             record_count: batch.record_count,
@@ -510,15 +510,15 @@ impl Block {
             time_ms: image.time_ms,
             len_bytes: image.len_bytes,
         };
-        let first = Border { batch, bytes_before: image.bytes_before };
+        let first = Boundary { batch, bytes_before: image.bytes_before };
         let block = Self { first, rows: Arc::new(image.rows.to_vec()), count: image.batch_count };
-        let count = u32::try_from(block.borders().count()).ok()?;
+        let count = u32::try_from(block.boundaries().count()).ok()?;
         (count == image.batch_count && count <= BLOCK_LEN).then_some(block)
     }
 
     /// Returns all batches in order.
-    fn borders(&self) -> Borders<'_> {
-        Borders { next: Some(self.first), rows: &self.rows }
+    fn boundaries(&self) -> Boundaries<'_> {
+        Boundaries { next: Some(self.first), rows: &self.rows }
     }
 
     /// Returns the heap memory of the block.
@@ -528,24 +528,24 @@ impl Block {
 }
 
 /// An iterator over the batches of a block.
-struct Borders<'a> {
-    next: Option<Border>,
+struct Boundaries<'a> {
+    next: Option<Boundary>,
     rows: &'a [u8],
 }
 
-impl Iterator for Borders<'_> {
-    type Item = Border;
+impl Iterator for Boundaries<'_> {
+    type Item = Boundary;
 
-    fn next(&mut self) -> Option<Border> {
-        let border = self.next?;
-        self.next = self.row(&border);
-        Some(border)
+    fn next(&mut self) -> Option<Boundary> {
+        let boundary = self.next?;
+        self.next = self.row(&boundary);
+        Some(boundary)
     }
 }
 
-impl Borders<'_> {
+impl Boundaries<'_> {
     /// Decodes the batch that follows `before`.
-    fn row(&mut self, before: &Border) -> Option<Border> {
+    fn row(&mut self, before: &Boundary) -> Option<Boundary> {
         let rows = &mut self.rows;
         let last = &before.batch;
         let index_step = take(rows)?;
@@ -563,7 +563,7 @@ impl Borders<'_> {
             len_bytes: take(rows)?.try_into().ok()?,
         };
         let bytes_before = before.bytes_before.checked_add(last.len_bytes.into())?;
-        Some(Border { batch, bytes_before })
+        Some(Boundary { batch, bytes_before })
     }
 }
 
@@ -617,14 +617,14 @@ impl LiveIndex {
         let mut index = Self::default();
         for image in images {
             let number = image.stream_id;
-            let wrong = || ImageError { what: format!("live batches of stream {number}") };
-            let id = StreamId::new(number).ok_or_else(wrong)?;
-            let held = state.stream(id).ok_or_else(wrong)?;
-            let mut stream = Stream::from_blocks(&image.blocks).ok_or_else(wrong)?;
-            stream.live = stream.border_at(held.shipped).ok_or_else(wrong)?;
-            stream.unsealed = stream.border_at(held.sealed());
-            if stream.last.next() != held.next {
-                return Err(wrong());
+            let invalid = || ImageError { what: format!("live batches of stream {number}") };
+            let id = StreamId::new(number).ok_or_else(invalid)?;
+            let stored_stream = state.stream(id).ok_or_else(invalid)?;
+            let mut stream = Stream::from_blocks(&image.blocks).ok_or_else(invalid)?;
+            stream.live = stream.boundary_at(stored_stream.shipped).ok_or_else(invalid)?;
+            stream.unsealed = stream.boundary_at(stored_stream.sealed());
+            if stream.last.next() != stored_stream.next {
+                return Err(invalid());
             }
             index.len_bytes += stream.live_bytes();
             index.memory_bytes += stream.memory_bytes();
@@ -639,8 +639,8 @@ impl Stream {
     fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
         let blocks: VecDeque<Block> =
             images.iter().map(Block::from_image).collect::<Option<_>>()?;
-        let live = *blocks.front()?.first_border();
-        let last = blocks.back()?.borders().last()?;
+        let live = *blocks.front()?.first_boundary();
+        let last = blocks.back()?.boundaries().last()?;
         Some(Self {
             blocks,
             last: last.batch,

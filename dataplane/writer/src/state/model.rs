@@ -249,7 +249,7 @@ impl MStream {
     }
 
     /// Where the stream begins when all is gone that it keeps no longer.
-    pub(super) fn kept_from(&self, running_ms: u64) -> u64 {
+    pub(super) fn retained_from(&self, running_ms: u64) -> u64 {
         if self.closed() {
             return self.first;
         }
@@ -361,7 +361,7 @@ const DAY_MS: u64 = 86_400_000;
 type Result = std::result::Result<ControlOutcome, ControlRefused>;
 
 impl Model {
-    fn alive(&mut self, id: u64) -> std::result::Result<&mut MStream, ControlRefused> {
+    fn existing(&mut self, id: u64) -> std::result::Result<&mut MStream, ControlRefused> {
         let found = self.streams.iter_mut().find(|stream| stream.alive && stream.id == id);
         found.ok_or(ControlRefused::NotFound)
     }
@@ -369,24 +369,24 @@ impl Model {
     #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn command(&mut self, index: u64, command: &Command) -> Result {
         if !self.founded && !matches!(command, Command::Bootstrap(_)) {
-            return Err(ControlRefused::NotFounded);
+            return Err(ControlRefused::NotBootstrapped);
         }
         let running_ms = self.running_ms();
         match command {
             Command::Bootstrap(bootstrap) if self.founded && bootstrap.cluster_id[0] != 7 => {
-                Err(ControlRefused::Foreign)
+                Err(ControlRefused::OtherCluster)
             }
             Command::Bootstrap(_) => {
                 self.founded = true;
                 self.level = self.level.max(1);
-                Ok(ControlOutcome::Founded)
+                Ok(ControlOutcome::Bootstrapped)
             }
             Command::CreateStream(create) => self.create(create),
             Command::PutStream(put) => {
                 let put_object = put.object.clone().unwrap();
-                let stream = self.alive(put.stream_id)?;
+                let stream = self.existing(put.stream_id)?;
                 if put.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
-                    return Err(ControlRefused::DeclaredSince);
+                    return Err(ControlRefused::DeclarationChanged);
                 }
                 older(&stream.object, &put_object)?;
                 let is_another = stream.object.uid != put_object.uid;
@@ -398,7 +398,7 @@ impl Model {
             }
             Command::DeleteStream(delete) => {
                 let kek_id = self.kek_id.clone();
-                let stream = self.alive(delete.stream_id)?;
+                let stream = self.existing(delete.stream_id)?;
                 stream.alive = false;
                 stream.deleting = Some((index, running_ms));
                 let (wrapping, sealing) = &stream.keks;
@@ -409,12 +409,12 @@ impl Model {
                 Ok(ControlOutcome::Deleted)
             }
             Command::SetClosed(set) => {
-                let stream = self.alive(set.stream_id)?;
+                let stream = self.existing(set.stream_id)?;
                 stream.turns += u32::from(stream.closed() != set.closed);
                 Ok(ControlOutcome::ClosedSet { revision: 1 + stream.turns })
             }
             Command::Trim(trim) => {
-                let stream = self.alive(trim.stream_id)?;
+                let stream = self.existing(trim.stream_id)?;
                 let next = stream.next();
                 if trim.first_offset > next {
                     return Err(ControlRefused::BeyondNext { next: Offset::new(next) });
@@ -423,12 +423,12 @@ impl Model {
                 Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
             }
             Command::Retain(retain) => {
-                let stream = self.alive(retain.stream_id)?;
-                stream.trim(stream.kept_from(running_ms), index, running_ms);
+                let stream = self.existing(retain.stream_id)?;
+                stream.trim(stream.retained_from(running_ms), index, running_ms);
                 Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
             }
             Command::ChunksDeleted(deleted) => {
-                let stream = self.alive(deleted.stream_id)?;
+                let stream = self.existing(deleted.stream_id)?;
                 for seal in &mut stream.seals {
                     seal.is_deleted |= seal.marked.is_some() && seal.base <= deleted.base_offset;
                 }
@@ -469,7 +469,7 @@ impl Model {
                 Ok(ControlOutcome::SnapshotPublished)
             }
             Command::StreamKeyStored(stored) => {
-                let stream = self.alive(stored.stream_id)?;
+                let stream = self.existing(stored.stream_id)?;
                 if let Some(r) = stream.key_r() {
                     return Ok(ControlOutcome::KeyStored { r });
                 }
@@ -484,7 +484,7 @@ impl Model {
                 Ok(ControlOutcome::KekUsed)
             }
             Command::RewrapStreamKey(rewrap) => {
-                let stream = self.alive(rewrap.stream_id)?;
+                let stream = self.existing(rewrap.stream_id)?;
                 let is_replaced = stream.replaced_key_r().is_some();
                 if is_replaced || stream.key_r().is_some() != rewrap.key_object_r.is_some() {
                     return Err(ControlRefused::OtherKeyObject);
@@ -495,7 +495,7 @@ impl Model {
                 Ok(ControlOutcome::KeyRewrapped)
             }
             Command::KeyObjectDeleted(deleted) => {
-                let objects = &mut self.alive(deleted.stream_id)?.key_objects;
+                let objects = &mut self.existing(deleted.stream_id)?.key_objects;
                 if let Some(before) = objects.iter_mut().rev().nth(1) {
                     before.1 = true;
                 }
@@ -554,7 +554,7 @@ impl Model {
 
     fn seal(&mut self, index: u64, seal: &stored::Seal) -> Result {
         let sealed_ms = self.running_ms();
-        let stream = self.alive(seal.stream_id)?;
+        let stream = self.existing(seal.stream_id)?;
         if seal.next_offset <= seal.base_offset {
             return Err(ControlRefused::Invalid { what: "an empty range" });
         }
@@ -581,7 +581,7 @@ impl Model {
 
     fn commit(&mut self, index: u64, commit: &stored::ChunkCommitted) -> Result {
         let running_ms = self.running_ms();
-        let stream = self.alive(commit.stream_id)?;
+        let stream = self.existing(commit.stream_id)?;
         if stream.key_r().is_none() {
             return Err(ControlRefused::KeyNotStored);
         }
@@ -613,7 +613,7 @@ impl Model {
 
     fn init(&mut self, init: &stored::InitProducer) -> Result {
         let running_ms = self.running_ms();
-        let stream = self.alive(init.stream_id)?;
+        let stream = self.existing(init.stream_id)?;
         let who = (init.identity.clone(), init.name.clone());
         for place in 0..stream.producers.len() {
             if stream.producers[place].who == who {

@@ -27,6 +27,20 @@ pub struct Applied {
     pub change: Option<Change>,
 }
 
+impl Applied {
+    /// Checks that the entry's command, if it has one, was not refused.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason for the refusal.
+    pub fn command_result(&self) -> Result<(), ControlRefused> {
+        match &self.control {
+            Some(ControlOutcome::Refused(refused)) => Err(refused.clone()),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
 /// The outcome of one append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -101,7 +115,7 @@ pub enum Refused {
         next: Offset,
     },
     /// An offset or a sequence would overflow. Maps to `INVALID`.
-    UsedUp,
+    Overflow,
 }
 
 /// A batch that was written.
@@ -196,7 +210,7 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlOutcome {
     /// The cluster is bootstrapped with the given id.
-    Founded,
+    Bootstrapped,
     /// The stream was created.
     Created,
     /// The stream was updated.
@@ -280,9 +294,9 @@ pub enum ControlRefused {
         what: &'static str,
     },
     /// The cluster has not been bootstrapped.
-    NotFounded,
+    NotBootstrapped,
     /// `Bootstrap`: the cluster already has a different id.
-    Foreign,
+    OtherCluster,
     /// No stream has this id, or no subscription has this name.
     NotFound,
     /// `CreateStream`: the name is in use.
@@ -300,7 +314,7 @@ pub enum ControlRefused {
         generation: u64,
     },
     /// `PutStream`: the stream was last declared by an unexpected object or generation. Reread it.
-    DeclaredSince,
+    DeclarationChanged,
     /// `Trim`, `Seal`: the offset is beyond the end of the stream.
     BeyondNext {
         /// The next offset of the stream.
@@ -347,5 +361,5 @@ pub enum ControlRefused {
     /// `SetIncarnation`: the incarnation does not follow the current one. Reread both.
     OtherIncarnation,
     /// A counter would overflow.
-    UsedUp,
+    Overflow,
 }

@@ -39,13 +39,13 @@ pub struct Producer {
 }
 
 /// The result of the duplicate check, which precedes all other checks of an append.
-pub(super) enum Known {
+pub(super) enum DuplicateCheck {
     /// The append was already written as this batch.
-    At(ProducerBatch),
+    Recent(ProducerBatch),
     /// The append was already written, too long ago for its offsets to be remembered.
-    LongAgo,
+    Old,
     /// The append is not a known duplicate.
-    No,
+    New,
 }
 
 impl Producers {
@@ -73,28 +73,28 @@ impl Producers {
     }
 
     /// Checks whether an append is a duplicate.
-    pub(super) fn known(&self, append: entry::Producer, op: &Op) -> Known {
+    pub(super) fn check_duplicate(&self, append: entry::Producer, op: &Op) -> DuplicateCheck {
         let Some(producer) = self.by_id.get(&append.id()) else {
-            return Known::No;
+            return DuplicateCheck::New;
         };
         // The records must match too. A client may abandon an append that was in fact written and
         // reuse its sequence for other records, and a restarted client may batch differently. The
         // current epoch may resend what an earlier epoch wrote, but an earlier epoch is only
         // matched against its own appends.
-        let is_present = append.epoch() == producer.epoch;
+        let is_current_epoch = append.epoch() == producer.epoch;
         let same = |batch: &&ProducerBatch| {
-            is_place_of(batch, append, op)
+            has_position_of(batch, append, op)
                 && batch.records_crc32c == op.records_crc32c
-                && (is_present || batch.epoch == append.epoch())
+                && (is_current_epoch || batch.epoch == append.epoch())
         };
         if let Some(batch) = producer.batches.iter().find(same) {
-            return Known::At(*batch);
+            return DuplicateCheck::Recent(*batch);
         }
         // An append that overlaps the remembered batches without matching one is not a duplicate.
         let end = append.first_sequence().saturating_add(op.record_count.into());
         match producer.batches.front() {
-            Some(oldest) if is_present && end <= oldest.first_sequence => Known::LongAgo,
-            Some(_) | None => Known::No,
+            Some(oldest) if is_current_epoch && end <= oldest.first_sequence => DuplicateCheck::Old,
+            Some(_) | None => DuplicateCheck::New,
         }
     }
 
@@ -112,7 +112,7 @@ impl Producers {
             return Ok(());
         }
         // It is not a duplicate, so a batch at the same position holds other records.
-        let is_used = producer.batches.iter().any(|batch| is_place_of(batch, append, op));
+        let is_used = producer.batches.iter().any(|batch| has_position_of(batch, append, op));
         Err(if is_used {
             Refused::OtherRecords { expected }
         } else {
@@ -137,14 +137,14 @@ impl Producers {
     /// Takes over the producer with this name, or creates it.
     pub(super) fn init(
         &mut self,
-        who: &Init<'_>,
+        request: &Init<'_>,
         running_ms: u64,
     ) -> Result<ProducerReady, ControlRefused> {
         let named =
-            |producer: &Producer| producer.identity == who.identity && producer.name == who.name;
+            |producer: &Producer| producer.identity == request.identity && producer.name == request.name;
         if let Some((id, producer)) = self.by_id.iter_mut().find(|(_, producer)| named(producer)) {
             let producer = Arc::make_mut(producer);
-            producer.epoch = producer.epoch.checked_add(1).ok_or(ControlRefused::UsedUp)?;
+            producer.epoch = producer.epoch.checked_add(1).ok_or(ControlRefused::Overflow)?;
             producer.last_used_ms = running_ms;
             return Ok(ProducerReady {
                 id: *id,
@@ -154,10 +154,10 @@ impl Producers {
                 written_crc32c: producer.written_crc32c,
             });
         }
-        if who.resumes {
+        if request.resumes {
             return Err(ControlRefused::UnknownProducer);
         }
-        if self.by_id.contains_key(&who.new_id) {
+        if self.by_id.contains_key(&request.new_id) {
             return Err(ControlRefused::IdUsed);
         }
         if self.by_id.len() >= PRODUCERS_PER_STREAM_MAX {
@@ -165,17 +165,17 @@ impl Producers {
             self.by_id.remove(&idlest);
         }
         let producer = Producer {
-            identity: who.identity.into(),
-            name: who.name.into(),
+            identity: request.identity.into(),
+            name: request.name.into(),
             epoch: FIRST_EPOCH,
             next_sequence: 0,
             written_crc32c: Some(0),
             last_used_ms: running_ms,
             batches: VecDeque::new(),
         };
-        self.by_id.insert(who.new_id, Arc::new(producer));
+        self.by_id.insert(request.new_id, Arc::new(producer));
         Ok(ProducerReady {
-            id: who.new_id,
+            id: request.new_id,
             epoch: FIRST_EPOCH,
             next_sequence: 0,
             known: false,
@@ -192,7 +192,7 @@ impl Producers {
 }
 
 /// Returns whether an append has the same sequence and record count as a batch.
-fn is_place_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> bool {
+fn has_position_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> bool {
     (batch.first_sequence, batch.record_count) == (append.first_sequence(), op.record_count)
 }
 

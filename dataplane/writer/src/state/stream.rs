@@ -247,27 +247,27 @@ impl Default for Shards {
 
 impl Shards {
     pub(super) fn stream(&self, id: StreamId) -> Option<&Arc<Stream>> {
-        self.of_id(id).streams.get(&id)
+        self.shard(id).streams.get(&id)
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
-        self.of_id_mut(id).streams.get_mut(&id).map(Arc::make_mut)
+        self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
 
     pub(super) fn id(&self, name: &StreamName) -> Option<StreamId> {
-        self.0.get(of_name(name)).and_then(|shard| shard.names.get(name)).copied()
+        self.0.get(name_shard(name)).and_then(|shard| shard.names.get(name)).copied()
     }
 
     pub(super) fn is_deleted(&self, id: StreamId) -> bool {
-        self.of_id(id).deleted.contains(&id)
+        self.shard(id).deleted.contains(&id)
     }
 
     /// Adds a stream whose id and name are free.
     pub(super) fn insert(&mut self, stream: Stream) {
         let (id, name) = (stream.id, stream.name.clone());
         self.names_mut(&name).insert(name, id);
-        self.of_id_mut(id).streams.insert(id, Arc::new(stream));
+        self.shard_mut(id).streams.insert(id, Arc::new(stream));
     }
 
     /// Removes a stream, and records its id and whether it had objects.
@@ -279,7 +279,7 @@ impl Shards {
     ) -> Option<Arc<Stream>> {
         // Look it up first, so that an unknown id does not copy the shard.
         self.stream(id)?;
-        let stream = self.of_id_mut(id).streams.remove(&id)?;
+        let stream = self.shard_mut(id).streams.remove(&id)?;
         self.names_mut(&stream.name).remove(&stream.name);
         self.remember_deleted(id);
         let chunks = stream.chunks.len() + stream.marked.len();
@@ -295,17 +295,17 @@ impl Shards {
     }
 
     pub(super) fn remember_deleting(&mut self, id: StreamId, deleting: Deleting) {
-        self.of_id_mut(id).deleting.insert(id, deleting);
+        self.shard_mut(id).deleting.insert(id, deleting);
     }
 
     /// Records that all objects of a deleted stream are gone. Returns whether that is a change.
     pub(super) fn objects_deleted(&mut self, id: StreamId) -> bool {
         // Look it up first, so that a repeated command does not copy the shard.
-        self.deleting(id).is_some() && self.of_id_mut(id).deleting.remove(&id).is_some()
+        self.deleting(id).is_some() && self.shard_mut(id).deleting.remove(&id).is_some()
     }
 
     pub(super) fn deleting(&self, id: StreamId) -> Option<&Deleting> {
-        self.of_id(id).deleting.get(&id)
+        self.shard(id).deleting.get(&id)
     }
 
     pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &Deleting)> {
@@ -313,7 +313,7 @@ impl Shards {
     }
 
     pub(super) fn remember_deleted(&mut self, id: StreamId) {
-        self.of_id_mut(id).deleted.insert(id);
+        self.shard_mut(id).deleted.insert(id);
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
@@ -364,27 +364,27 @@ impl Shards {
         .filter_map(|(_, id)| self.stream(id))
     }
 
-    fn of_id(&self, id: StreamId) -> &Shard {
-        self.0.get(of_id(id)).expect("there is a shard for every number below SHARDS")
+    fn shard(&self, id: StreamId) -> &Shard {
+        self.0.get(id_shard(id)).expect("there is a shard for every number below SHARDS")
     }
 
-    fn of_id_mut(&mut self, id: StreamId) -> &mut Shard {
-        let shard = self.0.get_mut(of_id(id));
+    fn shard_mut(&mut self, id: StreamId) -> &mut Shard {
+        let shard = self.0.get_mut(id_shard(id));
         Arc::make_mut(shard.expect("there is a shard for every number below SHARDS"))
     }
 
     fn names_mut(&mut self, name: &StreamName) -> &mut BTreeMap<StreamName, StreamId> {
-        let shard = self.0.get_mut(of_name(name));
+        let shard = self.0.get_mut(name_shard(name));
         &mut Arc::make_mut(shard.expect("there is a shard for every number below SHARDS")).names
     }
 }
 
 /// Ids are random, so their low byte works as a hash.
-fn of_id(id: StreamId) -> usize {
+fn id_shard(id: StreamId) -> usize {
     usize::from(id.get().to_le_bytes()[0])
 }
 
-fn of_name(name: &StreamName) -> usize {
+fn name_shard(name: &StreamName) -> usize {
     usize::from(crc32c::crc32c(name.as_str().as_bytes()).to_le_bytes()[0])
 }
 

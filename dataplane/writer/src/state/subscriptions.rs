@@ -54,7 +54,7 @@ impl Subscriptions {
     ///
     /// A subscription in another namespace grants nothing, because the stream's owner could not
     /// revoke it. In that case only the stream's own list of readers applies.
-    pub(super) fn let_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
+    pub(super) fn allows_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
         let stream = stream.as_str();
         let names = |one: &Subscription| {
             namespace(&one.name) == namespace(stream)
@@ -95,7 +95,7 @@ mod tests {
     fn reads(all: &Subscriptions, identity: &str) -> String {
         let identity = identity.parse().unwrap();
         let names = ["a", "b", "c", "d"];
-        names.into_iter().filter(|n| all.let_read(&identity, &n.parse().unwrap())).collect()
+        names.into_iter().filter(|n| all.allows_read(&identity, &n.parse().unwrap())).collect()
     }
 
     #[test]
@@ -119,7 +119,7 @@ mod tests {
         let mut all = Subscriptions::default();
         all.insert(subscription("a/s", &["a/own", "b/other", "none"], &[X]));
         let identity = X.parse().unwrap();
-        let reads = |stream: &str| all.let_read(&identity, &stream.parse().unwrap());
+        let reads = |stream: &str| all.allows_read(&identity, &stream.parse().unwrap());
         assert_eq!(["a/own", "b/other", "none"].map(reads), [true, false, false]);
     }
 

@@ -5,17 +5,19 @@
 //! There is no per-reader queue of records, so a slow reader pins no memory and a wakeup cannot be
 //! lost.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
-use pyramid_protocol::pb::stored::v1::command::Command;
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::{Arc};
+
+use parking_lot::{Mutex, RwLock};
 use pyramid_protocol::{StreamId, StreamName};
+use pyramid_protocol::pb::stored::v1::{SnapshotDescriptor};
+use pyramid_protocol::pb::stored::v1::command::{Command};
 use tokio::sync::{Notify, watch};
 
-use crate::state::entry::{Entry, LogId};
-use crate::state::live_index::LiveIndex;
 use crate::state::{Applied, Change, State};
+use crate::state::entry::{Entry, LogId};
+use crate::state::live_index::{LiveIndex};
 
 /// The number of configuration changes that the view remembers. A watcher that misses more than
 /// this rescans everything.
@@ -39,11 +41,11 @@ struct RecentChanges {
     /// The total number of changes since startup.
     count: u64,
     /// The last [`RECENT_MAX`] changes, oldest first.
-    newest: VecDeque<Configured>,
+    newest: VecDeque<ConfigChange>,
 }
 
 /// The scope of a configuration change.
-enum Configured {
+enum ConfigChange {
     /// A stream that was created, deleted or changed.
     Stream(StreamId, StreamName),
     /// Any stream may be affected, because subscriptions grant read access.
@@ -97,7 +99,7 @@ impl View {
     /// this.
     pub fn apply(&self, at: LogId, entry: &Entry) -> Applied {
         let (applied, configured) = {
-            let mut contents = self.applied.write().unwrap_or_else(PoisonError::into_inner);
+            let mut contents = self.applied.write();
             let applied = contents.state.apply(at, entry);
             contents.live.apply(&applied);
             if is_change(entry) {
@@ -109,8 +111,8 @@ impl View {
         };
         self.progress.send_replace(Some(at));
         if let Some(configured) = configured {
-            let concerns_any_stream = matches!(configured, Configured::Any);
-            let count = self.recent().push(configured);
+            let concerns_any_stream = matches!(configured, ConfigChange::Any);
+            let count = self.recent.lock().push(configured);
             self.configuration.send_replace(count);
             if concerns_any_stream {
                 self.subscriptions.send_replace(());
@@ -123,15 +125,15 @@ impl View {
 
     /// Calls `inspect` with the current state. It blocks apply, so it must be short and do no I/O.
     /// Use [`View::image`] for longer work.
-    pub fn read<T>(&self, look: impl FnOnce(&State, &LiveIndex) -> T) -> T {
-        let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
-        look(&contents.state, &contents.live)
+    pub fn read<T>(&self, inspect: impl FnOnce(&State, &LiveIndex) -> T) -> T {
+        let contents = self.applied.read();
+        inspect(&contents.state, &contents.live)
     }
 
     /// Returns a copy of the applied state. This is cheap, because unchanged parts are shared.
     #[must_use]
     pub fn image(&self) -> Image {
-        let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
+        let contents = self.applied.read();
         let Contents { state, live, installed, changed_index } = &*contents;
         Image {
             state: state.clone(),
@@ -144,14 +146,14 @@ impl View {
     /// Returns the newest snapshot that was published, or installed on this replica.
     #[must_use]
     pub fn snapshot(&self) -> Option<Arc<SnapshotDescriptor>> {
-        let contents = self.applied.read().unwrap_or_else(PoisonError::into_inner);
+        let contents = self.applied.read();
         newest(&contents.state, contents.installed.as_ref())
     }
 
     /// Returns the index of the last entry with a user-visible change.
     #[must_use]
     pub fn changed_index(&self) -> Option<u64> {
-        self.applied.read().unwrap_or_else(PoisonError::into_inner).changed_index
+        self.applied.read().changed_index
     }
 
     /// Watches the id of the last applied entry.
@@ -179,26 +181,23 @@ impl View {
     /// this value. `None` means that any stream may be affected.
     #[must_use]
     pub fn configured_since(&self, count: u64) -> Option<Vec<(StreamId, StreamName)>> {
-        let recent = self.recent();
+        let recent = self.recent.lock();
         let missed = usize::try_from(recent.count.saturating_sub(count)).ok()?;
         let known = recent.newest.len().checked_sub(missed)?;
         let missed = recent.newest.iter().skip(known).map(|configured| match configured {
-            Configured::Stream(stream_id, name) => Some((*stream_id, name.clone())),
-            Configured::Any => None,
+            ConfigChange::Stream(stream_id, name) => Some((*stream_id, name.clone())),
+            ConfigChange::Any => None,
         });
         missed.collect()
     }
 
-    fn recent(&self) -> MutexGuard<'_, RecentChanges> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 
     /// Subscribes to changes of these streams. To miss none, read the state after this call.
     #[must_use]
     pub fn subscribe(self: &Arc<Self>, streams: BTreeSet<StreamId>) -> Subscription {
         let subscriber = Arc::new(Subscriber::default());
         {
-            let mut subscribers = self.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut subscribers = self.subscribers.lock();
             for stream in &streams {
                 subscribers.entry(*stream).or_default().push(Arc::clone(&subscriber));
             }
@@ -207,13 +206,13 @@ impl View {
     }
 
     fn wake(&self, grown: impl Iterator<Item = StreamId>) {
-        let subscribers = self.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
+        let subscribers = self.subscribers.lock();
         if subscribers.is_empty() {
             return;
         }
         for stream in grown {
             for subscriber in subscribers.get(&stream).into_iter().flatten() {
-                subscriber.grown.lock().unwrap_or_else(PoisonError::into_inner).insert(stream);
+                subscriber.grown.lock().insert(stream);
                 subscriber.wake.notify_one();
             }
         }
@@ -222,7 +221,7 @@ impl View {
 
 impl RecentChanges {
     /// Adds a change and returns the total number of changes.
-    fn push(&mut self, configured: Configured) -> u64 {
+    fn push(&mut self, configured: ConfigChange) -> u64 {
         if self.newest.len() == RECENT_MAX {
             self.newest.pop_front();
         }
@@ -253,16 +252,16 @@ fn is_change(entry: &Entry) -> bool {
 
 /// Returns what configuration watchers must reread. Trims are excluded, because they recur for
 /// every stream with a retention limit and would keep all pushers busy.
-fn configured(change: &Change, state: &State) -> Option<Configured> {
+fn configured(change: &Change, state: &State) -> Option<ConfigChange> {
     match change {
         Change::StreamCreated { stream_id, name } | Change::StreamDeleted { stream_id, name } => {
-            Some(Configured::Stream(*stream_id, name.clone()))
+            Some(ConfigChange::Stream(*stream_id, name.clone()))
         }
         Change::StreamChanged { stream_id } => {
             let stream = state.stream(*stream_id);
-            stream.map(|stream| Configured::Stream(*stream_id, stream.name.clone()))
+            stream.map(|stream| ConfigChange::Stream(*stream_id, stream.name.clone()))
         }
-        Change::Subscription { .. } | Change::Cluster => Some(Configured::Any),
+        Change::Subscription { .. } | Change::Cluster => Some(ConfigChange::Any),
         Change::Trimmed { .. }
         | Change::KeyStored { .. }
         | Change::Sealed { .. }
@@ -299,8 +298,7 @@ impl Subscription {
     /// Adds a stream to the subscription. To miss no change, read the state after this call.
     pub fn add(&mut self, stream: StreamId) {
         if self.streams.insert(stream) {
-            let subscribers = self.view.subscribers.lock();
-            let mut subscribers = subscribers.unwrap_or_else(PoisonError::into_inner);
+            let mut subscribers = self.view.subscribers.lock();
             subscribers.entry(stream).or_default().push(Arc::clone(&self.subscriber));
         }
     }
@@ -308,8 +306,7 @@ impl Subscription {
     /// Removes a stream from the subscription.
     pub fn remove(&mut self, stream: StreamId) {
         if self.streams.remove(&stream) {
-            let subscribers = self.view.subscribers.lock();
-            let mut subscribers = subscribers.unwrap_or_else(PoisonError::into_inner);
+            let mut subscribers = self.view.subscribers.lock();
             remove(&mut subscribers, stream, &self.subscriber);
         }
     }
@@ -322,7 +319,7 @@ impl Subscription {
     pub async fn changed(&self) -> BTreeSet<StreamId> {
         loop {
             let grown = std::mem::take(
-                &mut *self.subscriber.grown.lock().unwrap_or_else(PoisonError::into_inner),
+                &mut *self.subscriber.grown.lock(),
             );
             if !grown.is_empty() {
                 return grown;
@@ -334,7 +331,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut subscribers = self.view.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.view.subscribers.lock();
         for stream in &self.streams {
             remove(&mut subscribers, *stream, &self.subscriber);
         }

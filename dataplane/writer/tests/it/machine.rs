@@ -12,7 +12,7 @@ use pyramid_protocol::{Clock, SystemEntropy, Threads};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::disk::SimDisk;
-use pyramid_writer::objects::keks::HeldKeks;
+use pyramid_writer::objects::keks::SharedKeks;
 use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -112,7 +112,7 @@ impl Machine {
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::clone(&self.store) as _,
-            keks: HeldKeks::load(&config.kek_file).unwrap(),
+            keks: SharedKeks::load(&config.kek_file).unwrap(),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SystemEntropy),
             threads: Threads::One,

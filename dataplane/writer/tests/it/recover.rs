@@ -181,7 +181,7 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     let machine = next(&machine);
     let report = recover(&machine, Options::default()).await.unwrap();
     assert_eq!(ranges(&report), [("a", 0, 3, vec![]), ("idle", 0, 0, vec![])]);
-    assert_eq!((report.epoch, report.is_whole(), report.snapshot.is_some()), (1, true, true));
+    assert_eq!((report.epoch, report.is_complete(), report.snapshot.is_some()), (1, true, true));
     assert_eq!(stream(&report, "a").stream_id.get(), stream_id);
     let state = state(&machine);
     let id = stream(&report, "a").stream_id;
@@ -789,7 +789,7 @@ async fn thousand_streams_are_recovered_without_snapshot() {
     let report = recover(&machine, TAKE_OVER).await.unwrap();
     let calls = machine.store.calls() - before;
     assert_eq!(report.streams.len(), 1_000);
-    assert!(report.is_whole());
+    assert!(report.is_complete());
     assert!(report.streams.iter().all(|stream| stream.next_offset == Offset::new(CHUNKS)));
     // Expect one request per object, plus a few for listings and the key check.
     assert!(calls < STREAMS * (CHUNKS + 1) + 200, "{calls} calls");

@@ -17,7 +17,7 @@ use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::{Operation, SimDisk};
 use pyramid_writer::log::raft::Timing;
 use pyramid_writer::log::wal;
-use pyramid_writer::objects::keks::HeldKeks;
+use pyramid_writer::objects::keks::SharedKeks;
 use pyramid_writer::objects::recover::{self, Recovery};
 use pyramid_writer::replica::{self, Environment};
 use rand::rngs::StdRng;
@@ -159,7 +159,7 @@ impl Machine {
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::clone(&self.store) as _,
-            keks: HeldKeks::load(&self.key_file.path()).expect("there is a key file"),
+            keks: SharedKeks::load(&self.key_file.path()).expect("there is a key file"),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             threads: Threads::One,

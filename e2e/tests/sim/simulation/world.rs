@@ -720,8 +720,8 @@ impl World {
         }
         let recovering = self.machine.recover()?;
         let report = self.meanwhile(RECOVERED_WITHIN, "it is recovered", recovering).await?;
-        self.machine.store.clear_faults();
-        ensure!(report.is_whole(), "something is missing in the object store: {report:?}");
+        self.machine.store.mend();
+        ensure!(report.is_complete(), "something is missing in the object store: {report:?}");
         let mut loss = Loss::default();
         for stream in &report.streams {
             let shipped = known.stream(stream.stream_id).map(|known| known.shipped);

@@ -40,7 +40,7 @@ impl End {
 /// The epoch, log time and offset at which a path ends. The highest score wins.
 type Score = (u32, u64, u64);
 
-struct Ways {
+struct Paths {
     /// The chunks by base offset, each with the score of the path that starts with it.
     links: BTreeMap<u64, Vec<(Score, Link)>>,
     /// The end offset and digest of every chunk.
@@ -49,28 +49,28 @@ struct Ways {
 
 /// Returns the chunks that continue a stream after `end`, in offset order. There may be gaps.
 pub(super) fn follow(mut end: End, found: Vec<Link>) -> Vec<Link> {
-    let ways = Ways::new(found);
+    let paths = Paths::new(found);
     let mut chosen = Vec::new();
-    while let Some((_, link)) = ways.next(&end) {
+    while let Some((_, link)) = paths.next(&end) {
         end = End::of(link);
         chosen.push(link.clone());
     }
     chosen
 }
 
-impl Ways {
+impl Paths {
     fn new(mut found: Vec<Link>) -> Self {
         let ends = found.iter().map(|link| (link.chunk.next_offset, link.after)).collect();
-        let mut ways = Self { links: BTreeMap::new(), ends };
+        let mut paths = Self { links: BTreeMap::new(), ends };
         found.sort_by_key(|Link { chunk, .. }| (chunk.base_offset, chunk.intent, chunk.r));
         // Work backwards, because the score of a chunk depends on its successors.
         while let Some(link) = found.pop() {
             let ChunkRef { base_offset, next_offset, last_time_ms, epoch, .. } = link.chunk;
-            let behind = ways.next(&End::of(&link)).map(|(score, _)| *score);
-            let score = behind.unwrap_or((epoch, last_time_ms, next_offset));
-            ways.links.entry(base_offset).or_default().push((score, link));
+            let later = paths.next(&End::of(&link)).map(|(score, _)| *score);
+            let score = later.unwrap_or((epoch, last_time_ms, next_offset));
+            paths.links.entry(base_offset).or_default().push((score, link));
         }
-        ways
+        paths
     }
 
     fn next(&self, end: &End) -> Option<&(Score, Link)> {
@@ -128,8 +128,8 @@ mod tests {
     fn chunks_follow_by_offset_and_digest() {
         let chain = [link(0, 0, 1), link(10, 1, 2), link(20, 2, 3)];
         assert_chosen(&chain, &chain);
-        let behind = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0 };
-        assert_eq!(follow(behind, chain.to_vec()), chain[1..]);
+        let later = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0 };
+        assert_eq!(follow(later, chain.to_vec()), chain[1..]);
     }
 
     #[test]
@@ -161,9 +161,9 @@ mod tests {
         let found = [&first[..], &late, &new].concat();
         assert_chosen(&found, &[&first[..], &new].concat());
         // No chunk of the other history is chosen, not even after the end of this one.
-        let behind = End { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0 };
-        assert_eq!(follow(behind, late.to_vec()), []);
-        let behind = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1 };
-        assert_eq!(follow(behind, late.to_vec()), []);
+        let later = End { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0 };
+        assert_eq!(follow(later, late.to_vec()), []);
+        let later = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1 };
+        assert_eq!(follow(later, late.to_vec()), []);
     }
 }

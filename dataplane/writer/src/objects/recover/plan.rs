@@ -5,28 +5,29 @@
 //! producers. The epoch rises, and each stream records where it was cut, so that a reader that is
 //! ahead can detect the loss.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::ops::Range;
 
-use pyramid_protocol::pb::RECOVERED_UID;
-use pyramid_protocol::pb::stored::v1 as stored;
+use std::collections::{BTreeMap};
+use std::collections::btree_map::{Entry};
+use std::ops::{Range};
+
 use pyramid_protocol::{Entropy, Offset, StreamId};
-use pyramid_storage::{Keks, chunk};
+use pyramid_protocol::pb::{RECOVERED_UID};
+use pyramid_protocol::pb::stored::{v1 as stored};
+use pyramid_storage::{Keks, ObjectKey, chunk};
+use pyramid_storage::verify::{Expected, Head, WriterView};
 use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
+use crate::log::data_dir::{Identity};
+use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
+use crate::state::entry::{LogId};
 use super::chain::{self, End, Link};
-use super::objects::{FoundKey, Objects};
-use super::report::{LostStream, RecoveredStream};
-use crate::log::data_dir::Identity;
-use crate::state::entry::LogId;
-use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State};
+use super::scan::{FoundKey, Objects};
 
 /// How far the new log starts after the highest index in the bucket. The old log had more entries.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// The inputs of the plan that do not come from the objects of streams.
-pub(super) struct Begin<'a> {
+pub(super) struct PlanInputs<'a> {
     pub(super) epoch: u32,
     pub(super) incarnation: [u8; INCARNATION_LEN],
     pub(super) identity: Identity,
@@ -49,7 +50,7 @@ pub(super) struct Plan {
 
 /// The context that is shared by all streams.
 struct Planner<'a> {
-    begin: &'a Begin<'a>,
+    inputs: &'a PlanInputs<'a>,
     /// The entry after which the new log starts.
     at: LogId,
     epoch: u32,
@@ -59,7 +60,7 @@ struct Planner<'a> {
 }
 
 /// A stream after it was extended by the chunks found.
-struct Continued {
+struct ExtendedStream {
     id: StreamId,
     stream: stored::Stream,
     missing: Vec<Range<Offset>>,
@@ -77,35 +78,35 @@ struct Continued {
 pub(super) fn plan(
     snapshot: Option<&State>,
     streams: &BTreeMap<StreamId, Objects>,
-    begin: &Begin<'_>,
+    inputs: &PlanInputs<'_>,
 ) -> Result<Plan, ImageError> {
     let mut image = snapshot.cloned().unwrap_or_default().to_image();
-    let planner = Planner::new(&image, streams, begin);
+    let planner = Planner::new(&image, streams, inputs);
     let known = std::mem::take(&mut image.streams).into_iter();
     let mut known: BTreeMap<u64, stored::Stream> =
         known.map(|stream| (stream.id, stream)).collect();
-    let (mut by_name, mut lost_streams) = (BTreeMap::<String, Continued>::new(), Vec::new());
+    let (mut by_name, mut lost_streams) = (BTreeMap::<String, ExtendedStream>::new(), Vec::new());
     for (id, objects) in streams {
         let known = known.remove(&id.get());
         let Some(key) = &objects.key else {
             lost_streams.push(LostStream { stream_id: *id, name: known.map(|stream| stream.name) });
             continue;
         };
-        let continued = planner.continue_stream(*id, known, key, objects);
-        match by_name.entry(continued.stream.name.clone()) {
+        let extended = planner.extend_stream(*id, known, key, objects);
+        match by_name.entry(extended.stream.name.clone()) {
             Entry::Vacant(free) => {
-                free.insert(continued);
+                free.insert(extended);
             }
             Entry::Occupied(mut taken) => {
                 // A name is reused only after a deletion, so only the newest stream still exists.
-                let is_newest = continued.rank() > taken.get().rank();
-                let deleted = if is_newest { taken.insert(continued) } else { continued };
+                let is_newest = extended.rank() > taken.get().rank();
+                let deleted = if is_newest { taken.insert(extended) } else { extended };
                 delete(&mut image, &deleted.stream, planner.at.index);
             }
         }
     }
-    let recovered = by_name.values().map(Continued::report).collect();
-    image.streams = by_name.into_values().map(|continued| continued.stream).collect();
+    let recovered = by_name.values().map(ExtendedStream::report).collect();
+    image.streams = by_name.into_values().map(|extended| extended.stream).collect();
     planner.finish(&mut image);
     Ok(Plan { state: State::from_image(image)?, streams: recovered, lost_streams })
 }
@@ -126,36 +127,36 @@ impl<'a> Planner<'a> {
     fn new(
         image: &stored::State,
         streams: &BTreeMap<StreamId, Objects>,
-        begin: &'a Begin<'a>,
+        inputs: &'a PlanInputs<'a>,
     ) -> Self {
         let intents = streams.values().flat_map(|objects| &objects.chunks);
-        let index = intents.map(|(_, intent, _)| *intent).max().max(Some(begin.newest.index));
+        let index = intents.map(|(_, intent, _)| *intent).max().max(Some(inputs.newest.index));
         // Without cluster.json, the chunks may be the only record of the newest epoch.
         let epoch = streams.values().filter_map(Objects::newest_epoch).max().unwrap_or(0);
         Self {
-            begin,
+            inputs,
             at: LogId {
-                term: begin.newest.term.saturating_add(1),
+                term: inputs.newest.term.saturating_add(1),
                 index: index.unwrap_or(0).saturating_add(INDEX_GAP),
             },
-            epoch: epoch.saturating_add(1).max(begin.epoch),
+            epoch: epoch.saturating_add(1).max(inputs.epoch),
             epoch_before: image.epoch,
             running_ms: image.running_ms,
         }
     }
 
-    fn continue_stream(
+    fn extend_stream(
         &self,
         id: StreamId,
         known: Option<stored::Stream>,
         key: &FoundKey,
         objects: &Objects,
-    ) -> Continued {
+    ) -> ExtendedStream {
         let is_new = known.is_none();
         let mut stream = known.unwrap_or_else(|| undeclared(id));
         if let Some(object) = &key.object {
             // The stream is new, or its key in the snapshot needs a KEK that is gone.
-            stream.wrapped_key = Some(self.begin.keks.wrap(&key.key));
+            stream.wrapped_key = Some(self.inputs.keks.wrap(&key.key));
             (stream.key_object_r, stream.replaced_key_r) = (Some(object.r), None);
             stream.key_object_kek_id.clone_from(&object.kek_id);
             if is_new {
@@ -196,15 +197,15 @@ impl<'a> Planner<'a> {
             stream.chunks.push(ChunkRef { sealed_running_ms: self.running_ms, ..chunk });
         }
         self.cut(&mut stream, &end);
-        if self.begin.release_streams {
+        if self.inputs.release_streams {
             stream.object = Some(no_object());
         }
-        Continued { id, stream, missing, known_offset, is_new }
+        ExtendedStream { id, stream, missing, known_offset, is_new }
     }
 
     fn lost_chunk(&self, lost: &Range<u64>, end: &End, key: &FoundKey) -> ChunkRef {
         let range = Offset::new(lost.start)..Offset::new(lost.end);
-        let lost = chunk::lost(&range, end.epoch, end.time_ms, &key.key, self.begin.entropy);
+        let lost = chunk::lost(&range, end.epoch, end.time_ms, &key.key, self.inputs.entropy);
         ChunkRef { sealed_running_ms: self.running_ms, ..lost }
     }
 
@@ -236,7 +237,7 @@ impl<'a> Planner<'a> {
     /// Fills in the cluster-wide fields.
     fn finish(&self, image: &mut stored::State) {
         let (LogId { term, index }, Identity { cluster_id, node_id, disk_id, .. }) =
-            (self.at, self.begin.identity);
+            (self.at, self.inputs.identity);
         let times = image.streams.iter().map(|stream| stream.last_time_ms);
         image.time_ms = times.max().unwrap_or(0).max(image.time_ms);
         image.streams.sort_unstable_by_key(|stream| stream.id);
@@ -257,14 +258,14 @@ impl<'a> Planner<'a> {
         image.removed_node_ids.dedup();
         // The snapshot descriptor belongs to the lost log.
         image.snapshot = None;
-        image.incarnation = self.begin.incarnation.to_vec().into();
+        image.incarnation = self.inputs.incarnation.to_vec().into();
         image.incarnation_before.clear();
-        self.begin.keks.newest_id().clone_into(&mut image.kek_id);
+        self.inputs.keks.newest_id().clone_into(&mut image.kek_id);
         image.keys_changed_index = index;
     }
 }
 
-impl Continued {
+impl ExtendedStream {
     /// Orders streams with the same name: the one that was created later ranks higher.
     fn rank(&self) -> (bool, u64) {
         (self.is_new, self.stream.last_time_ms)
@@ -311,5 +312,109 @@ fn add(missing: &mut Vec<Range<Offset>>, range: Range<u64>) {
         last.end = range.end;
     } else {
         missing.push(range);
+    }
+}
+
+/// The result of a recovery. Records that had not been shipped are lost with the volume, and the
+/// bucket does not show how many there were.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The epoch of the recovered Writer. It signals to readers that records may have been lost.
+    pub epoch: u32,
+    /// The snapshot that the recovery started from, or `None` if no snapshot is readable.
+    pub snapshot: Option<ObjectKey>,
+    /// Newer snapshots that could not be read.
+    pub unreadable_snapshots: Vec<UnreadableSnapshot>,
+    /// The recovered streams, sorted by name.
+    pub streams: Vec<RecoveredStream>,
+    /// The streams that are entirely unreadable, sorted by id.
+    pub lost_streams: Vec<LostStream>,
+}
+
+impl Report {
+    /// Returns whether no shipped data is known to be missing from the bucket.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        is_complete(&self.streams, &self.lost_streams)
+    }
+}
+
+pub(super) fn is_complete(streams: &[RecoveredStream], lost_streams: &[LostStream]) -> bool {
+    lost_streams.is_empty() && streams.iter().all(|stream| stream.missing.is_empty())
+}
+
+/// A snapshot that could not be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnreadableSnapshot {
+    /// The key of the object.
+    pub key: ObjectKey,
+    /// The error message.
+    pub reason: String,
+}
+
+/// A stream that was recovered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveredStream {
+    /// The id of the stream, which is unchanged.
+    pub stream_id: StreamId,
+    /// The name of the stream.
+    pub name: String,
+    /// The offset of the oldest record.
+    pub first_offset: Offset,
+    /// The offset that the next record will get.
+    pub next_offset: Offset,
+    /// The log time of the newest record, if any, in milliseconds since the Unix epoch.
+    pub newest_ms: Option<u64>,
+    /// The sorted offset ranges whose chunks are missing or damaged. Reading them fails.
+    pub missing: Vec<Range<Offset>>,
+    /// The stream reached at least this offset when the snapshot was taken. The records after
+    /// `next_offset` had not been shipped.
+    pub known_offset: Offset,
+}
+
+impl RecoveredStream {
+    /// Describes the known losses, with one message per offset range.
+    #[must_use]
+    pub fn losses(&self) -> Vec<String> {
+        let Self { next_offset, known_offset, missing, .. } = self;
+        let missing = missing.iter().map(|Range { start, end }| {
+            format!(
+                "offsets {start} to below {end} are missing: restore their chunks from a copy of the bucket"
+            )
+        });
+        let unshipped = (known_offset > next_offset).then(|| {
+            format!("offsets {next_offset} to below {known_offset}, at least, had not been shipped")
+        });
+        missing.chain(unshipped).collect()
+    }
+}
+
+/// A stream that could not be recovered. Its objects are left in place.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostStream {
+    /// The id of the stream.
+    pub stream_id: StreamId,
+    /// The name of the stream, if the snapshot has it.
+    pub name: Option<String>,
+}
+
+/// Returns the chunks that the Writer will refer to, for verification.
+pub(super) fn expected(state: &State) -> WriterView {
+    let streams: BTreeMap<_, _> =
+        state.streams().map(|stream| (stream.id, expected_of(stream))).collect();
+    WriterView { streams }
+}
+
+fn expected_of(stream: &Stream) -> Expected {
+    let heads = stream.chunks.iter().map(|chunk| Head {
+        base_offset: Offset::new(chunk.base_offset),
+        next_offset: Offset::new(chunk.next_offset),
+        head_sha256: <[u8; 32]>::try_from(chunk.head_sha256.as_ref()).unwrap_or_default(),
+    });
+    Expected {
+        name: stream.name.to_string(),
+        first_offset: stream.first,
+        shipped_offset: stream.shipped,
+        heads: heads.collect(),
     }
 }

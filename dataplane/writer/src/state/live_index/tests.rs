@@ -60,12 +60,12 @@ fn a_record_is_found_in_its_batch() {
                 len_bytes: 20,
             };
             assert_eq!(batch, expected, "{offset} of {batches} batches");
-            assert_eq!(live.is_border(id(1), Offset::new(offset)), Some(offset % 2 == 0));
+            assert_eq!(live.is_boundary(id(1), Offset::new(offset)), Some(offset % 2 == 0));
         }
         let end = Offset::new(batches * 2);
         assert_eq!(live.batch_at(id(1), end), None);
-        assert_eq!(live.is_border(id(1), end), Some(true));
-        assert_eq!(live.is_border(id(1), Offset::new(batches * 2 + 1)), None);
+        assert_eq!(live.is_boundary(id(1), end), Some(true));
+        assert_eq!(live.is_boundary(id(1), Offset::new(batches * 2 + 1)), None);
         assert_eq!(live.batch_at(id(2), Offset::START), None);
     }
 }

@@ -175,7 +175,7 @@ fn a_stream_ends_at_the_largest_offset() {
         stream.next_offset = u64::MAX - 3;
         stream.shipped_offset = u64::MAX - 3;
     });
-    assert_eq!(log.not_written(op(ORDERS, 4)), Outcome::Refused(Refused::UsedUp));
+    assert_eq!(log.not_written(op(ORDERS, 4)), Outcome::Refused(Refused::Overflow));
     assert_eq!(log.appended(op(ORDERS, 3)), u64::MAX - 3);
 }
 
@@ -555,7 +555,7 @@ fn sequences_and_epochs_end_at_their_largest_value() {
         producer.batches[0].first_sequence = u64::MAX - 3;
     });
     let (epoch, sequence) = (u32::MAX, u64::MAX - 2);
-    assert_eq!(log.refused(init_producer(ORDERS, "p", 71, None)), ControlRefused::UsedUp);
-    assert_eq!(log.not_written(from(3, epoch, sequence)), Outcome::Refused(Refused::UsedUp));
+    assert_eq!(log.refused(init_producer(ORDERS, "p", 71, None)), ControlRefused::Overflow);
+    assert_eq!(log.not_written(from(3, epoch, sequence)), Outcome::Refused(Refused::Overflow));
     assert_eq!(log.appended(from(2, epoch, sequence)), 1);
 }

@@ -23,18 +23,18 @@ fn name(name: &str) -> StreamName {
 #[test]
 fn nothing_comes_before_the_cluster_is_founded() {
     let mut log = Log::empty();
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::NotFounded);
+    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::NotBootstrapped);
     for len in [0, 15, 17] {
         let cluster_id = vec![7; len].into();
         is_invalid(&mut log, Command::Bootstrap(stored::Bootstrap { cluster_id }));
     }
     let applied = log.control(bootstrap(7));
-    assert_eq!(applied.control, Some(ControlOutcome::Founded));
+    assert_eq!(applied.control, Some(ControlOutcome::Bootstrapped));
     assert_eq!(applied.change, Some(Change::Cluster));
     assert_eq!(log.state.cluster_id(), Some([7; 16]));
     let again = log.control(bootstrap(7));
-    assert_eq!((again.control, again.change), (Some(ControlOutcome::Founded), None));
-    assert_eq!(log.refused(bootstrap(8)), ControlRefused::Foreign);
+    assert_eq!((again.control, again.change), (Some(ControlOutcome::Bootstrapped), None));
+    assert_eq!(log.refused(bootstrap(8)), ControlRefused::OtherCluster);
     assert_eq!((log.state.epoch(), log.state.feature_level()), (0, 1));
 }
 
@@ -194,12 +194,12 @@ fn what_was_declared_since_it_was_read_is_not_replaced() {
     };
     for (uid, generation) in [("uid", 3), ("uid", 5), ("other", 4)] {
         let refused = log.refused(put_if("uid", 5, uid, generation));
-        assert_eq!(refused, ControlRefused::DeclaredSince, "{uid} {generation}");
+        assert_eq!(refused, ControlRefused::DeclarationChanged, "{uid} {generation}");
     }
     assert_eq!(log.state.stream(id(ORDERS)).unwrap().settings.chunk_bytes, 44);
     log.command(put_if("uid", 5, "uid", 4));
     // Whoever read the same and comes second.
-    assert_eq!(log.refused(put_if("uid", 5, "uid", 4)), ControlRefused::DeclaredSince);
+    assert_eq!(log.refused(put_if("uid", 5, "uid", 4)), ControlRefused::DeclarationChanged);
     assert_eq!(
         log.refused(put_if("uid", 4, "uid", 5)),
         ControlRefused::OlderGeneration { generation: 5 }
@@ -266,7 +266,7 @@ fn the_revision_rises_when_a_stream_is_closed_and_when_it_is_opened() {
     }
     assert_eq!(log.refused(set_closed(99, true)), ControlRefused::NotFound);
     let mut log = log.recovered(|image| image.streams[0].revision = u32::MAX);
-    assert_eq!(log.refused(set_closed(ORDERS, true)), ControlRefused::UsedUp);
+    assert_eq!(log.refused(set_closed(ORDERS, true)), ControlRefused::Overflow);
     assert_eq!(log.control(set_closed(ORDERS, false)).change, None);
 }
 
@@ -461,30 +461,30 @@ fn a_stream_is_created_only_under_the_kek_that_wraps() {
 #[test]
 fn a_key_is_under_another_kek_when_its_old_key_object_is_gone() {
     let mut log = Log::with_orders(1);
-    let is_under = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().is_under(kek);
+    let is_under = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().uses_only_kek(kek);
     let needs = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().needs_kek(kek);
-    assert!(is_under(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
+    assert!(uses_only_kek(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
     assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefused::OtherKeyObject);
     assert_eq!(log.command(rewrap("new", None)), ControlOutcome::KeyRewrapped);
-    assert!(is_under(&log, "new") && !needs(&log, "kek"));
+    assert!(uses_only_kek(&log, "new") && !needs(&log, "kek"));
 
     // Sealed before the new one was in use.
     let (stream_id, r, kek_id) = (ORDERS, 3, "kek".to_owned());
     log.command(Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id }));
-    assert!(!is_under(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
+    assert!(!uses_only_kek(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
     assert_eq!(log.refused(rewrap("new", None)), ControlRefused::OtherKeyObject);
     let at = log.next_id().index;
     log.command(rewrap("new", Some(4)));
     let stream = log.state.stream(id(ORDERS)).unwrap();
     assert_eq!((stream.key_object_r, stream.replaced_key_r), (Some(4), Some(3)));
     assert_eq!(log.state.keys_changed_index(), at);
-    assert!(!is_under(&log, "new") && !needs(&log, "kek"));
+    assert!(!uses_only_kek(&log, "new") && !needs(&log, "kek"));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
     assert_eq!(log.refused(rewrap("newer", Some(5))), ControlRefused::OtherKeyObject);
     let applied = log.control(key_object_deleted());
     assert_eq!(applied.change, Some(Change::ObjectsDeleted { stream_id: id(ORDERS) }));
     assert_eq!(log.control(key_object_deleted()).change, None);
-    assert!(is_under(&log, "new"));
+    assert!(uses_only_kek(&log, "new"));
 }
 
 #[test]

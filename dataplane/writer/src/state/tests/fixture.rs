@@ -33,7 +33,7 @@ impl Log {
 
     pub(crate) fn founded() -> Self {
         let mut log = Self::empty();
-        assert_eq!(log.command(bootstrap(7)), ControlOutcome::Founded);
+        assert_eq!(log.command(bootstrap(7)), ControlOutcome::Bootstrapped);
         log
     }
 
@@ -131,7 +131,7 @@ impl Log {
             assert_eq!(time, ControlOutcome::TimeSet { time_ms: log.state.time_ms() });
         } else {
             let refused = log.command(Command::SetTime(stored::SetTime::default()));
-            assert_eq!(refused, ControlOutcome::Refused(ControlRefused::NotFounded));
+            assert_eq!(refused, ControlOutcome::Refused(ControlRefused::NotBootstrapped));
         }
         log
     }

@@ -1,15 +1,12 @@
-//! [`ChunkMemory`] limits the memory of chunks that are being built or uploaded.
-//!
-//! A chunk takes more memory while it is built than afterwards, so its permit shrinks. A stream gets memory
-//! for its first chunk in turn. More chunks of the same stream are built ahead only as long as the largest
-//! chunk of another stream can still be built beside them: a stream whose upload hangs does not stop the
-//! others.
+//! The limits on uploads: [`ChunkMemory`] for memory, and [`UploadSlots`] for concurrency.
 
-use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use std::sync::{Arc};
 
-use super::CHUNK_MEMORY;
+use parking_lot::{Mutex};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+use crate::objects::plan::{CHUNK_MEMORY};
 
 /// The minimum memory needed to build a chunk, because of the compression tables.
 const BUILD_BYTES_MIN: u64 = 2 << 20;
@@ -23,7 +20,7 @@ const BATCH_BYTES: u64 = 128;
 /// memory for their first chunk in FIFO order. Further chunks of a stream are built ahead only if
 /// the largest chunk of another stream still fits, so a hanging upload does not block other
 /// streams.
-pub(super) struct ChunkMemory {
+pub(crate) struct ChunkMemory {
     free: Arc<Semaphore>,
     bytes_max: usize,
     /// Building ahead must leave this much memory free.
@@ -43,7 +40,7 @@ pub(super) struct ChunkPermit(OwnedSemaphorePermit);
 
 impl ChunkMemory {
     /// Creates a budget. `chunk_bytes_max` is the record size of the largest chunk.
-    pub(super) fn new(bytes_max: u64, chunk_bytes_max: u64) -> Self {
+    pub(crate) fn new(bytes_max: u64, chunk_bytes_max: u64) -> Self {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let bytes_max = to_usize(bytes_max).min(Semaphore::MAX_PERMITS);
         let largest = to_usize(chunk_bytes_max.saturating_mul(CHUNK_MEMORY));
@@ -86,6 +83,77 @@ impl ChunkPermit {
         let object_bytes = usize::try_from(object_bytes).unwrap_or(usize::MAX);
         let unused = self.0.num_permits().saturating_sub(object_bytes);
         drop(self.0.split(unused));
+    }
+}
+
+
+/// What the result of an upload indicates about the available bandwidth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UploadResult {
+    /// The chunk was shipped.
+    Shipped,
+    /// The upload timed out, or the object store did not complete it.
+    Overloaded,
+    /// The upload failed for another reason, or there was nothing to ship.
+    Other,
+}
+
+/// An adaptive limit on concurrent uploads, with FIFO permits.
+///
+/// Uploads share the bandwidth. On a slow link, concurrent uploads can all time out and restart
+/// from their first byte. So each overload failure halves the limit, down to one, and each success
+/// raises it by one.
+pub(crate) struct UploadSlots {
+    permits: Semaphore,
+    limit: Mutex<UploadLimit>,
+}
+
+impl UploadSlots {
+    /// Creates slots for at most `max` concurrent uploads, and for at least one.
+    pub(crate) fn new(max: usize) -> Self {
+        let limit = UploadLimit::new(max);
+        Self { permits: Semaphore::new(limit.permits), limit: Mutex::new(limit) }
+    }
+
+    /// Waits for a slot. Dropping the permit frees the slot without changing the limit.
+    pub(super) async fn acquire(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire().await.expect("the semaphore is never closed")
+    }
+
+    /// Releases the permit of a finished upload and adjusts the limit.
+    pub(super) fn release(&self, permit: SemaphorePermit<'_>, result: UploadResult) {
+        let freed = self.limit.lock().record(result);
+        permit.forget();
+        self.permits.add_permits(freed);
+    }
+}
+
+/// The state of the concurrency limit.
+#[derive(Debug, PartialEq, Eq)]
+struct UploadLimit {
+    max: usize,
+    /// The current limit, from 1 to `max`.
+    current: usize,
+    /// Used plus free permits. While more than `current` uploads are running, this is their number.
+    permits: usize,
+}
+
+impl UploadLimit {
+    fn new(max: usize) -> Self {
+        let max = max.max(1);
+        Self { max, current: max, permits: max }
+    }
+
+    /// Records a finished upload. Returns how many permits to release in place of its own.
+    fn record(&mut self, result: UploadResult) -> usize {
+        self.current = match result {
+            UploadResult::Shipped => (self.current + 1).min(self.max),
+            UploadResult::Overloaded => (self.current / 2).max(1),
+            UploadResult::Other => self.current,
+        };
+        let others = self.permits.saturating_sub(1);
+        self.permits = others.max(self.current);
+        self.permits - others
     }
 }
 
@@ -145,5 +213,45 @@ mod tests {
             assert!(!ahead.is_empty());
             assert!(memory.acquire(mib(largest)).now_or_never().is_some(), "{largest} MiB");
         }
+    }
+
+    #[test]
+    fn failure_halves_limit_and_success_adds_one() {
+        let mut limit = UploadLimit::new(4);
+        let after = [
+            UploadResult::Overloaded,
+            UploadResult::Overloaded,
+            UploadResult::Overloaded,
+            UploadResult::Other,
+            UploadResult::Shipped,
+            UploadResult::Shipped,
+            UploadResult::Shipped,
+            UploadResult::Shipped,
+        ]
+        .map(|result| {
+            limit.record(result);
+            limit.current
+        });
+        assert_eq!(after, [2, 1, 1, 1, 2, 3, 4, 4]);
+        assert_eq!(UploadLimit::new(0), UploadLimit::new(1));
+    }
+
+    #[tokio::test]
+    async fn no_upload_starts_above_the_limit() {
+        let slots = UploadSlots::new(4);
+        let mut running = Vec::new();
+        for _ in 0..4 {
+            running.push(slots.acquire().await);
+        }
+        let mut end = |result| {
+            slots.release(running.pop().unwrap(), result);
+            slots.permits.available_permits()
+        };
+        // The limit drops to 2 and then 1, while 3, 2 and 1 uploads are still running.
+        assert_eq!(end(UploadResult::Overloaded), 0);
+        assert_eq!(end(UploadResult::Overloaded), 0);
+        assert_eq!(end(UploadResult::Other), 0);
+        // The last upload succeeds, which raises the limit to 2.
+        assert_eq!(end(UploadResult::Shipped), 2);
     }
 }

@@ -9,28 +9,32 @@
 //! A failure of one stream or object does not block the others. It is logged, and retried in the
 //! next round or sweep.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::Arc;
-use std::time::Duration;
 
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::text::error_chain;
+mod delete;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::{Arc};
+use std::time::{Duration};
+
 use pyramid_protocol::{Offset, StreamId};
-use pyramid_storage::object_names::ChunkName;
+use pyramid_protocol::pb::stored::{v1 as stored};
+use pyramid_protocol::pb::stored::v1::{ChunkRef};
+use pyramid_protocol::pb::stored::v1::command::{Command};
+use pyramid_protocol::text::{error_chain};
 use pyramid_storage::{ObjectKey, ObjectNames, object_store};
+use pyramid_storage::object_names::{ChunkName};
 use tokio::time::{Instant, sleep};
 
-use super::ShipperHandle;
-use super::delete::{self, Deleter, Error};
-use super::lost_chunks::Unlisted;
-use super::trouble::TELL_AGAIN_AFTER;
-use crate::log::appender::Failure;
-use crate::log::wal::Wal;
+pub(super) use self::delete::Deleter;
+use crate::log::appender::{Failure};
+use crate::log::wal::{Wal};
+use crate::objects::error::{Error};
+use crate::objects::handle::{ShipperHandle, has_elapsed};
+use crate::objects::retry::{LogLimiter, Pages};
 use crate::state::{ControlRefused, State, Stream};
 
 /// The pause between two rounds.
-const EVERY: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay before the first sweep. A Writer in a crash loop should not list a large bucket on
 /// every start, but a short-lived one should still repair and report lost objects.
@@ -43,46 +47,43 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 10;
 
 /// The number of marked chunks per stream that one round deletes and then reports to the log.
-const DELETED_AT_ONCE: usize = 100;
+const DELETES_PER_ROUND_MAX: usize = 100;
 
 /// The maximum number of suspected orphans tracked. Others are found once these are deleted.
 const SUSPECTS_MAX: usize = 100_000;
 
+/// The maximum number of streams rewrapped in one round.
+const REWRAPS_PER_ROUND_MAX: usize = 1_000;
+
+/// The background task that applies retention, rewraps keys and sweeps the object store.
 pub(super) struct Cleaner {
-    pub(super) handle: ShipperHandle,
+    handle: ShipperHandle,
     wal: Wal,
-    pub(super) deleter: Arc<Deleter>,
-    orphan_age: Duration,
+    deleter: Arc<Deleter>,
     /// Unreferenced objects, and when each was first seen.
     suspects: BTreeMap<ObjectKey, Instant>,
     next_sweep: Instant,
     /// The failures of the current round, each with its stream if it has one.
     failures: Vec<(Option<StreamId>, Error)>,
-    pub(super) logged_lost: Option<Instant>,
+    lost_log_limiter: LogLimiter,
 }
 
 impl Cleaner {
-    pub(super) fn new(
-        handle: ShipperHandle,
-        wal: Wal,
-        deleter: Arc<Deleter>,
-        orphan_age: Duration,
-    ) -> Self {
-        let next_sweep = Instant::now() + FIRST_SWEEP_AFTER.min(handle.sweep_every());
+    pub(super) fn new(handle: ShipperHandle, wal: Wal, deleter: Arc<Deleter>) -> Self {
+        let next_sweep = Instant::now() + FIRST_SWEEP_AFTER.min(handle.sweep_interval());
         Self {
             handle,
             wal,
             deleter,
-            orphan_age,
             suspects: BTreeMap::new(),
             next_sweep,
             failures: Vec::new(),
-            logged_lost: None,
+            lost_log_limiter: LogLimiter::new(),
         }
     }
 
     pub(super) async fn run(mut self) {
-        let (mut wait, mut told) = (EVERY, None::<Instant>);
+        let (mut wait, mut log_limiter) = (ROUND_INTERVAL, LogLimiter::new());
         loop {
             sleep(wait).await;
             let Some(running_ms) = self.handle.appender.running_ms() else {
@@ -95,13 +96,12 @@ impl Cleaner {
                 self.failures.push((None, error));
             }
             let failures = std::mem::take(&mut self.failures);
-            let Some(asked) = failures.iter().map(|(_, error)| error.wait()).max() else {
-                wait = EVERY;
+            let Some(requested) = failures.iter().map(|(_, error)| error.retry_after()).max() else {
+                wait = ROUND_INTERVAL;
                 continue;
             };
-            wait = (wait * 2).min(BACKOFF_MAX).max(asked);
-            if told.is_none_or(|at| at.elapsed() >= TELL_AGAIN_AFTER) {
-                told = Some(Instant::now());
+            wait = (wait * 2).min(BACKOFF_MAX).max(requested);
+            if log_limiter.admit(()) {
                 self.log(&failures);
             }
         }
@@ -119,20 +119,20 @@ impl Cleaner {
     }
 
     /// Returns the name of a stream, or its id if it was deleted.
-    pub(super) fn stream_name(&self, stream_id: StreamId) -> String {
+    fn stream_name(&self, stream_id: StreamId) -> String {
         let name = |state: &State| state.stream(stream_id).map(|stream| stream.name.to_string());
         self.handle.view.read(|state, _| name(state)).unwrap_or_else(|| stream_id.to_string())
     }
 
     /// Records the error of one stream or object so that the round can continue with the next.
     /// Returns the error instead if it would affect all of them.
-    pub(super) fn continue_after(
+    fn continue_after(
         &mut self,
         stream_id: Option<StreamId>,
         done: Result<(), Error>,
     ) -> Result<(), Error> {
         match done {
-            Err(error) if !error.concerns_all() => {
+            Err(error) if !error.affects_all() => {
                 self.failures.push((stream_id, error));
                 Ok(())
             }
@@ -150,7 +150,7 @@ impl Cleaner {
         let now = Instant::now();
         if now >= self.next_sweep {
             self.delete_orphans(now).await?;
-            self.next_sweep = now + self.handle.sweep_every();
+            self.next_sweep = now + self.handle.sweep_interval();
         }
         Ok(())
     }
@@ -158,12 +158,12 @@ impl Cleaner {
     /// Proposes `Retain` for streams with expired chunks. State decides what to trim on apply.
     async fn trim(&mut self, running_ms: u64) -> Result<(), Error> {
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let due = state.streams().filter(|one| one.kept_from(running_ms) > one.first);
+            let due = state.streams().filter(|one| one.retained_from(running_ms) > one.first);
             due.map(|stream| stream.id).collect()
         });
         for stream_id in due {
             let retain = Command::Retain(stored::Retain { stream_id: stream_id.get() });
-            let trimmed = self.tell(retain).await;
+            let trimmed = self.commit(retain).await;
             if matches!(trimmed, Err(Error::Log(Failure::LogFull))) {
                 // The log reserves its remaining space for shipping and deleting chunks.
                 break;
@@ -194,7 +194,7 @@ impl Cleaner {
             .view
             .read(|state, _| state.stream(stream_id).map(|stream| Arc::clone(&stream.marked)));
         let marked = marked.unwrap_or_default();
-        let names = &self.deleter.chunks().names;
+        let names = &self.deleter.chunks.names;
         let keys = marked.iter().take_while(|one| one.base_offset <= last).map(|one| {
             let stored::MarkedChunk { base_offset, intent, r, .. } = *one;
             names.chunk(&ChunkName { stream_id, base_offset: Offset::new(base_offset), intent, r })
@@ -206,41 +206,38 @@ impl Cleaner {
         // An object that the store refuses to delete becomes an orphan. Otherwise it would keep all
         // later marked chunks of the stream in State.
         let (stream_id, base_offset) = (stream_id.get(), last);
-        self.tell(Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset })).await?;
+        self.commit(Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset })).await?;
         deleted
     }
 
     /// Returns the base offset of the last marked chunk that may be deleted now.
     fn due(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
         let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.handle.snapshots);
-        let due = stream.marked.iter().take(DELETED_AT_ONCE).take_while(|one| {
-            delete::is_over(one.marked_ms, running_ms, wait) && snapshots.are_after(one.index)
+        let due = stream.marked.iter().take(DELETES_PER_ROUND_MAX).take_while(|one| {
+            has_elapsed(one.marked_ms, running_ms, wait) && snapshots.all_at_or_after(one.index)
         });
         due.last().map(|one| one.base_offset)
     }
 
-    pub(super) async fn tell(&self, command: Command) -> Result<(), Error> {
-        match self.deleter.tell_log(command).await {
-            // The stream was deleted concurrently, with all its objects.
+    /// Commits a command for a stream that may have been deleted concurrently.
+    async fn commit(&self, command: Command) -> Result<(), Error> {
+        match self.deleter.commit(command).await {
             Ok(()) | Err(Error::Refused(ControlRefused::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     async fn delete_orphans(&mut self, now: Instant) -> Result<(), Error> {
-        let names = self.deleter.chunks().names.clone();
+        let names = self.deleter.chunks.names.clone();
         let mut suspects = BTreeMap::new();
         // Streams whose key object is in the listing.
         let mut with_key = HashSet::new();
         let mut unlisted = self.handle.view.read(|state, _| Unlisted::new(state));
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
-            let mut after = None;
-            loop {
-                let page = self.deleter.list(&prefix, after.as_ref()).await?;
-                after = page.objects.last().map(|object| object.key.clone());
+            let mut pages = Pages::new(&*self.deleter.chunks.store, &prefix);
+ while let Some(keys) = Deleter::next_keys(&mut pages).await? {
                 // State is read after the listing, so its verdict holds for every listed object.
                 self.handle.view.read(|state, _| {
-                    let keys = page.objects.into_iter().map(|object| object.key);
                     for key in keys {
                         with_key.extend(stream_with_key(state, &names, &key));
                         if let Some(chunk) = names.parse_chunk(&key) {
@@ -252,22 +249,19 @@ impl Cleaner {
                         }
                     }
                 });
-                if !page.more || after.is_none() {
-                    break;
-                }
             }
         }
         self.suspects = suspects;
-        let is_old = |since: &Instant| now.duration_since(*since) >= self.orphan_age;
+        let is_old = |since: &Instant| now.duration_since(*since) >= self.handle.defaults.orphan_age;
         let old = self.suspects.iter().filter(|(_, since)| is_old(since));
         let mut old: Vec<ObjectKey> = old.map(|(key, _)| key.clone()).collect();
-        let mut unsure: BTreeSet<StreamId> = self.handle.view.read(|state, _| {
+        let mut unverified: BTreeSet<StreamId> = self.handle.view.read(|state, _| {
             let stored = state.streams().filter(|stream| stream.key_object_r.is_some());
             stored.map(|stream| stream.id).filter(|id| !with_key.contains(id)).collect()
         });
         // An orphan may be the last readable key object of its stream.
-        unsure.extend(old.iter().filter_map(|key| names.parse_key_object(key)));
-        let without_key = self.ensure_key_objects(unsure).await?;
+        unverified.extend(old.iter().filter_map(|key| names.parse_key_object(key)));
+        let without_key = self.ensure_key_objects(unverified).await?;
         old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
         if !old.is_empty() {
             let count = old.len();
@@ -330,4 +324,160 @@ fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
         // The first key object that was committed is final.
         |stream| stream.key_object_r.is_some_and(|r| names.key_object(stream_id, r) != *key),
     )
+}
+
+
+impl Cleaner {
+    /// Moves all stream keys to the newest KEK.
+    ///
+    /// The log first records the new active KEK. Then, for each stream, a key object is stored under
+    /// that KEK and committed together with the rewrapped key. A later round deletes the old key
+    /// object and the leftovers of failed attempts. The checkpointer replaces the older snapshots.
+    async fn rewrap_keys(&mut self) -> Result<(), Error> {
+        let keks = self.deleter.chunks.keks.current();
+        let newest = keks.newest_id().to_owned();
+        let (is_known, due) = self.handle.view.read(|state, _| {
+            let due = state.streams().filter(|stream| !stream.uses_only_kek(&newest));
+            let due: Vec<StreamId> = due.map(|stream| stream.id).take(REWRAPS_PER_ROUND_MAX).collect();
+            // A new cluster with a single KEK has no change to record.
+            let is_new =
+                state.kek_id().is_empty() && state.stream_count() == 0 && keks.ids().count() == 1;
+            (is_new || state.kek_id() == newest, due)
+        });
+        if !is_known {
+            self.commit(Command::UseKek(stored::UseKek { kek_id: newest })).await?;
+        }
+        for stream_id in due {
+            let rewrapped = self.rewrap(stream_id).await;
+            self.continue_after(Some(stream_id), rewrapped)?;
+        }
+        Ok(())
+    }
+
+    async fn rewrap(&self, stream_id: StreamId) -> Result<(), Error> {
+        let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+        let Some(stream) = found else { return Ok(()) };
+        let chunks = &self.deleter.chunks;
+        if stream.replaced_key_r.is_some() {
+            // Only this task stores key objects for the stream now, so all others are stale.
+            let newest = stream.key_object_r.map(|r| chunks.names.key_object(stream_id, r));
+            let mut older =
+                self.deleter.list_all(&chunks.names.key_objects_prefix(stream_id)).await?;
+            older.retain(|key| Some(key) != newest.as_ref());
+            // An older key object may be the last readable one. If the newest had to be restored,
+            // the store may lose it again, so keep the older ones until a later round.
+            if self.deleter.ensure_key_object(&stream).await? {
+                return Ok(());
+            }
+            self.deleter.delete_objects(older).await?;
+            let stream_id = stream_id.get();
+            return self
+                .commit(Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id }))
+                .await;
+        }
+        let keks = chunks.keks.current();
+        let key = keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?;
+        let wrapped_key = Some(keks.wrap(&key));
+        let mut key_object_r = None;
+        if stream.key_object_r.is_some() {
+            key_object_r = Some(self.deleter.put_key_object(&stream, key, &keks).await?);
+        }
+        let stream_id = stream_id.get();
+        let rewrap = stored::RewrapStreamKey { stream_id, wrapped_key, key_object_r };
+        match self.commit(Command::RewrapStreamKey(rewrap)).await {
+            // The first key object was stored concurrently. The next round retries.
+            Err(Error::Refused(ControlRefused::OtherKeyObject)) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+
+/// Counts, per stream, the committed chunks that a sweep has not listed yet.
+///
+/// A sweep lists all chunks anyway, so counting them is a cheap test for lost chunks. Only streams
+/// with a shortfall are listed again and compared chunk by chunk.
+struct Unlisted(HashMap<StreamId, Committed>);
+
+/// The chunks of one stream that were committed before the sweep. A later chunk may belong on a
+/// page that was listed before its upload.
+struct Committed {
+    upto: Offset,
+    count: usize,
+}
+
+impl Unlisted {
+    fn new(state: &State) -> Self {
+        let streams = state.streams().filter(|stream| !stream.chunks.is_empty());
+        let committed = streams.map(|stream| {
+            (stream.id, Committed { upto: stream.shipped, count: stream.chunks.len() })
+        });
+        Self(committed.collect())
+    }
+
+    /// Counts a chunk that was listed.
+    fn listed(&mut self, state: &State, chunk: &ChunkName) {
+        let ChunkName { stream_id, base_offset, intent, r } = *chunk;
+        if let Some(committed) = self.0.get_mut(&stream_id)
+            && base_offset < committed.upto
+            && let Some(stream) = state.stream(stream_id)
+            && stream.has_chunk(base_offset, intent, r)
+        {
+            committed.count = committed.count.saturating_sub(1);
+        }
+    }
+
+    /// Returns the streams with unlisted chunks. These may just have been trimmed during the sweep.
+    fn streams(&self) -> impl Iterator<Item = StreamId> {
+        self.0.iter().filter(|(_, committed)| committed.count > 0).map(|(id, _)| *id)
+    }
+}
+
+impl Cleaner {
+    /// Counts the committed chunks that the object store has lost, and logs them.
+    async fn report_lost_chunks(&mut self, unlisted: &Unlisted) -> Result<(), Error> {
+        let streams: Vec<StreamId> = unlisted.streams().collect();
+        if !streams.is_empty() {
+            // Do not report losses if this is simply the wrong store.
+            self.deleter.check_bucket().await?;
+        }
+        let mut lost = Vec::new();
+        for stream_id in streams {
+            let chunks = self.lost_chunks(stream_id).await?;
+            lost.extend(chunks.into_iter().map(|chunk| (stream_id, chunk)));
+        }
+        self.deleter.metrics.chunks_lost.set(i64::try_from(lost.len()).unwrap_or(i64::MAX));
+        if lost.is_empty() || !self.lost_log_limiter.admit(()) {
+            return Ok(());
+        }
+        for (stream_id, chunk) in lost.iter().take(LOGGED_MAX) {
+            tracing::error!(
+                stream = self.stream_name(*stream_id),
+                first_offset = chunk.base_offset,
+                next_offset = chunk.next_offset,
+                object = %self.deleter.chunks.names.chunk_of(*stream_id, chunk),
+                lost_chunks = lost.len(),
+                "the object store has lost a chunk, and its records cannot be read: restore the \
+                 object, and check what else deletes objects there"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the committed chunks of a stream that are missing from the object store.
+    async fn lost_chunks(&self, stream_id: StreamId) -> Result<Vec<ChunkRef>, Error> {
+        let find = || self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+        let Some(before) = find() else { return Ok(Vec::new()) };
+        let names = &self.deleter.chunks.names;
+        let listed = self.deleter.list_all(&names.chunks_prefix(stream_id)).await?;
+        let listed: HashSet<ObjectKey> = listed.into_iter().collect();
+        // Chunks that were trimmed during the listing may already be deleted.
+        let Some(stream) = find() else { return Ok(Vec::new()) };
+        let lost = before.chunks.iter().filter(|chunk| {
+            let base_offset = Offset::new(chunk.base_offset);
+            !listed.contains(&names.chunk_of(stream_id, chunk))
+                && stream.has_chunk(base_offset, chunk.intent, chunk.r)
+        });
+        Ok(lost.cloned().collect())
+    }
 }

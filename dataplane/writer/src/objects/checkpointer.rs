@@ -7,39 +7,49 @@
 //!
 //! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
-mod due;
 
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{io};
+use std::sync::{Arc};
+use std::time::{Duration};
 
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Canary, Offset, StreamId};
-use tokio::task::JoinSet;
+use pyramid_protocol::{Backoff, Canary, Offset, StreamId};
+use pyramid_protocol::pb::stored::{v1 as stored};
+use pyramid_protocol::pb::stored::v1::command::{Command};
+use pyramid_protocol::text::{error_chain};
+use tokio::task::{JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken};
 
-use super::{Checkpoint, Kept, keep_only, open};
-use crate::log::appender::AppenderHandle;
+use crate::log::appender::{AppenderHandle};
 use crate::log::disk::{Disk, is_full};
-use crate::log::raft::Consensus;
+use crate::log::raft::{Consensus};
 use crate::log::wal::{LogId, Wal};
-use crate::objects::shipper::ShipperHandle;
-use crate::objects::snapshot::{Error, Publisher, Standing};
-use crate::state::State;
-use crate::state::live_index::LiveIndex;
-use crate::state::view::View;
-
-use due::{Backoff, Since};
-pub use due::{CHECKPOINT_BYTES, Limits};
+use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, keep_only, open};
+use crate::objects::shipper::{ShipperHandle};
+use crate::objects::snapshot::{Error, Publisher, SnapshotRetention};
+use crate::state::{State};
+use crate::state::live_index::{LiveIndex};
+use crate::state::view::{View};
 
 /// How often the checkpointer checks for work.
 const TICK: Duration = Duration::from_millis(250);
 
 /// The number of checkpoints retained besides the candidate. The newest one may be damaged.
-const KEPT: usize = 2;
+const RETAINED: usize = 2;
+
+/// The default minimum number of log bytes between two checkpoints.
+pub const CHECKPOINT_BYTES: u64 = 64 << 20;
+
+/// The log must also grow by this multiple of the last checkpoint's size.
+const SIZE_FACTOR: u64 = 4;
+
+/// A checkpoint is due at the latest when the log has grown by its budget divided by this.
+const BUDGET_DIVISOR: u64 = 8;
+
+/// Records that hold up the candidate are sealed when the log has grown by its budget divided by
+/// this.
+const LATE_DIVISOR: u64 = 4;
+
 
 /// The components that the checkpointer uses.
 pub struct Parts {
@@ -62,13 +72,13 @@ pub struct Parts {
 }
 
 /// The background task that keeps the log short.
-pub struct Keeper {
+pub struct Checkpointer {
     parts: Parts,
     limits: Limits,
-    standing: Standing,
+    retention: SnapshotRetention,
     /// The checkpoints on disk, oldest first.
-    kept: Vec<Kept>,
-    last: Last,
+    kept: Vec<CheckpointInfo>,
+    last: LastCheckpoint,
     /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
     /// The running publication, which yields the index of the oldest remaining snapshot.
@@ -77,37 +87,37 @@ pub struct Keeper {
     listed: Instant,
     /// The object store has lost the newest snapshot, and another one must replace it.
     is_newest_lost: bool,
-    writing: Backoff,
-    publishes: Backoff,
+    write_retry: RetryTimer,
+    publish_retry: RetryTimer,
 }
 
 /// The most recent checkpoint.
-struct Last {
+struct LastCheckpoint {
     at: Instant,
     /// The WAL byte position at which it was taken.
     lsn: u64,
     len_bytes: u64,
 }
 
-impl Keeper {
+impl Checkpointer {
     /// Creates a checkpointer. `kept` lists the checkpoints on disk, oldest first.
     #[must_use]
-    pub fn new(parts: Parts, limits: Limits, kept: Vec<Kept>) -> Self {
+    pub fn new(parts: Parts, limits: Limits, kept: Vec<CheckpointInfo>) -> Self {
         // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = kept.last().map_or(0, |newest| newest.flushed_lsn);
         let candidate_lsn = parts.wal.flushed_lsn();
         Self {
-            standing: parts.shipper.snapshots().clone(),
+            retention: parts.shipper.snapshots().clone(),
             parts,
             limits,
             kept,
-            last: Last { at: Instant::now(), lsn, len_bytes: 0 },
+            last: LastCheckpoint { at: Instant::now(), lsn, len_bytes: 0 },
             candidate_lsn,
             publishing: JoinSet::new(),
             listed: Instant::now(),
             is_newest_lost: false,
-            writing: Backoff::default(),
-            publishes: Backoff::default(),
+            write_retry: RetryTimer::READY,
+            publish_retry: RetryTimer::READY,
         }
     }
 
@@ -151,7 +161,7 @@ impl Keeper {
         self.kept.last().map(|kept| kept.index)
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.parts.appender.log_time_ms().is_some()
     }
 
@@ -160,40 +170,40 @@ impl Keeper {
         let Parts { view, wal, .. } = &self.parts;
         let changed = view.changed_index();
         let published = view.snapshot().map(|snapshot| snapshot.index);
-        let is_unpublished = changed > published && self.standing.candidate().is_none();
+        let is_unpublished = changed > published && self.retention.candidate().is_none();
         let usage = self.parts.shipper.usage(wal);
         let is_purge_stuck = usage.is_under_pressure() && published > self.purgeable();
         // A full log does not grow, so nothing else would trigger another checkpoint.
-        let is_full = usage.refuses_appends() && is_unpublished && self.leads();
+        let is_full = usage.refuses_appends() && is_unpublished && self.is_leader();
         // Another snapshot does not help until the old ones have been removed.
-        let is_known = published.is_none() || self.standing.is_known();
-        let wants_snapshot = self.standing.candidate().is_none()
-            && ((is_known && self.deletions_wait()) || (self.is_newest_lost && self.leads()));
-        let since = Since {
+        let is_known = published.is_none() || self.retention.is_known();
+        let wants_snapshot = self.retention.candidate().is_none()
+            && ((is_known && self.deletions_wait()) || (self.is_newest_lost && self.is_leader()));
+        let since = Activity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
             len_bytes: self.last.len_bytes,
             age: now.duration_since(self.last.at),
-            is_unsaved: changed > self.newest_index() || (is_unpublished && self.leads()),
-            is_waited_for: is_purge_stuck || is_full || wants_snapshot,
+            is_unsaved: changed > self.newest_index() || (is_unpublished && self.is_leader()),
+            is_blocking: is_purge_stuck || is_full || wants_snapshot,
         };
-        if !self.limits.is_due(&since) || !self.writing.is_over(now) {
+        if !self.limits.is_due(&since) || !self.write_retry.is_ready(now) {
             return;
         }
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
-            if since.is_waited_for && self.leads() {
+            if since.is_blocking && self.is_leader() {
                 let time = Command::SetTime(stored::SetTime::default());
                 // On failure the next tick retries.
                 drop(self.parts.appender.command(time).await);
             }
             return;
         }
-        let is_candidate = self.leads() && (is_unpublished || wants_snapshot);
+        let is_candidate = self.is_leader() && (is_unpublished || wants_snapshot);
         match self.write(is_candidate).await {
-            Ok(()) => self.writing.succeeded(),
+            Ok(()) => self.write_retry = RetryTimer::READY,
             Err(error) => {
-                self.writing.failed(now);
+                self.write_retry.record_failure(now);
                 tracing::warn!(%error, "writing a checkpoint failed; retrying");
             }
         }
@@ -211,11 +221,11 @@ impl Keeper {
         let Some(covers) = image.state.applied() else { return Ok(()) };
         if is_candidate {
             // From now on, the objects that this checkpoint refers to are retained.
-            self.standing.set_candidate(Some(covers.index));
+            self.retention.set_candidate(Some(covers.index));
         }
         flushed_upto(wal, covers.index).await?;
         let checkpoint = Checkpoint { base: wal.base(covers), image };
-        let (kept, lsn) = (checkpoint.kept(), checkpoint.base.flushed_lsn);
+        let (kept, lsn) = (checkpoint.info(), checkpoint.base.flushed_lsn);
         let (disk, cluster_id) = (Arc::clone(disk), *cluster_id);
         let threads = self.parts.publisher.chunks.threads;
         let checkpoint = Arc::new(checkpoint);
@@ -232,7 +242,7 @@ impl Keeper {
             Ok(len_bytes) => len_bytes,
             Err(error) => {
                 if is_candidate {
-                    self.standing.set_candidate(None);
+                    self.retention.set_candidate(None);
                 }
                 return Err(error);
             }
@@ -241,16 +251,16 @@ impl Keeper {
         if is_candidate {
             self.candidate_lsn = lsn;
         }
-        self.last = Last { at: Instant::now(), lsn, len_bytes };
+        self.last = LastCheckpoint { at: Instant::now(), lsn, len_bytes };
         self.kept.push(kept);
         self.remove_old().await
     }
 
     /// Removes all checkpoints except the newest ones and the candidate.
     async fn remove_old(&mut self) -> io::Result<()> {
-        let old = self.kept.len().saturating_sub(KEPT);
+        let old = self.kept.len().saturating_sub(RETAINED);
         self.kept.drain(..old);
-        let stay = self.kept.iter().map(|kept| kept.index).chain(self.standing.candidate());
+        let stay = self.kept.iter().map(|kept| kept.index).chain(self.retention.candidate());
         let (disk, stay) = (Arc::clone(&self.parts.disk), stay.collect::<Vec<_>>());
         let threads = self.parts.publisher.chunks.threads;
         let removing = threads.spawn_blocking(move || keep_only(&*disk, &stay));
@@ -258,19 +268,19 @@ impl Keeper {
     }
 
     async fn publish_if_due(&mut self) {
-        if !self.leads() {
-            self.standing.set_oldest(None);
+        if !self.is_leader() {
+            self.retention.set_oldest(None);
             self.is_newest_lost = false;
             return;
         }
-        if !self.publishing.is_empty() || !self.publishes.is_over(Instant::now()) {
+        if !self.publishing.is_empty() || !self.publish_retry.is_ready(Instant::now()) {
             return;
         }
         let Parts { view, wal, .. } = &self.parts;
-        let Some(candidate) = self.standing.candidate() else {
+        let Some(candidate) = self.retention.candidate() else {
             // List the snapshots after startup, and periodically to detect lost ones.
-            let is_due = !self.standing.is_known()
-                || self.listed.elapsed() >= self.parts.shipper.sweep_every();
+            let is_due = !self.retention.is_known()
+                || self.listed.elapsed() >= self.parts.shipper.sweep_interval();
             if let Some(newest) = view.snapshot().filter(|_| is_due) {
                 let (publisher, applied) = (Arc::clone(&self.parts.publisher), last_applied(view));
                 self.publishing.spawn(async move { publisher.remove_old(&newest, applied).await });
@@ -318,21 +328,21 @@ impl Keeper {
     fn published(&mut self, published: Result<u64, Error>) {
         let is_given_up = published.as_ref().is_err_and(Error::is_final);
         let newest = self.parts.view.snapshot().map(|newest| newest.index);
-        let is_published = newest >= self.standing.candidate();
+        let is_published = newest >= self.retention.candidate();
         self.listed = Instant::now();
         self.is_newest_lost = matches!(published, Err(Error::Missing { .. }));
         match published {
             Ok(oldest) => {
-                self.publishes.succeeded();
-                self.standing.set_oldest(Some(oldest));
+                self.publish_retry = RetryTimer::READY;
+                self.retention.set_oldest(Some(oldest));
                 // If no candidate was published, the task only listed the snapshots.
-                if let Some(index) = self.standing.candidate().filter(|_| is_published) {
+                if let Some(index) = self.retention.candidate().filter(|_| is_published) {
                     tracing::info!(index, "published a snapshot");
                 }
             }
             Err(error) => {
-                self.publishes.failed(Instant::now());
-                self.standing.set_oldest(None);
+                self.publish_retry.record_failure(Instant::now());
+                self.retention.set_oldest(None);
                 let error = error_chain(&error);
                 if self.is_newest_lost {
                     tracing::warn!(
@@ -351,14 +361,14 @@ impl Keeper {
             }
         }
         if is_given_up || is_published {
-            self.standing.set_candidate(None);
+            self.retention.set_candidate(None);
         }
     }
 
     /// Returns the last log index that none of the retained checkpoints needs.
     fn purgeable(&self) -> Option<u64> {
-        let of = |kept: &Kept| kept.purgeable.map(|purgeable| purgeable.min(kept.index));
-        if self.kept.len() < KEPT { None } else { self.kept.iter().map(of).min().flatten() }
+        let of = |kept: &CheckpointInfo| kept.purgeable.map(|purgeable| purgeable.min(kept.index));
+        if self.kept.len() < RETAINED { None } else { self.kept.iter().map(of).min().flatten() }
     }
 
     async fn purge(&self) {
@@ -376,6 +386,8 @@ fn last_applied(view: &View) -> (u32, u64) {
 
 /// Returns the last applied index if all records up to the candidate are in committed chunks.
 fn complete_at(state: &State, live: &LiveIndex, candidate: u64) -> Option<u64> {
+    // The canary is a deliberate bug for `make canaries`: it publishes before the records are
+    // shipped. It is never active in a normal build.
     let is_live = live.oldest_index().is_some_and(|oldest| oldest <= candidate)
         && !Canary::PurgesBeforeCommit.is_planted();
     state.applied().filter(|_| !is_live).map(|applied| applied.index)
@@ -384,14 +396,74 @@ fn complete_at(state: &State, live: &LiveIndex, candidate: u64) -> Option<u64> {
 /// Waits until this replica has flushed the entry at `index`. The entry may already be applied
 /// because other replicas flushed it, but a checkpoint must never be ahead of the local log.
 async fn flushed_upto(wal: &Wal, index: u64) -> io::Result<()> {
-    let is_there = |last: &Option<LogId>| {
+    // The canary is a deliberate bug for `make canaries`: it skips the wait. It is never active in
+    // a normal build.
+    let is_flushed = |last: &Option<LogId>| {
         last.is_some_and(|last| last.index >= index) || Canary::CheckpointsBeforeFlush.is_planted()
     };
     let mut flushed = wal.flushed();
     tokio::select! {
         biased;
         fatal = wal.fatal() => Err(fatal.into()),
-        there = flushed.wait_for(is_there) => there.map(drop).map_err(io::Error::other),
+        there = flushed.wait_for(is_flushed) => there.map(drop).map_err(io::Error::other),
+    }
+}
+
+
+/// The thresholds that trigger a checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The minimum number of log bytes between two checkpoints.
+    pub log_bytes_min: u64,
+    /// The maximum time until a change is included in a checkpoint.
+    pub age: Duration,
+    /// The size limit of the WAL.
+    pub wal_bytes_max: u64,
+}
+
+/// The activity since the last checkpoint.
+#[derive(Clone, Copy, Debug)]
+struct Activity {
+    log_bytes: u64,
+    /// The size of the last checkpoint.
+    len_bytes: u64,
+    age: Duration,
+    /// Some change is missing from the checkpoints or from the snapshots.
+    is_unsaved: bool,
+    /// Purging the log or deleting an object is blocked until there is another checkpoint.
+    is_blocking: bool,
+}
+
+impl Limits {
+    fn is_due(&self, since: &Activity) -> bool {
+        let bytes = self.log_bytes_min.max(SIZE_FACTOR * since.len_bytes);
+        let bytes = bytes.min(self.wal_bytes_max / BUDGET_DIVISOR);
+        since.log_bytes >= bytes
+            || (since.is_unsaved && since.age >= self.age)
+            || since.is_blocking
+    }
+
+    /// Returns whether the candidate holds back too much log, given the log bytes written since.
+    fn is_late(&self, log_bytes: u64) -> bool {
+        log_bytes >= self.wal_bytes_max / LATE_DIVISOR
+    }
+}
+
+/// Delays the next attempt after a failure, with exponential backoff.
+struct RetryTimer {
+    backoff: Backoff,
+    until: Option<Instant>,
+}
+
+impl RetryTimer {
+    const READY: Self = Self { backoff: Backoff::new(Duration::from_millis(500), Duration::from_secs(60)), until: None };
+
+    fn is_ready(&self, now: Instant) -> bool {
+        self.until.is_none_or(|until| until <= now)
+    }
+
+    fn record_failure(&mut self, now: Instant) {
+        self.until = Some(now + self.backoff.next_delay());
     }
 }
 
@@ -430,5 +502,51 @@ mod tests {
         assert_eq!(complete(&log), Some(applied(&log)));
         log.appended(op(ORDERS, 1));
         assert_eq!(complete(&log), Some(applied(&log)), "a later record does not matter");
+    }
+
+    const MIB: u64 = 1 << 20;
+    const AGE: Duration = Duration::from_secs(600);
+    const LIMITS: Limits =
+        Limits { log_bytes_min: 64 * MIB, age: AGE, wal_bytes_max: 8 * 1024 * MIB };
+
+    const QUIET: Activity = Activity {
+        log_bytes: 0,
+        len_bytes: 0,
+        age: Duration::from_secs(1 << 20),
+        is_unsaved: false,
+        is_blocking: false,
+    };
+
+    #[test]
+    fn checkpoint_interval_scales_with_checkpoint_size() {
+        for (len_bytes, due) in [(0, 64), (16 * MIB, 64), (17 * MIB, 68), (500 * MIB, 1024)] {
+            let at = |log_bytes| LIMITS.is_due(&Activity { log_bytes, len_bytes, ..QUIET });
+            assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
+        }
+        let small = Limits { wal_bytes_max: 80 * MIB, ..LIMITS };
+        assert!(small.is_due(&Activity { log_bytes: 10 * MIB, ..QUIET }), "an eighth of the budget");
+    }
+
+    #[test]
+    fn age_triggers_checkpoint_only_after_a_change() {
+        let at = |age, is_unsaved| LIMITS.is_due(&Activity { age, is_unsaved, ..QUIET });
+        assert_eq!([at(AGE, true), at(AGE - Duration::from_millis(1), true)], [true, false]);
+        assert!(!at(AGE * 100, false));
+        assert!(LIMITS.is_due(&Activity { is_blocking: true, age: Duration::ZERO, ..QUIET }));
+    }
+
+    #[test]
+    fn retry_delay_doubles_until_success() {
+        let (mut backoff, now) = (RetryTimer::READY, Instant::now());
+        assert!(backoff.is_ready(now));
+        for wait in [500, 1_000, 2_000].map(Duration::from_millis) {
+            backoff.record_failure(now);
+            assert!(!backoff.is_ready(now + wait - Duration::from_millis(1)));
+            assert!(backoff.is_ready(now + wait));
+        }
+        (0..20).for_each(|_| backoff.record_failure(now));
+        assert!(backoff.is_ready(now + Duration::from_secs(60)));
+        backoff = RetryTimer::READY;
+        assert!(backoff.is_ready(now));
     }
 }

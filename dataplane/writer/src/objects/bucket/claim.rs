@@ -7,16 +7,18 @@ use std::time::Duration;
 
 use pyramid_storage::cluster_file::{ClusterFile, Holder};
 
-use super::Id;
-use crate::state::Incarnation;
+use crate::state::{INCARNATION_LEN, Incarnation};
+
+/// A random value that identifies an incarnation or a challenge.
+pub(crate) type Id = [u8; INCARNATION_LEN];
 
 /// How long the holder has to respond to a challenge. It checks for one every
-/// [`CHECK_EVERY`](super::CHECK_EVERY).
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// [`CHECK_INTERVAL`](super::CHECK_EVERY).
+pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The inputs of the next step, other than `cluster.json`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Situation {
+pub(crate) struct ClaimState {
     /// Where this process runs.
     pub(crate) place: [u8; 32],
     /// Whether an administrator assigned the objects to this Writer with `--take-over`.
@@ -26,7 +28,7 @@ pub(crate) struct Situation {
     /// Whether the log refers to objects.
     pub(crate) has_objects: bool,
     /// The incarnation that this process has generated.
-    pub(crate) drawn: Option<Id>,
+    pub(crate) generated: Option<Id>,
     /// The challenge that this process has written or found, and how long it had been pending when
     /// `cluster.json` was read.
     pub(crate) challenge: Option<(Id, Duration)>,
@@ -40,7 +42,7 @@ pub(crate) enum Step {
     /// Wait for the response to this challenge.
     Wait(Id),
     /// Generate a new incarnation and commit it to the log.
-    Draw {
+    Generate {
         /// The incarnation to replace, or `None` if there is no `cluster.json`.
         before: Option<Id>,
         /// Whether the log accepts it only because of `--take-over`.
@@ -65,7 +67,7 @@ pub(crate) enum Conflict {
     Superseded,
     /// The holder has responded to the challenge. The log must record this, because the holder
     /// cannot respond again while it is stopped.
-    Answered,
+    HolderResponded,
 }
 
 /// Returns whether the holder may be running somewhere other than `place`.
@@ -73,18 +75,18 @@ pub(crate) fn runs_elsewhere(holder: Holder, place: [u8; 32]) -> bool {
     holder.running && holder.place != place
 }
 
-impl Situation {
+impl ClaimState {
     pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<Step, Conflict> {
-        let Self { place, take_over, own, has_objects, drawn, challenge } = *self;
-        let is_drawn = own.is_some_and(|own| drawn == Some(own.current));
+        let Self { place, take_over, own, has_objects, generated, challenge } = *self;
+        let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
             if has_objects && !take_over {
                 return Err(Conflict::NoFile);
             }
             return Ok(match own {
                 // An earlier process may have logged it and written nothing.
-                Some(own) if is_drawn || !has_objects => Step::Write(own.current),
-                Some(_) | None => Step::Draw { before: None, take_over },
+                Some(own) if is_generated || !has_objects => Step::Write(own.current),
+                Some(_) | None => Step::Generate { before: None, take_over },
             });
         };
         let (found, holder) = (file.incarnation, file.holder);
@@ -94,15 +96,15 @@ impl Situation {
             None => !has_objects,
         };
         // A takeover applies to one incarnation, so only one of two racing Writers wins.
-        if !is_known && (!take_over || is_drawn) {
+        if !is_known && (!take_over || is_generated) {
             let is_running = runs_elsewhere(holder, place);
             return Err(if is_running { Conflict::InUse } else { Conflict::Superseded });
         }
         if holder.place != place && !take_over {
             match (challenge, file.challenger) {
                 // A clean shutdown leaves the challenge in place, so this is a response.
-                (Some((open, _)), found) if found != Some(open) => return Err(Conflict::Answered),
-                (Some((open, waited)), _) if waited < ANSWER_WITHIN => return Ok(Step::Wait(open)),
+                (Some((open, _)), found) if found != Some(open) => return Err(Conflict::HolderResponded),
+                (Some((open, waited)), _) if waited < CHALLENGE_TIMEOUT => return Ok(Step::Wait(open)),
                 // The holder is dead, or it stopped before the challenge.
                 (Some(_), _) => {}
                 (None, _) if !holder.running => {}
@@ -115,8 +117,8 @@ impl Situation {
             Some(own) if own.current == found && own.before.is_some() => {
                 Step::Confirm(own.confirmed())
             }
-            Some(own) if own.current == found && is_drawn => Step::Done,
-            Some(_) | None => Step::Draw { before: Some(found), take_over: !is_known },
+            Some(own) if own.current == found && is_generated => Step::Done,
+            Some(_) | None => Step::Generate { before: Some(found), take_over: !is_known },
         })
     }
 }
@@ -126,7 +128,6 @@ mod tests {
     use pyramid_storage::ClusterId;
 
     use super::*;
-    use crate::state::INCARNATION_LEN;
 
     const HERE: [u8; 32] = [1; 32];
     const ELSEWHERE: [u8; 32] = [2; 32];
@@ -140,9 +141,9 @@ mod tests {
     }
 
     /// Returns the situation of a process that has just started.
-    fn started(own: Option<Incarnation>, has_objects: bool) -> Situation {
-        let (drawn, challenge) = (None, None);
-        Situation { place: HERE, take_over: false, own, has_objects, drawn, challenge }
+    fn started(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
+        let (generated, challenge) = (None, None);
+        ClaimState { place: HERE, take_over: false, own, has_objects, generated, challenge }
     }
 
     /// Returns a file whose holder crashed on this machine.
@@ -162,28 +163,28 @@ mod tests {
         ClusterFile { holder, ..file(incarnation) }
     }
 
-    fn draw(before: Option<u8>) -> Result<Step, Conflict> {
-        Ok(Step::Draw { before: before.map(id), take_over: false })
+    fn generate(before: Option<u8>) -> Result<Step, Conflict> {
+        Ok(Step::Generate { before: before.map(id), take_over: false })
     }
 
     #[test]
     fn new_cluster_logs_incarnation_before_writing_it() {
         let new = started(None, false);
-        assert_eq!(new.next_step(None), draw(None));
-        let drawn = Situation { own: own(1, None), drawn: Some(id(1)), ..new };
-        assert_eq!(drawn.next_step(None), Ok(Step::Write(id(1))));
-        assert_eq!(drawn.next_step(Some(&file(1))), Ok(Step::Done));
+        assert_eq!(new.next_step(None), generate(None));
+        let generated = ClaimState { own: own(1, None), generated: Some(id(1)), ..new };
+        assert_eq!(generated.next_step(None), Ok(Step::Write(id(1))));
+        assert_eq!(generated.next_step(Some(&file(1))), Ok(Step::Done));
     }
 
     #[test]
     fn each_start_replaces_the_last_incarnation() {
         let again = started(own(1, None), true);
-        assert_eq!(again.next_step(Some(&file(1))), draw(Some(1)));
-        let drawn = Situation { own: own(2, Some(1)), drawn: Some(id(2)), ..again };
-        assert_eq!(drawn.next_step(Some(&file(1))), Ok(Step::Write(id(2))));
+        assert_eq!(again.next_step(Some(&file(1))), generate(Some(1)));
+        let generated = ClaimState { own: own(2, Some(1)), generated: Some(id(2)), ..again };
+        assert_eq!(generated.next_step(Some(&file(1))), Ok(Step::Write(id(2))));
         let confirmed = own(2, None).unwrap();
-        assert_eq!(drawn.next_step(Some(&file(2))), Ok(Step::Confirm(confirmed)));
-        let confirmed = Situation { own: Some(confirmed), ..drawn };
+        assert_eq!(generated.next_step(Some(&file(2))), Ok(Step::Confirm(confirmed)));
+        let confirmed = ClaimState { own: Some(confirmed), ..generated };
         assert_eq!(confirmed.next_step(Some(&file(2))), Ok(Step::Done));
     }
 
@@ -219,21 +220,21 @@ mod tests {
         let holder = held_elsewhere(1);
         assert_eq!(copy.next_step(Some(&holder)), Ok(Step::Challenge));
         // The compiler cannot handle a closure with `..copy` here.
-        fn asked(copy: Situation, waited: Duration) -> Situation {
-            Situation { challenge: Some((id(8), waited)), ..copy }
+        fn challenged(copy: ClaimState, waited: Duration) -> ClaimState {
+            ClaimState { challenge: Some((id(8), waited)), ..copy }
         }
         let open = ClusterFile { challenger: Some(id(8)), ..holder.clone() };
-        let almost = ANSWER_WITHIN.saturating_sub(Duration::from_millis(1));
-        assert_eq!(asked(copy, almost).next_step(Some(&open)), Ok(Step::Wait(id(8))));
-        assert_eq!(asked(copy, ANSWER_WITHIN).next_step(Some(&open)), draw(Some(1)));
+        let almost = CHALLENGE_TIMEOUT.saturating_sub(Duration::from_millis(1));
+        assert_eq!(challenged(copy, almost).next_step(Some(&open)), Ok(Step::Wait(id(8))));
+        assert_eq!(challenged(copy, CHALLENGE_TIMEOUT).next_step(Some(&open)), generate(Some(1)));
         // The holder has removed the challenge. Since then a third Writer may have written its own, or
         // the holder may have stopped.
         let other = ClusterFile { challenger: Some(id(9)), ..holder.clone() };
         let stopped = Holder { place: ELSEWHERE, running: false };
         let stopped = ClusterFile { holder: stopped, ..holder.clone() };
-        for answered in [holder, other, stopped] {
-            let late = asked(copy, ANSWER_WITHIN);
-            assert_eq!(late.next_step(Some(&answered)), Err(Conflict::Answered));
+        for responded in [holder, other, stopped] {
+            let late = challenged(copy, CHALLENGE_TIMEOUT);
+            assert_eq!(late.next_step(Some(&responded)), Err(Conflict::HolderResponded));
         }
     }
 
@@ -249,23 +250,23 @@ mod tests {
         let stopped = Holder { place: ELSEWHERE, running: false };
         let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
         for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
-            assert_eq!(started(own(1, None), true).next_step(Some(&file)), draw(Some(1)));
+            assert_eq!(started(own(1, None), true).next_step(Some(&file)), generate(Some(1)));
         }
     }
 
     #[test]
     fn takeover_replaces_unknown_or_missing_file_once() {
-        let copy = Situation { take_over: true, ..started(own(1, None), true) };
+        let copy = ClaimState { take_over: true, ..started(own(1, None), true) };
         for (file, before) in [(None, None), (Some(held_elsewhere(5)), Some(id(5)))] {
             let step = copy.next_step(file.as_ref());
-            assert_eq!(step, Ok(Step::Draw { before, take_over: true }));
+            assert_eq!(step, Ok(Step::Generate { before, take_over: true }));
             let own = Some(Incarnation { current: id(6), before });
-            let drawn = Situation { own, drawn: Some(id(6)), ..copy };
-            assert_eq!(drawn.next_step(file.as_ref()), Ok(Step::Write(id(6))));
+            let generated = ClaimState { own, generated: Some(id(6)), ..copy };
+            assert_eq!(generated.next_step(file.as_ref()), Ok(Step::Write(id(6))));
             // Another Writer was faster.
             let other = held_elsewhere(7);
-            assert_eq!(drawn.next_step(Some(&other)), Err(Conflict::InUse));
+            assert_eq!(generated.next_step(Some(&other)), Err(Conflict::InUse));
         }
-        assert_eq!(copy.next_step(Some(&held_elsewhere(1))), draw(Some(1)), "no challenge is needed");
+        assert_eq!(copy.next_step(Some(&held_elsewhere(1))), generate(Some(1)), "no challenge is needed");
     }
 }

@@ -16,39 +16,40 @@
 
 pub(crate) mod claim;
 
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
+use std::pin::{pin};
+use std::sync::{Arc};
+use std::time::{Duration};
 
-use pyramid_protocol::Entropy;
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::text::error_chain;
-use pyramid_storage::ObjectKey;
+use pyramid_protocol::{Entropy};
+use pyramid_protocol::pb::stored::{v1 as stored};
+use pyramid_protocol::pb::stored::v1::command::{Command};
+use pyramid_protocol::text::{error_chain};
+use pyramid_storage::{ObjectKey};
 use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
 use pyramid_storage::object_store::{self, Version};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::claim::{ANSWER_WITHIN, Conflict, Situation, Step, runs_elsewhere};
 use crate::log::appender::{AppenderHandle, Failure};
-use crate::log::wal::Wal;
-use crate::objects::chunks::{Chunks, call_timeout};
-use crate::state::view::View;
-use crate::state::{ControlOutcome, ControlRefused, INCARNATION_LEN, Incarnation};
+use crate::log::wal::{Wal};
+use crate::objects::chunks::{Chunks};
+use crate::objects::retry::{Pages, call_timeout};
+use crate::state::{ControlRefused, INCARNATION_LEN, Incarnation};
+use crate::state::view::{View};
+use self::claim::{CHALLENGE_TIMEOUT, Conflict, Id, ClaimState, Step, runs_elsewhere};
 
 /// How often a running Writer reads `cluster.json`: several times per challenge timeout.
-pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long an ownership check stays valid during a series of DELETEs. The next check usually comes
 /// sooner.
 pub(crate) const CHECK_VALID_FOR: Duration = Duration::from_secs(10);
 
 /// How often a challenger polls `cluster.json` for the response.
-pub(crate) const LOOK_FOR_ANSWER_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay between claim attempts during startup.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Timeout for one read or write of `cluster.json`. It is half the challenge timeout, so that a
 /// request that hung during an outage does not keep the holder from responding afterwards.
@@ -61,10 +62,9 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for the object store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Id = [u8; INCARNATION_LEN];
 
 /// The contents and version of `cluster.json`, or `None` if the file does not exist.
-type Found = Option<(ClusterFile, Version)>;
+pub(crate) type FileVersion = Option<(ClusterFile, Version)>;
 
 /// Tracks this Writer's ownership of the cluster's objects.
 pub struct Bucket {
@@ -95,7 +95,7 @@ pub struct Claimant {
 #[derive(Default)]
 struct Claim {
     /// The incarnation that this process has generated.
-    drawn: Option<Id>,
+    generated: Option<Id>,
     /// The pending challenge, and when it was first seen.
     challenge: Option<(Id, Instant)>,
     /// When the first read of `cluster.json` after the last successful one started.
@@ -136,7 +136,7 @@ pub enum Stop {
          another --object-prefix if this is a copy; starting with --take-over discards the newer \
          data"
     )]
-    SetBack {
+    RolledBack {
         /// The newest snapshot.
         key: ObjectKey,
         /// A description of where the log ended.
@@ -178,7 +178,7 @@ pub enum Error {
     Compare(#[source] object_store::Error),
     /// Two consecutive reads of `cluster.json` differed. This is transient.
     #[error("two consecutive reads of cluster.json differed")]
-    Unsteady,
+    InconsistentRead,
     /// The object store timed out. This is transient.
     #[error("the object store did not respond in time")]
     Timeout,
@@ -210,7 +210,7 @@ impl Error {
                 Some(error)
             }
             Self::ClusterFile(cluster_file::Error::Foreign { .. })
-            | Self::Unsteady
+            | Self::InconsistentRead
             | Self::Timeout
             | Self::Challenged
             | Self::OtherStore
@@ -221,12 +221,12 @@ impl Error {
     }
 
     /// Returns the retry delay that the object store requested.
-    pub(super) fn wait(&self) -> Option<Duration> {
+    pub(super) fn retry_after(&self) -> Option<Duration> {
         self.store()?.wait()
     }
 
     /// Returns whether the error persists until an administrator fixes it.
-    pub(super) fn needs_somebody(&self) -> bool {
+    pub(super) fn is_permanent(&self) -> bool {
         matches!(self, Self::OtherStore | Self::ClusterFile(cluster_file::Error::Foreign { .. }))
             || matches!(self.store(), Some(object_store::Error::Refused { .. }))
     }
@@ -271,7 +271,7 @@ impl Bucket {
     /// Fails if ownership cannot be verified now.
     pub async fn check(&self) -> Result<(), Error> {
         self.claim().await?;
-        let (own, began) = (self.own_incarnation(), Instant::now());
+        let (own, started) = (self.own_incarnation(), Instant::now());
         let is_own = |file: &ClusterFile| Some(file.incarnation) == own;
         // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.read_once().await?;
@@ -286,7 +286,7 @@ impl Bucket {
                 return self.stop_for_other_writer(is_running).await;
             }
             if file.challenger.is_none() {
-                self.checked.send_replace(Some(began));
+                self.checked.send_replace(Some(started));
                 return Ok(());
             }
             self.ensure_volume().await?;
@@ -335,7 +335,7 @@ impl Bucket {
             return Ok(());
         }
         // A later response would be too late, and the next check would find a new holder.
-        timeout(ANSWER_WITHIN - LOG_TIMEOUT, written).await.unwrap_or(Err(Error::LogTimeout))
+        timeout(CHALLENGE_TIMEOUT - LOG_TIMEOUT, written).await.unwrap_or(Err(Error::LogTimeout))
     }
 
     /// Calls [`Self::check`] unless a recent check succeeded. Used before each DELETE of a series,
@@ -352,16 +352,16 @@ impl Bucket {
     pub(crate) async fn claim_within(&self, wait: Duration) {
         let mut deadline = Instant::now() + wait;
         // Only the first response has a deadline. On a slow network the whole claim takes longer.
-        let has_answered = timeout_at(deadline, self.read_once()).await.is_ok();
-        while has_answered && Instant::now() < deadline {
+        let has_responded = timeout_at(deadline, self.read_once()).await.is_ok();
+        while has_responded && Instant::now() < deadline {
             match self.claim().await {
                 Ok(()) => return,
                 Err(Error::Challenged) => {
-                    sleep(LOOK_FOR_ANSWER_EVERY).await;
+                    sleep(CHALLENGE_POLL_INTERVAL).await;
                     deadline = Instant::now() + wait;
                 }
-                Err(error) if error.needs_somebody() => return,
-                Err(_) => sleep(ASK_AGAIN_AFTER).await,
+                Err(error) if error.is_permanent() => return,
+                Err(_) => sleep(CLAIM_RETRY_DELAY).await,
             }
         }
         tracing::debug!(?wait, "starting to serve before the object store has responded");
@@ -376,7 +376,7 @@ impl Bucket {
                 error = error_chain(&error),
                 "could not record the shutdown in cluster.json; a start on another machine will \
                  wait for {} s",
-                ANSWER_WITHIN.as_secs()
+                CHALLENGE_TIMEOUT.as_secs()
             );
         }
     }
@@ -435,14 +435,14 @@ impl Bucket {
     /// Runs claim steps until `cluster.json` holds an incarnation that this process generated.
     async fn advance(&self, claim: &mut Claim) -> Result<(), Error> {
         let Claimant { place, take_over, .. } = self.claimant;
-        let began = Instant::now();
-        let unread_since = *claim.unread_since.get_or_insert(began);
+        let started = Instant::now();
+        let unread_since = *claim.unread_since.get_or_insert(started);
         let mut found = self.read().await?;
         claim.unread_since = None;
         // While this Writer could not read cluster.json, the holder may have been unable to
         // respond, so the challenge timer restarts. After a shorter outage, the holder has seen the
         // challenge at its next check.
-        if began.saturating_duration_since(unread_since) > CHECK_EVERY {
+        if started.saturating_duration_since(unread_since) > CHECK_INTERVAL {
             claim.challenge = None;
         }
         loop {
@@ -451,19 +451,19 @@ impl Bucket {
             }
             let (own, has_objects) =
                 self.view.read(|state, _| (state.incarnation(), state.has_objects()));
-            let drawn = claim.drawn;
+            let generated = claim.generated;
             let challenge =
-                claim.challenge.map(|(id, since)| (id, began.saturating_duration_since(since)));
-            let situation = Situation { place, take_over, own, has_objects, drawn, challenge };
-            let step = match situation.next_step(found.as_ref().map(|(file, _)| file)) {
+                claim.challenge.map(|(id, since)| (id, started.saturating_duration_since(since)));
+            let claim_state = ClaimState { place, take_over, own, has_objects, generated, challenge };
+            let step = match claim_state.next_step(found.as_ref().map(|(file, _)| file)) {
                 Ok(step) => step,
                 Err(Conflict::NoFile) => return Err(Error::OtherStore),
                 Err(Conflict::InUse) => return self.stop_for_other_writer(true).await,
                 Err(Conflict::Superseded) => return self.stop_for_other_writer(false).await,
-                Err(Conflict::Answered) => {
+                Err(Conflict::HolderResponded) => {
                     // This incarnation is never written to cluster.json, so from now on the log
                     // does not match the file.
-                    let refused = Incarnation { current: self.draw(), before: None };
+                    let refused = Incarnation { current: self.generate(), before: None };
                     self.log(refused, true).await?;
                     return self.stop_for_other_writer(true).await;
                 }
@@ -488,9 +488,9 @@ impl Bucket {
                     claim.challenge.get_or_insert_with(|| (open, Instant::now()));
                     return Err(Error::Challenged);
                 }
-                Step::Draw { before, take_over } => {
-                    let current = self.draw();
-                    claim.drawn = Some(current);
+                Step::Generate { before, take_over } => {
+                    let current = self.generate();
+                    claim.generated = Some(current);
                     self.log(Incarnation { current, before }, take_over).await?;
                 }
                 Step::Write(incarnation) => {
@@ -507,23 +507,23 @@ impl Bucket {
     }
 
     /// Writes a challenge to find out whether the holder is still running.
-    async fn challenge(&self, found: Found) -> Result<Found, Error> {
+    async fn challenge(&self, found: FileVersion) -> Result<FileVersion, Error> {
         // A file that is missing has no holder.
         let Some((file, version)) = found else { return self.read().await };
         tracing::warn!(
             "checking whether the Writer that last used the objects of this cluster is still \
              running; waiting up to {} s",
-            ANSWER_WITHIN.as_secs()
+            CHALLENGE_TIMEOUT.as_secs()
         );
-        self.write(ClusterFile { challenger: Some(self.draw()), ..file }, Some(version)).await
+        self.write(ClusterFile { challenger: Some(self.generate()), ..file }, Some(version)).await
     }
 
     /// Compares the volume with the snapshots. Runs once per process.
     async fn compare(&self) -> Result<(), Error> {
         let newer = self.newer_snapshots().await?;
         if let Some(newest) = newer.last().filter(|_| !self.claimant.take_over) {
-            let (key, held) = (newest.clone(), self.held());
-            return self.stop(Stop::SetBack { key, held }).await;
+            let (key, held) = (newest.clone(), self.describe_log_end());
+            return self.stop(Stop::RolledBack { key, held }).await;
         }
         // These snapshots would block the next start, and a recovery would use them.
         for key in &newer {
@@ -553,20 +553,16 @@ impl Bucket {
         let is_newer = |key: &ObjectKey| {
             names.parse_snapshot(key).is_some_and(|name| (name.epoch, Some(name.index)) > held)
         };
-        let (prefix, mut newer, mut after) = (names.snapshots_prefix(), Vec::new(), None);
-        loop {
-            let listing = store.list(&prefix, after.as_ref());
-            let page = within(call_timeout(0), listing).await?.map_err(Error::Compare)?;
-            after = page.objects.last().map(|object| object.key.clone());
-            newer.extend(page.objects.into_iter().map(|object| object.key).filter(is_newer));
-            if !page.more || after.is_none() {
-                return Ok(newer);
-            }
+        let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
+        let mut pages = Pages::new(&**store, &prefix);
+        while let Some(page) = within(call_timeout(0), pages.next()).await?.map_err(Error::Compare)? {
+            newer.extend(page.into_iter().map(|object| object.key).filter(is_newer));
         }
+        Ok(newer)
     }
 
     /// Describes where the log on this volume ended at startup.
-    fn held(&self) -> String {
+    fn describe_log_end(&self) -> String {
         let epoch = self.view.read(|state, _| state.epoch());
         self.claimant.opened_at.map_or_else(
             || "it was empty".to_owned(),
@@ -578,7 +574,7 @@ impl Bucket {
         self.view.read(|state, _| state.incarnation()).map(|own| own.current)
     }
 
-    fn draw(&self) -> Id {
+    fn generate(&self) -> Id {
         let mut id = [0; INCARNATION_LEN];
         self.entropy.fill(&mut id);
         id
@@ -597,18 +593,13 @@ impl Bucket {
 
     /// Reads `cluster.json` twice, so that a bit flipped in transit neither stops this Writer nor
     /// is mistaken for another Writer.
-    async fn read(&self) -> Result<Found, Error> {
+    async fn read(&self) -> Result<FileVersion, Error> {
         let first = self.read_once().await?;
-        if self.read_once().await? == first { Ok(first) } else { Err(Error::Unsteady) }
+        if self.read_once().await? == first { Ok(first) } else { Err(Error::InconsistentRead) }
     }
 
-    async fn read_once(&self) -> Result<Found, Error> {
-        let Chunks { store, names, .. } = &self.chunks;
-        match within(FILE_TIMEOUT, cluster_file::read(&**store, names)).await? {
-            Ok(found) => Ok(Some(found)),
-            Err(cluster_file::Error::Store(object_store::Error::NotFound { .. })) => Ok(None),
-            Err(error) => Err(Error::ClusterFile(error)),
-        }
+    async fn read_once(&self) -> Result<FileVersion, Error> {
+        within(FILE_TIMEOUT, read_file(&self.chunks)).await?.map_err(Error::ClusterFile)
     }
 
     /// Prevents a log without objects from taking over the objects of a missing volume.
@@ -636,31 +627,40 @@ impl Bucket {
         let set = stored::SetIncarnation { incarnation, before, force };
         let command = Command::SetIncarnation(set);
         let (_, applied) = self.appender.command(command).await.map_err(Error::Log)?;
-        match &applied.control {
-            Some(ControlOutcome::Refused(refused)) => Err(Error::Refused(refused.clone())),
-            Some(_) | None => Ok(()),
-        }
+        applied.command_result().map_err(Error::Refused)
     }
 
     /// Replaces the version that was read, and returns the resulting file. If two Writers race, one
     /// succeeds and the other reads the winner's file.
-    async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<Found, Error> {
-        let Chunks { store, names, .. } = &self.chunks;
-        let writing = async {
-            match read {
-                Some(version) => cluster_file::replace(&**store, names, &file, &version).await,
-                None => cluster_file::create(&**store, names, &file).await,
-            }
-        };
-        let written = within(FILE_TIMEOUT, writing).await?;
-        match written {
-            Ok(version) => Ok(Some((file, version))),
+    async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<FileVersion, Error> {
+        let writing = write_file(&self.chunks, &file, read.as_ref());
+        match within(FILE_TIMEOUT, writing).await?.map_err(Error::ClusterFile)? {
+            Some(version) => Ok(Some((file, version))),
             // The conflict may be with this Writer's own put, whose response was lost.
-            Err(cluster_file::Error::Store(object_store::Error::ConditionFailed { .. })) => {
-                self.read().await
-            }
-            Err(error) => Err(Error::ClusterFile(error)),
+            None => self.read().await,
         }
+    }
+}
+
+/// Reads `cluster.json` once.
+pub(crate) async fn read_file(chunks: &Chunks) -> Result<FileVersion, cluster_file::Error> {
+    match cluster_file::read(&*chunks.store, &chunks.names).await {
+        Err(cluster_file::Error::Store(object_store::Error::NotFound { .. })) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Replaces the version of `cluster.json` that was read, or creates the file if there was none.
+/// Returns the new version, or `None` if the file has changed since the read.
+pub(crate) async fn write_file(chunks: &Chunks, file: &ClusterFile, read: Option<&Version>) -> Result<Option<Version>, cluster_file::Error> {
+    let Chunks { store, names, .. } = chunks;
+    let written = match read {
+        Some(version) => cluster_file::replace(&**store, names, file, version).await,
+        None => cluster_file::create(&**store, names, file).await,
+    };
+    match written {
+        Err(cluster_file::Error::Store(object_store::Error::ConditionFailed { .. })) => Ok(None),
+        written => written.map(Some),
     }
 }
 

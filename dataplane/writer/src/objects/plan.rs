@@ -1,21 +1,47 @@
 //! Pure decisions of the shipper: when and where to seal a stream, and which chunk to build next.
 
-use std::time::Duration;
 
-use pyramid_protocol::Offset;
-use pyramid_protocol::pb::stored::v1::OpenSeal;
-use pyramid_protocol::pb::v1::StreamSettings;
+use std::time::{Duration};
 
-use super::Defaults;
-use crate::state::Stream;
-use crate::state::live_index::Unsealed;
+use pyramid_protocol::{Offset, millis};
+use pyramid_protocol::pb::stored::v1::{OpenSeal};
+use pyramid_protocol::pb::v1::{StreamSettings};
+
+use crate::state::{Stream};
+use crate::state::live_index::{Unsealed};
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
 /// lower; see [`Defaults::chunk_bytes_max`].
 pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
+/// How often the shipper checks for ranges to seal. A size-based seal is at most this late.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
 /// While the log is under pressure, the size and age thresholds are divided by this factor.
 const PRESSURE: u64 = 8;
+
+/// The memory needed to build a chunk, as a multiple of its record bytes: one part for the object
+/// and two for the batches, each of which may pin twice its length of log in memory.
+pub const CHUNK_MEMORY: u64 = 3;
+
+/// Shipper settings, including the defaults for streams that do not override them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Defaults {
+    /// A stream is sealed when it has this many unsealed record bytes.
+    pub chunk_bytes: u64,
+    /// The upper limit on the chunk size of any stream. Such a chunk fits in the chunk memory.
+    pub chunk_bytes_max: u64,
+    /// A stream is sealed when its oldest unsealed record reaches this age.
+    pub chunk_age: Duration,
+    /// The memory limit for chunks that are being built or uploaded.
+    pub chunk_memory_bytes_max: u64,
+    /// How long trimmed chunks and the objects of deleted streams are kept.
+    pub delete_wait: Duration,
+    /// How long an object must have been unreferenced before it is deleted as an orphan.
+    pub orphan_age: Duration,
+    /// The memory limit for the live index.
+    pub live_index_bytes_max: u64,
+}
 
 /// The thresholds at which one stream is sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +59,13 @@ pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: Defaults) -> u64 
 }
 
 impl Rule {
-    pub(super) fn new(settings: &StreamSettings, defaults: Defaults, pressed: bool) -> Self {
+    pub(super) fn new(settings: &StreamSettings, defaults: Defaults, is_under_pressure: bool) -> Self {
         let chunk_bytes = chunk_bytes(settings, defaults);
         let age_ms = match settings.chunk_age_ms {
             0 => millis(defaults.chunk_age),
             age_ms => age_ms,
         };
-        let part = if pressed { PRESSURE } else { 1 };
+        let part = if is_under_pressure { PRESSURE } else { 1 };
         Self { chunk_bytes, seal_bytes: chunk_bytes / part, seal_age_ms: age_ms / part }
     }
 
@@ -87,10 +113,6 @@ pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
@@ -112,8 +134,8 @@ mod tests {
         Unsealed { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
     }
 
-    fn due(settings: StreamSettings, pressed: bool, len_bytes: u64, now_ms: u64) -> Option<Due> {
-        Rule::new(&settings, DEFAULTS, pressed).due(&unsealed(len_bytes), now_ms)
+    fn due(settings: StreamSettings, is_under_pressure: bool, len_bytes: u64, now_ms: u64) -> Option<Due> {
+        Rule::new(&settings, DEFAULTS, is_under_pressure).due(&unsealed(len_bytes), now_ms)
     }
 
     #[test]

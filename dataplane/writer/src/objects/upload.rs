@@ -8,38 +8,45 @@
 //! limited by [`ChunkMemory`]. All object store requests belong to the upload, and are limited by
 //! [`UploadSlots`].
 
-use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::join;
-use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::stored::v1::{self as stored, OpenSeal};
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Batch, Entropy, Offset, StreamId};
-use pyramid_storage::StreamKey;
+mod limits;
+
+use std::sync::{Arc};
+use std::time::{Duration};
+
+use futures::future::{join};
+use parking_lot::{Mutex};
+use pyramid_protocol::{Backoff, Batch, Entropy, Offset, StreamId, millis};
+use pyramid_protocol::pb::stored::{v1 as stored};
+use pyramid_protocol::pb::stored::v1::{OpenSeal};
+use pyramid_protocol::pb::stored::v1::command::{Command};
+use pyramid_protocol::text::{error_chain};
+use pyramid_storage::{StreamKey};
 use pyramid_storage::chunk::{self, DIGEST_LEN, Identity, SealedChunk};
-use pyramid_storage::object_store::{self, Condition};
+use pyramid_storage::object_store::{Condition};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
-use tokio::try_join;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::{Instant, sleep};
+use tokio::{try_join};
+use tokio_util::task::{AbortOnDropHandle};
 
-use crate::log::appender::{AppenderHandle, Failure};
-use crate::log::live;
-use crate::log::wal::Wal;
+pub(super) use self::limits::{ChunkMemory, UploadSlots};
+use crate::log::appender::{AppenderHandle};
+use crate::log::{live};
+use crate::log::wal::{Wal};
 use crate::metrics::{Metrics, UploadFailure};
-use crate::objects::chunks::{self, Chunks};
-use crate::objects::shipper::bucket::{self, Bucket, CHECK_EVERY};
-use crate::objects::shipper::chunk_memory::{ChunkContent, ChunkMemory, ChunkPermit};
-use crate::objects::shipper::plan::{self, NextBuild};
-use crate::objects::shipper::upload_slots::{UploadResult, UploadSlots};
-use crate::objects::shipper::{ShipperHandle, TICK, Trouble, key_objects};
-use crate::state::view::View;
-use crate::state::{ControlOutcome, ControlRefused, Stream};
+use crate::objects::bucket::{self, Bucket, CHECK_INTERVAL};
+use crate::objects::chunks::{Chunks};
+use crate::objects::error::{Error, within_timeout};
+use crate::objects::handle::{ShipperHandle};
+use crate::objects::{key_objects};
+use crate::objects::plan::{self, NextBuild, TICK};
+use crate::objects::retry::{LogLimiter, retry_delay};
+use crate::state::{ControlRefused, Stream};
+use crate::state::view::{View};
+use self::limits::{ChunkContent, ChunkPermit, UploadResult};
 
 /// The backoff between upload attempts.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 /// The delay before a failed object store check is repeated for confirmation.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
@@ -59,9 +66,8 @@ pub(super) struct Uploader {
     pub(super) metrics: Arc<Metrics>,
     pub(super) memory: ChunkMemory,
     pub(super) slots: UploadSlots,
-    pub(super) trouble: Trouble,
+    pub(super) log_limiter: Mutex<LogLimiter<UploadFailure>>,
     pub(super) bucket: Arc<Bucket>,
-    /// Knows how full the log is.
     pub(super) handle: ShipperHandle,
 }
 
@@ -71,84 +77,13 @@ struct Building {
     chunk: AbortOnDropHandle<Result<(SealedChunk, ChunkPermit), Error>>,
 }
 
-/// Why an attempt failed. All are tried again, after a wait.
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error("read the records to seal")]
-    Read(#[source] live::Error),
-    #[error("the records to seal are not live, and in no chunk")]
-    Gone,
-    #[error("open the stream's key; is this the KEK file of this cluster?")]
-    Key(#[source] pyramid_storage::keys::UnwrapError),
-    #[error("seal a chunk")]
-    Seal(#[source] chunk::SealError),
-    #[error("verify an object")]
-    Damaged(#[source] pyramid_storage::Damaged),
-    #[error("store an object")]
-    Store(#[source] object_store::Error),
-    #[error("claim the objects of this cluster")]
-    Bucket(#[source] bucket::Error),
-    #[error("the object store did not answer in time")]
-    Timeout,
-    #[error("tell the log")]
-    Log(#[source] Failure),
-    #[error("the log refused what was stored: {0:?}")]
-    Refused(ControlRefused),
-}
 
-impl Error {
-    fn label(&self) -> UploadFailure {
-        match self {
-            Self::Read(_) | Self::Gone => UploadFailure::Read,
-            Self::Key(_) => UploadFailure::Key,
-            Self::Seal(_) | Self::Damaged(_) => UploadFailure::Chunk,
-            Self::Bucket(bucket::Error::OtherStore) => UploadFailure::OtherStore,
-            Self::Store(_) | Self::Bucket(_) => UploadFailure::Store,
-            Self::Timeout => UploadFailure::Timeout,
-            Self::Log(_) | Self::Refused(_) => UploadFailure::Log,
-        }
-    }
 
-    /// Whether the same upload may succeed when fewer run at once. A line that is too slow for all of them
-    /// also shows as connections that the store, or a proxy before it, ends.
-    fn is_overload(&self) -> bool {
-        matches!(self, Self::Timeout | Self::Store(object_store::Error::Unavailable { .. }))
-    }
-
-    /// How long the object store asks to be left alone.
-    fn wait(&self) -> Option<Duration> {
-        match self {
-            Self::Store(error) => error.wait(),
-            Self::Bucket(error) => error.wait(),
-            Self::Read(_)
-            | Self::Gone
-            | Self::Key(_)
-            | Self::Seal(_)
-            | Self::Damaged(_)
-            | Self::Timeout
-            | Self::Log(_)
-            | Self::Refused(_) => None,
-        }
-    }
-}
-
-impl From<key_objects::Error> for Error {
-    fn from(error: key_objects::Error) -> Self {
-        match error {
-            key_objects::Error::Key(error) => Self::Key(error),
-            key_objects::Error::Store(error) => Self::Store(error),
-            key_objects::Error::Damaged(error) => Self::Damaged(error),
-        }
-    }
-}
 
 /// Logs a failed upload. This line is the only explanation of why records stay in the log.
-fn tell(stream_id: StreamId, error: &Error, wait: Duration) {
-    let retry_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-    let (stream, causes) = (stream_id.get(), error_chain(error));
-    let needs_somebody = matches!(error, Error::Store(object_store::Error::Refused { .. }))
-        || matches!(error, Error::Bucket(error) if error.needs_somebody());
-    if needs_somebody {
+fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
+    let (stream, causes, retry_ms) = (stream_id.get(), error_chain(error), millis(wait));
+    if error.is_permanent() {
         tracing::error!(
             stream,
             error = causes,
@@ -171,18 +106,18 @@ impl Uploader {
     /// wait for it.
     pub(super) async fn watch_store(self: Arc<Self>) {
         loop {
-            let away = self.check_store().await;
-            let is_news = self.trouble.is_away(away.clone());
-            match away {
-                Some(error) if is_news => tracing::error!(
+            let store_error = self.check_store().await;
+            let has_changed = self.handle.errors.lock().set_store_error(store_error.clone());
+            match store_error {
+                Some(error) if has_changed => tracing::error!(
                     error,
                     "the object store is unavailable; the write-ahead log is retained until it \
                      recovers"
                 ),
-                None if is_news => tracing::info!("the object store is available again"),
+                None if has_changed => tracing::info!("the object store is available again"),
                 Some(_) | None => {}
             }
-            sleep(CHECK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -200,18 +135,16 @@ impl Uploader {
 
     /// Ships all open seals of a stream. Returns early if this replica loses leadership.
     pub(super) async fn ship(&self, stream_id: StreamId) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         while self.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
             let Err(error) = self.ship_open(stream_id, &mut backoff).await else { continue };
-            self.trouble.is(error_chain(&error));
+            self.handle.errors.lock().set_upload_error(Some(error_chain(&error)));
             self.metrics.upload_failures.inc(error.label());
-            // Jitter shortens a wait, and never the one that the store asks for.
-            let wait = self.jitter(backoff).max(error.wait().unwrap_or_default());
-            if self.trouble.is_news(error.label(), Instant::now()) {
-                tell(stream_id, &error, wait);
+            let wait = retry_delay(&mut backoff, &*self.entropy, error.retry_after());
+            if self.log_limiter.lock().admit(error.label()) {
+                log_failure(stream_id, &error, wait);
             }
             sleep(wait).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
@@ -222,10 +155,10 @@ impl Uploader {
 
     /// Builds and uploads chunks concurrently until one fails or all are committed. Each commit
     /// resets `backoff`.
-    async fn ship_open(&self, stream_id: StreamId, backoff: &mut Duration) -> Result<(), Error> {
+    async fn ship_open(&self, stream_id: StreamId, backoff: &mut Backoff) -> Result<(), Error> {
         // A failure discards the chunks that were built ahead, so after a failure probe with a
         // single chunk first.
-        let builds_ahead = *backoff == BACKOFF_MIN;
+        let builds_ahead = backoff.failures() == 0;
         let (queue, built) = mpsc::channel(BUILT_MAX);
         let progress = Notify::new();
         let building = self.build_open(stream_id, builds_ahead, queue, &progress);
@@ -276,7 +209,7 @@ impl Uploader {
             let Some(batches) = self.batches(stream_id, seal).await? else {
                 // If the seal is still open, fail so that the caller backs off instead of spinning.
                 let is_open = self.open_stream(stream_id, seal).is_some();
-                return if is_open { Err(Error::Gone) } else { Ok(()) };
+                return if is_open { Err(Error::RecordsMissing) } else { Ok(()) };
             };
             let digest_before = newest.map_or(stream.last_digest, |(_, digest)| digest);
             let (building, digest_after) =
@@ -296,7 +229,7 @@ impl Uploader {
         stream_id: StreamId,
         mut built: mpsc::Receiver<Building>,
         progress: &Notify,
-        backoff: &mut Duration,
+        backoff: &mut Backoff,
     ) -> Result<(), Error> {
         while let Some(Building { seal, chunk }) = built.recv().await {
             let (sealed, _memory) = chunk.await.expect("sealing does not panic")?;
@@ -313,8 +246,8 @@ impl Uploader {
             // Nothing is uploaded for a deleted stream, so that case proves nothing about the
             // store.
             if uploaded? == UploadResult::Shipped {
-                self.trouble.is_over();
-                *backoff = BACKOFF_MIN;
+                self.handle.errors.lock().set_upload_error(None);
+                backoff.reset();
             }
             progress.notify_one();
         }
@@ -337,11 +270,6 @@ impl Uploader {
         })
     }
 
-    /// From half of `wait` to all of it, so that failing uploads do not come back all at once.
-    fn jitter(&self, wait: Duration) -> Duration {
-        let per_mille = u32::try_from(self.entropy.u64() % 501).unwrap_or(500);
-        wait * (500 + per_mille) / 1000
-    }
 
     async fn upload(
         &self,
@@ -353,12 +281,12 @@ impl Uploader {
         let Some(stream) = self.open_stream(stream_id, seal) else {
             return Ok(UploadResult::Other);
         };
-        let began = Instant::now();
+        let started = Instant::now();
         self.prepare(&stream).await?;
-        within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await?;
+        within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
         // No timeout here: the log may be full for hours, and a retry would upload the chunk again.
         self.commit(stream_id, seal, sealed).await?;
-        self.metrics.upload_latency.observe(began.elapsed());
+        self.metrics.upload_latency.observe(started.elapsed());
         Ok(UploadResult::Shipped)
     }
 
@@ -373,9 +301,9 @@ impl Uploader {
     }
 
     async fn store_key(&self, stream: &Stream, key: &StreamKey) -> Result<(), Error> {
-        let keks = self.chunks.keks.now();
+        let keks = self.chunks.keks.current();
         let stored = key_objects::store(&self.chunks, &*self.entropy, stream, key.clone(), &keks);
-        let r = within_timeout(0, async { stored.await.map_err(Error::from) }).await?;
+        let r = within_timeout(0, stored).await??;
         let (stream_id, kek_id) = (stream.id.get(), keks.newest_id().to_owned());
         let command = Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id });
         match self.command(command).await {
@@ -497,18 +425,6 @@ impl Uploader {
 
     async fn command(&self, command: Command) -> Result<(), Error> {
         let (_, applied) = self.appender.command_when_room(command).await.map_err(Error::Log)?;
-        if let Some(ControlOutcome::Refused(refused)) = &applied.control {
-            return Err(Error::Refused(refused.clone()));
-        }
-        Ok(())
+        applied.command_result().map_err(Error::Refused)
     }
-}
-
-/// Bounds a call of the object store that carries `len` bytes: one that never returns would hold its slot
-/// forever.
-async fn within_timeout<T>(
-    len: u64,
-    call: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    timeout(chunks::call_timeout(len), call).await.unwrap_or(Err(Error::Timeout))
 }

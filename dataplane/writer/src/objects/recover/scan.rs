@@ -4,22 +4,24 @@
 //! [`GETS_MAX`] objects are read concurrently, so a recovery needs no more memory than a Writer
 //! needs for its chunk references.
 
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
+use bytes::{Bytes};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::pb::v1::{StreamSettings};
+use pyramid_storage::{ObjectKey, StreamKey};
 use pyramid_storage::chunk::{self, Chunk};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, Listed, Object};
-use pyramid_storage::snapshot_object::{self, SnapshotId};
-use pyramid_storage::{ObjectKey, StreamKey};
+use pyramid_storage::snapshot_object::{self, SnapshotPlace};
 
-use super::chain::Link;
-use super::{Error, Phase, Recovery, UnreadableSnapshot};
+use crate::objects::retry::{Pages};
 use crate::state::{State, Stream};
+use super::{Error, Phase, Recovery, UnreadableSnapshot};
+use super::chain::{Link};
 
 /// The maximum number of concurrent reads.
 pub(super) const GETS_MAX: usize = 64;
@@ -90,8 +92,8 @@ impl Objects {
     /// Returns the chunks whose heads are still unread. `known` is the stream in the snapshot.
     fn unread(&self, known: Option<&Stream>) -> Vec<Name> {
         let from = known.map_or(0, |stream| stream.shipped.get());
-        let behind = self.chunks.range((from, 0, 0)..).copied();
-        behind.filter(|name| !self.heads.contains_key(name)).collect()
+        let later = self.chunks.range((from, 0, 0)..).copied();
+        later.filter(|name| !self.heads.contains_key(name)).collect()
     }
 
     /// Returns the snapshot's committed chunks that no listing has shown.
@@ -103,11 +105,11 @@ impl Objects {
 }
 
 /// Returns whether the key file lacks a key. A damaged header produces the same error, so the KEK
-/// `proven`, which has decrypted other objects, never counts as missing.
-fn lacks_key(error: &OpenError, proven: Option<&str>) -> bool {
+/// `verified_kek`, which has decrypted other objects, never counts as missing.
+fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
     match error {
         OpenError::UnknownKek { .. } => true,
-        OpenError::WrongKek { kek_id, .. } => proven != Some(kek_id.as_str()),
+        OpenError::WrongKek { kek_id, .. } => verified_kek != Some(kek_id.as_str()),
         OpenError::Damaged(_) => false,
     }
 }
@@ -115,7 +117,7 @@ fn lacks_key(error: &OpenError, proven: Option<&str>) -> bool {
 impl Recovery {
     /// Verifies the key file against a bucket without snapshots. Returns the id of a KEK that
     /// decrypts a key object.
-    pub(super) async fn prove_key(&self) -> Result<String, Error> {
+    pub(super) async fn verify_key(&self) -> Result<String, Error> {
         let names = &self.chunks.names;
         let mut objects = Vec::new();
         let take = |one: Listed| objects.extend(names.parse_key_object_name(&one.key));
@@ -136,7 +138,7 @@ impl Recovery {
 
     /// Opens the newest readable snapshot. A snapshot whose KEK is missing is skipped only with
     /// `allow_lost_keys`.
-    pub(super) async fn snapshots(&self, proven: Option<&str>) -> Result<Snapshots, Error> {
+    pub(super) async fn snapshots(&self, verified_kek: Option<&str>) -> Result<Snapshots, Error> {
         let names = &self.chunks.names;
         let mut listed = Vec::new();
         let take =
@@ -153,8 +155,8 @@ impl Recovery {
             }
         }
         let opened = newest.as_ref().map(|newest: &Snapshot| newest.kek_id.as_str());
-        let proven = opened.or(proven);
-        let missing = closed.iter().find(|(_, error)| lacks_key(error, proven));
+        let verified_kek = opened.or(verified_kek);
+        let missing = closed.iter().find(|(_, error)| lacks_key(error, verified_kek));
         if let Some((_, error)) = missing.filter(|_| !self.options.allow_lost_keys) {
             return Err(Error::Key(error.clone()));
         }
@@ -173,7 +175,7 @@ impl Recovery {
     ) -> Result<Result<Snapshot, OpenError>, Error> {
         let (key, cluster_id) = (&object.key, self.chunks.names.cluster_id());
         let (place, keks) =
-            (SnapshotId { index: name.index, term: name.term }, self.chunks.keks.now());
+            (SnapshotPlace { index: name.index, term: name.term }, self.chunks.keks.current());
         let mut reads = 1;
         loop {
             let bytes =
@@ -237,14 +239,14 @@ impl Recovery {
     pub(super) async fn read_streams(
         &self,
         snapshot: Option<&State>,
-        proven: &str,
+        verified_kek: &str,
         streams: &mut BTreeMap<StreamId, Objects>,
     ) -> Result<(), Error> {
         let known = |id| snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
         let unread = streams.iter().map(|(id, objects)| objects.unread(known(*id)).len()).sum();
-        self.begin(Phase::Reading, unread);
+        self.set_phase(Phase::Reading, unread);
         let reads = std::mem::take(streams).into_iter();
-        let reads = reads.map(|(id, objects)| self.read_stream(id, known(id), proven, objects));
+        let reads = reads.map(|(id, objects)| self.read_stream(id, known(id), verified_kek, objects));
         let read = stream::iter(reads).buffer_unordered(GETS_MAX);
         *streams = read.try_collect::<BTreeMap<_, _>>().await?;
         Ok(())
@@ -254,11 +256,11 @@ impl Recovery {
         &self,
         id: StreamId,
         known: Option<&Stream>,
-        proven: &str,
+        verified_kek: &str,
         mut objects: Objects,
     ) -> Result<(StreamId, Objects), Error> {
         if objects.key.is_none() {
-            objects.key = self.stream_key(id, known, proven, &objects.key_objects).await?;
+            objects.key = self.stream_key(id, known, verified_kek, &objects.key_objects).await?;
         }
         let unread = objects.unread(known);
         if let Some(FoundKey { key, .. }) = &objects.key {
@@ -267,7 +269,7 @@ impl Recovery {
             let heads: Vec<(Name, Option<Link>)> = heads.try_collect().await?;
             objects.heads.extend(heads);
         }
-        let unlisted = objects.unlisted(known).into_iter().map(|name| self.is_there(id, name));
+        let unlisted = objects.unlisted(known).into_iter().map(|name| self.exists(id, name));
         let unlisted = stream::iter(unlisted).buffer_unordered(GETS_MAX);
         let found: Vec<Option<Name>> = unlisted.try_collect().await?;
         objects.chunks.extend(found.into_iter().flatten());
@@ -278,7 +280,7 @@ impl Recovery {
         &self,
         id: StreamId,
         known: Option<&Stream>,
-        proven: &str,
+        verified_kek: &str,
         key_objects: &BTreeSet<u64>,
     ) -> Result<Option<FoundKey>, Error> {
         let mut refused = match known.map(|stream| self.chunks.stream_key(stream)) {
@@ -289,7 +291,7 @@ impl Recovery {
         for r in key_objects {
             match self.key_object(id, *r).await? {
                 Ok(found) => return Ok(Some(found)),
-                Err(error) if lacks_key(&error, Some(proven)) => {
+                Err(error) if lacks_key(&error, Some(verified_kek)) => {
                     refused.get_or_insert(Error::Key(error));
                 }
                 Err(_) => {}
@@ -302,7 +304,7 @@ impl Recovery {
     }
 
     async fn key_object(&self, id: StreamId, r: u64) -> Result<Result<FoundKey, OpenError>, Error> {
-        let (names, keks) = (&self.chunks.names, self.chunks.keks.now());
+        let (names, keks) = (&self.chunks.names, self.chunks.keks.current());
         let key = names.key_object(id, r);
         let mut reads = 1;
         loop {
@@ -356,7 +358,7 @@ impl Recovery {
     }
 
     /// Checks directly whether a chunk exists, because a listing may be stale.
-    async fn is_there(&self, id: StreamId, name: Name) -> Result<Option<Name>, Error> {
+    async fn exists(&self, id: StreamId, name: Name) -> Result<Option<Name>, Error> {
         let found = self.get(&self.chunk_key(id, name), 1).await?;
         Ok(found.map(|_| name))
     }
@@ -379,15 +381,10 @@ impl Recovery {
 
     /// Passes each object under a prefix to `take`, in key order.
     async fn list(&self, prefix: &str, mut take: impl FnMut(Listed)) -> Result<(), Error> {
-        let mut after = None;
-        loop {
-            let page =
-                self.chunks.store.list(prefix, after.as_ref()).await.map_err(Error::Store)?;
-            after = page.objects.last().map(|object| object.key.clone());
-            page.objects.into_iter().for_each(&mut take);
-            if !page.more || after.is_none() {
-                return Ok(());
-            }
+        let mut pages = Pages::new(&*self.chunks.store, prefix);
+        while let Some(page) = pages.next().await.map_err(Error::Store)? {
+            page.into_iter().for_each(&mut take);
         }
+        Ok(())
     }
 }

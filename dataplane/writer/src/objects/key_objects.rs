@@ -5,26 +5,16 @@
 //! read back after it is written, and older ones are deleted only after [`ensure`] has found the
 //! current one intact.
 
-use bytes::Bytes;
-use pyramid_protocol::Entropy;
-use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
-use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_store::{self, Condition, Object};
+
+use bytes::{Bytes};
+use pyramid_protocol::{Entropy};
 use pyramid_storage::{Damaged, Keks, ObjectKey, StreamKey};
+use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
+use pyramid_storage::object_store::{self, Condition, Object};
 
-use crate::objects::chunks::Chunks;
-use crate::state::Stream;
-
-/// Why a key object was not stored, or could not be checked. Callers retry.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
-    #[error("open the stream's key")]
-    Key(#[source] UnwrapError),
-    #[error("store a key object")]
-    Store(#[source] object_store::Error),
-    #[error("read a key object back")]
-    Damaged(#[source] Damaged),
-}
+use crate::objects::chunks::{Chunks};
+use crate::objects::error::{Error};
+use crate::state::{Stream};
 
 /// Stores a stream key in a new key object. Returns the random part `r` of its name.
 pub(super) async fn store(
@@ -49,7 +39,7 @@ pub(super) async fn ensure(
     r: u64,
 ) -> Result<bool, Error> {
     let name = chunks.names.key_object(stream.id, r);
-    let (keks, cluster_id) = (chunks.keks.now(), chunks.names.cluster_id());
+    let (keks, cluster_id) = (chunks.keks.current(), chunks.names.cluster_id());
     let condition = match read(chunks, &name).await {
         Ok(found) => {
             let opened = KeyObject::open(name.as_str(), &found.bytes, cluster_id, stream.id, &keks);

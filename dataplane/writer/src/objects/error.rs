@@ -1,0 +1,89 @@
+//! The error type of uploads, deletions and key rewrapping.
+
+use std::time::Duration;
+
+use pyramid_storage::keys::UnwrapError;
+use pyramid_storage::{Damaged, chunk, object_store};
+use tokio::time::timeout;
+
+use crate::log::appender::Failure;
+use crate::log::live;
+use crate::metrics::UploadFailure;
+use crate::objects::bucket;
+use crate::objects::retry::call_timeout;
+use crate::state::ControlRefused;
+
+/// The reason why an attempt failed. Callers retry on every variant, after a delay.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("read the records to seal")]
+    Read(#[source] live::Error),
+    #[error("the records to seal are neither live nor in a chunk")]
+    RecordsMissing,
+    #[error("unwrap the stream key; is this the KEK file of this cluster?")]
+    Key(#[source] UnwrapError),
+    #[error("seal a chunk")]
+    Seal(#[source] chunk::SealError),
+    #[error("verify an object")]
+    Damaged(#[source] Damaged),
+    #[error("access the object store")]
+    Store(#[source] object_store::Error),
+    #[error("claim the objects of this cluster")]
+    Bucket(#[source] bucket::Error),
+    #[error("the object store did not respond in time")]
+    Timeout,
+    #[error("objects reappeared after they were deleted {0} times")]
+    Reappeared(usize),
+    #[error("commit a command to the log")]
+    Log(#[source] Failure),
+    #[error("the log refused the command: {0:?}")]
+    Refused(ControlRefused),
+}
+
+impl Error {
+    /// Returns the metric label for an upload that failed with this error.
+    pub(super) fn label(&self) -> UploadFailure {
+        match self {
+            Self::Read(_) | Self::RecordsMissing => UploadFailure::Read,
+            Self::Key(_) => UploadFailure::Key,
+            Self::Seal(_) | Self::Damaged(_) => UploadFailure::Chunk,
+            Self::Bucket(bucket::Error::OtherStore) => UploadFailure::OtherStore,
+            Self::Store(_) | Self::Bucket(_) | Self::Reappeared(_) => UploadFailure::Store,
+            Self::Timeout => UploadFailure::Timeout,
+            Self::Log(_) | Self::Refused(_) => UploadFailure::Log,
+        }
+    }
+
+    /// Returns whether the request may succeed with less concurrency. A saturated link also shows
+    /// up as connections that the store or a proxy closes.
+    pub(super) fn is_overload(&self) -> bool {
+        matches!(self, Self::Timeout | Self::Store(object_store::Error::Unavailable { .. }))
+    }
+
+    /// Returns whether requests for other objects would fail too, because the object store is
+    /// unavailable or this replica is not the leader.
+    pub(super) fn affects_all(&self) -> bool {
+        self.is_overload() || matches!(self, Self::Bucket(_) | Self::Log(Failure::NotLeader))
+    }
+
+    /// Returns whether the error persists until an administrator fixes it.
+    pub(super) fn is_permanent(&self) -> bool {
+        matches!(self, Self::Store(object_store::Error::Refused { .. }))
+            || matches!(self, Self::Bucket(error) if error.is_permanent())
+    }
+
+    /// Returns the retry delay that the object store requested, or zero.
+    pub(super) fn retry_after(&self) -> Duration {
+        match self {
+            Self::Store(error) => error.wait().unwrap_or_default(),
+            Self::Bucket(error) => error.retry_after().unwrap_or_default(),
+            Self::Read(_) | Self::RecordsMissing | Self::Key(_) | Self::Seal(_) | Self::Damaged(_) | Self::Timeout | Self::Reappeared(_) | Self::Log(_) | Self::Refused(_) => Duration::ZERO,
+        }
+    }
+}
+
+/// Applies the timeout for a request that transfers `len` bytes. A request that never returned
+/// would hold its slot forever.
+pub(super) async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T, Error> {
+    timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
+}

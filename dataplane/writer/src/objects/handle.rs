@@ -1,0 +1,328 @@
+//! [`ShipperHandle`] holds the state that the shipper's tasks share, and seals streams on request.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use parking_lot::Mutex;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{Offset, StreamId, millis};
+use tokio::sync::Notify;
+
+use crate::log::appender::{AppenderHandle, Failure};
+use crate::log::wal::{self, Wal};
+use crate::objects::plan::{self, Defaults};
+use crate::objects::snapshot::SnapshotRetention;
+use crate::state::view::View;
+use crate::state::{ControlOutcome, ControlRefused, Deleting, State};
+
+/// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
+/// log that may already be full.
+const OPEN_SEALS_MAX: usize = 10_000;
+
+/// The number of seal commands in flight, which keeps the log busy.
+const SEALS_IN_FLIGHT_MAX: usize = 1_000;
+
+/// The log bytes needed to ship the live records of one stream: one block each for the seal, the
+/// stream key and the chunk. Nothing can be purged until these are written.
+const SHIPPING_LOG_BYTES: u64 = 3 * 4096;
+
+/// How many sweeps of the object store run within the orphan age.
+const SWEEPS_PER_AGE: u32 = 24;
+
+/// The shortest time between two sweeps.
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// A shared handle that seals streams and reports the status of the shipper.
+#[derive(Clone)]
+pub struct ShipperHandle {
+    pub(super) view: Arc<View>,
+    pub(super) appender: AppenderHandle,
+    node_id: u64,
+    pub(super) defaults: Defaults,
+    pub(super) sealed: Arc<Notify>,
+    pub(super) errors: Arc<Mutex<ShipErrors>>,
+    pub(super) remaining: RemainingObjects,
+    pub(super) snapshots: SnapshotRetention,
+}
+
+impl ShipperHandle {
+    /// Creates the handle of one replica.
+    #[must_use]
+    pub fn new(
+        view: Arc<View>,
+        appender: AppenderHandle,
+        node_id: u64,
+        defaults: Defaults,
+    ) -> Self {
+        Self {
+            view,
+            appender,
+            node_id,
+            defaults,
+            sealed: Arc::default(),
+            errors: Arc::default(),
+            remaining: RemainingObjects::default(),
+            snapshots: SnapshotRetention::default(),
+        }
+    }
+
+    /// Returns the snapshot indexes that hold back the deletion of objects.
+    #[must_use]
+    pub fn snapshots(&self) -> &SnapshotRetention {
+        &self.snapshots
+    }
+
+    /// Returns whether only newer snapshots are missing before objects can be deleted or an older
+    /// KEK can be retired.
+    #[must_use]
+    pub(crate) fn waits_for_snapshots(&self, running_ms: u64) -> bool {
+        let wait = self.defaults.delete_wait;
+        self.view.read(|state, _| {
+            let mut marked = state.streams().filter_map(|stream| stream.marked.first());
+            state.all_deleting().any(|(_, one)| {
+                is_due(one, running_ms, wait) && !is_unreferenced(one, &self.snapshots)
+            }) || marked.any(|one| {
+                has_elapsed(one.marked_ms, running_ms, wait)
+                    && !self.snapshots.all_at_or_after(one.index)
+            }) || (is_rewrapped(state) && !self.snapshots_use_active_kek(state))
+        })
+    }
+
+    /// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK.
+    fn snapshots_use_active_kek(&self, state: &State) -> bool {
+        state.snapshot().is_none() || self.snapshots.all_at_or_after(state.keys_changed_index())
+    }
+
+    /// Returns whether nothing in the object store needs this KEK.
+    #[must_use]
+    pub fn is_unused(&self, kek_id: &str) -> bool {
+        self.view.read(|state, _| {
+            let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
+            let changed = state.keys_changed_index();
+            let mut deleting = state.all_deleting();
+            let opens_deleted = deleting.any(|(_, one)| one.had_uploads && one.index <= changed);
+            let is_done = is_rewrapped(state) && self.snapshots_use_active_kek(state);
+            is_other && is_done && !opens_deleted
+        })
+    }
+
+    /// Returns how many objects of a deleted stream may remain in the object store.
+    #[must_use]
+    pub fn objects_left(&self, stream_id: StreamId) -> u64 {
+        let deleting = self.view.read(|state, _| state.deleting(stream_id).copied());
+        deleting.map_or(0, |deleting| self.remaining.get(stream_id, &deleting))
+    }
+
+    /// Returns the interval between the sweeps that find orphaned and missing objects.
+    #[must_use]
+    pub(crate) fn sweep_interval(&self) -> Duration {
+        (self.defaults.orphan_age / SWEEPS_PER_AGE).max(SWEEP_INTERVAL_MIN)
+    }
+
+    /// Returns the memory limit for the live index.
+    #[must_use]
+    pub(crate) fn live_index_bytes_max(&self) -> u64 {
+        self.defaults.live_index_bytes_max
+    }
+
+    /// Returns how much of the WAL budget is used or reserved, or the memory usage of the live
+    /// index if that is relatively higher.
+    #[must_use]
+    pub fn usage(&self, wal: &Wal) -> wal::Usage {
+        let (memory_bytes, streams) =
+            self.view.read(|_, live| (live.memory_bytes(), live.stream_count()));
+        let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
+        let mut usage = wal.usage();
+        usage.used_bytes = usage.used_bytes.saturating_add(to_ship);
+        usage.with(memory_bytes, self.defaults.live_index_bytes_max)
+    }
+
+    /// Returns the error of the last chunk upload or of the last object store check. The string is
+    /// empty if both succeeded.
+    #[must_use]
+    pub fn last_error(&self) -> String {
+        self.errors.lock().message()
+    }
+
+    /// Seals each stream up to the given offset, within the limit on open seals. Returns whether at
+    /// least one seal was attempted and all succeeded.
+    pub(crate) async fn seal_all(&self, due: impl IntoIterator<Item = (StreamId, Offset)>) -> bool {
+        let open = self.view.read(|state, _| state.open_seal_count());
+        let due = due.into_iter().take(OPEN_SEALS_MAX.saturating_sub(open));
+        let is_log_full = AtomicBool::new(false);
+        let seals = stream::iter(due).map(async |(stream_id, upto)| {
+            // Skip the remaining seals. There may be thousands, and all would fail.
+            if is_log_full.load(Ordering::Relaxed) {
+                return false;
+            }
+            let sealed = self.seal(stream_id, upto).await;
+            if let Err(error) = &sealed {
+                is_log_full.fetch_or(*error == Failure::LogFull, Ordering::Relaxed);
+                tracing::debug!(stream = %stream_id, %error, "seal failed, retrying later");
+            }
+            sealed.is_ok()
+        });
+        let sealed: Vec<bool> = seals.buffer_unordered(SEALS_IN_FLIGHT_MAX).collect().await;
+        !sealed.is_empty() && sealed.into_iter().all(|is_sealed| is_sealed)
+    }
+
+    /// Seals all records below `upto` and wakes the shipper. Returns the sealed offset.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a seal command cannot be committed. Part of the range may be sealed by then.
+    pub async fn seal(&self, stream_id: StreamId, upto: Offset) -> Result<Offset, Failure> {
+        loop {
+            let (sealed, range) = self.view.read(|state, live| {
+                let stream = state.stream(stream_id);
+                let bytes_max = stream.map_or(1, |s| plan::chunk_bytes(&s.settings, self.defaults));
+                (stream.map(|s| s.sealed()), live.seal_range(stream_id, bytes_max))
+            });
+            // A deleted stream has nothing left to seal.
+            let Some(sealed) = sealed else { return Ok(upto) };
+            let Some(range) = range.filter(|_| sealed < upto) else { return Ok(sealed) };
+            let command = Command::Seal(stored::Seal {
+                stream_id: stream_id.get(),
+                base_offset: range.base.get(),
+                next_offset: range.next.get(),
+                uploader: self.node_id,
+            });
+            let (_, applied) = self.appender.command(command).await?;
+            match &applied.control {
+                // A refusal means a concurrent seal or deletion, so the loop reads State again.
+                Some(
+                    ControlOutcome::Sealed { .. }
+                    | ControlOutcome::Refused(
+                        ControlRefused::NotContiguous { .. } | ControlRefused::NotFound,
+                    ),
+                ) => self.sealed.notify_one(),
+                other => {
+                    tracing::error!(stream = %stream_id, outcome = ?other, "seal command was refused");
+                    return Err(Failure::Dropped);
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether no snapshot refers to objects of the stream.
+pub(super) fn is_unreferenced(deleting: &Deleting, snapshots: &SnapshotRetention) -> bool {
+    !deleting.had_uploads || snapshots.all_at_or_after(deleting.index)
+}
+
+/// Returns whether all readers that got a chunk location have had time to fetch it.
+pub(super) fn is_due(deleting: &Deleting, running_ms: u64, wait: Duration) -> bool {
+    // Without an upload there is no valid URL and no object that could still arrive.
+    !deleting.had_uploads || has_elapsed(deleting.deleted_ms, running_ms, wait)
+}
+
+/// Returns whether `wait` has elapsed. Both times are running time, so a wall clock jump cannot
+/// shorten the wait.
+pub(super) fn has_elapsed(started_ms: u64, running_ms: u64, wait: Duration) -> bool {
+    running_ms.saturating_sub(started_ms) >= millis(wait)
+}
+
+/// Returns whether all stream keys and key objects use the active KEK.
+fn is_rewrapped(state: &State) -> bool {
+    state.streams().all(|stream| stream.uses_only_kek(state.kek_id()))
+}
+
+/// The number of objects that may remain for each deleted stream, as reported to the operator.
+#[derive(Clone, Default)]
+pub(super) struct RemainingObjects(Arc<Mutex<BTreeMap<StreamId, u64>>>);
+
+impl RemainingObjects {
+    /// Returns at least 1 if the stream had uploads: only the log can confirm that all are gone.
+    pub(super) fn get(&self, stream_id: StreamId, deleting: &Deleting) -> u64 {
+        if !deleting.had_uploads {
+            return 0;
+        }
+        self.0.lock().get(&stream_id).copied().unwrap_or(deleting.object_count).max(1)
+    }
+
+    pub(super) fn decrement(&self, stream_id: StreamId, deleting: &Deleting) {
+        let remaining = self.get(stream_id, deleting).saturating_sub(1);
+        self.0.lock().insert(stream_id, remaining);
+    }
+
+    pub(super) fn forget(&self, stream_id: StreamId) {
+        self.0.lock().remove(&stream_id);
+    }
+}
+
+/// The errors that currently block shipping.
+#[derive(Default)]
+pub(super) struct ShipErrors {
+    upload: Option<String>,
+    store: Option<String>,
+}
+
+impl ShipErrors {
+    /// Records the result of an upload. A successful upload does not clear the store error, because
+    /// a store without `cluster.json` also accepts chunks.
+    pub(super) fn set_upload_error(&mut self, error: Option<String>) {
+        self.upload = error;
+    }
+
+    /// Records the result of an object store check. Returns whether the availability has changed.
+    pub(super) fn set_store_error(&mut self, error: Option<String>) -> bool {
+        std::mem::replace(&mut self.store, error).is_some() != self.store.is_some()
+    }
+
+    /// Prefers the upload error, which is more specific than a failed check.
+    fn message(&self) -> String {
+        self.upload.as_ref().or(self.store.as_ref()).cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletion_waits_for_readers_only_after_uploads() {
+        let wait = Duration::from_secs(6);
+        let deleting =
+            |had_uploads| Deleting { index: 5, deleted_ms: 1_000, object_count: 0, had_uploads };
+        assert!(!is_due(&deleting(true), 6_999, wait));
+        assert!(is_due(&deleting(true), 7_000, wait));
+        assert!(is_due(&deleting(false), 1_000, wait));
+    }
+
+    #[test]
+    fn remaining_count_stays_positive_until_log_confirms() {
+        let (remaining, id) = (RemainingObjects::default(), StreamId::new(7).unwrap());
+        let (object_count, had_uploads) = (2, true);
+        let deleting = Deleting { index: 5, deleted_ms: 1_000, object_count, had_uploads };
+        assert_eq!(remaining.get(id, &deleting), 2);
+        remaining.decrement(id, &deleting);
+        assert_eq!(remaining.get(id, &deleting), 1);
+        remaining.decrement(id, &deleting);
+        assert_eq!(remaining.get(id, &deleting), 1);
+        remaining.forget(id);
+        assert_eq!(remaining.get(id, &deleting), 2);
+        let deleting = Deleting { object_count: 0, ..deleting };
+        assert_eq!(remaining.get(id, &deleting), 1, "an abandoned upload may have left an object");
+        assert_eq!(remaining.get(id, &Deleting { had_uploads: false, ..deleting }), 0);
+    }
+
+    #[test]
+    fn upload_error_takes_precedence_over_store_error() {
+        let (mut errors, error) = (ShipErrors::default(), |text: &str| Some(text.to_owned()));
+        let changes = [None, error("refused"), error("timed out")].map(|e| errors.set_store_error(e));
+        assert_eq!((changes, errors.message().as_str()), ([false, true, false], "timed out"));
+        errors.set_upload_error(error("denied"));
+        assert_eq!(errors.message(), "denied");
+        assert!(errors.set_store_error(None));
+        assert_eq!(errors.message(), "denied", "a reachable store may still refuse chunks");
+        assert!(errors.set_store_error(error("no cluster.json")));
+        errors.set_upload_error(None);
+        assert_eq!(errors.message(), "no cluster.json", "uploads do not need cluster.json");
+        assert!(errors.set_store_error(None));
+        assert_eq!(errors.message(), "");
+    }
+}
