@@ -80,7 +80,8 @@ fn frames(bytes: &[u8]) {
     let (seed, mut block) = (block::seed(&IDENTITY.wal_id), Vec::new());
     let checked = block::encode(place, seed, frames.iter(), &mut block);
     assert_eq!(Header::decode(&block, seed, 0), Some(checked));
-    let end = block::HEADER_LEN + usize::try_from(checked.header.body_len).expect("the block is short");
+    let end =
+        block::HEADER_LEN + usize::try_from(checked.header.body_len).expect("the block is short");
     let body = Bytes::from(block).slice(block::HEADER_LEN..end);
     assert_eq!(block::decode_body(&checked.header, body), Ok(frames));
 }
@@ -283,7 +284,8 @@ impl<'a> BlockWriter<'a> {
         });
         // The entries are few and short, so the block is one page.
         assert_eq!(block.len(), ZEROS.len() / 6);
-        file.and_then(|file| file.write_at(&block, self.position - start)).expect("the disk has space");
+        file.and_then(|file| file.write_at(&block, self.position - start))
+            .expect("the disk has space");
         self.position += u64::try_from(block.len()).expect("a block is short");
         // Simulate a block that a crash cut off, followed by the blocks of the next start.
         if form & 8 == 0 {
@@ -466,7 +468,10 @@ fn check_checkpoint(found: Checkpoint) {
     }
     let again = State::from_image(state.to_image());
     assert_eq!(again.as_ref(), Ok(&state), "the next image cannot be read");
-    assert!(LiveIndex::from_image(live.to_image(), &state).is_ok(), "the next live index image cannot be read");
+    assert!(
+        LiveIndex::from_image(live.to_image(), &state).is_ok(),
+        "the next live index image cannot be read"
+    );
 }
 
 /// Asserts that the live batches are contiguous up to the end of the stream.
@@ -481,7 +486,10 @@ fn assert_contiguous(state: &State, live: &LiveIndex, id: StreamId) {
         next = batch.next();
         count += 1;
     }
-    assert!(next == stream.next || count == BATCHES_MAX, "live batches do not end at the next offset");
+    assert!(
+        next == stream.next || count == BATCHES_MAX,
+        "live batches do not end at the next offset"
+    );
     if let Some(unsealed) = live.unsealed(id) {
         assert!(unsealed.base >= stream.sealed() && unsealed.next == stream.next);
         let range = live.seal_range(id, 1_000).expect("there is something to seal");

@@ -42,10 +42,10 @@ use crate::log::wal::{self, Wal};
 use crate::member::Phase;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
+use crate::objects::bucket;
 use crate::objects::checkpoint;
 use crate::objects::keks::SharedKeks;
 use crate::objects::recover::{self, Options, Progress, Recovery, Report, Source};
-use crate::objects::bucket;
 use crate::ops::Ops;
 use crate::ops::health::Vitals;
 

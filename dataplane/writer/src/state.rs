@@ -302,7 +302,6 @@ impl State {
     }
 }
 
-
 /// The result of checking an append.
 enum Verdict {
     /// Write the append. The stream then ends at `next`.

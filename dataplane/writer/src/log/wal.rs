@@ -42,8 +42,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 pub use crate::state::entry::LogId;
+use bytes::Bytes;
 pub use driver::{Driver, Turn};
 pub use handle::{LogState, Wal, WriteOn};
 use pyramid_protocol::Priority;
@@ -54,9 +54,7 @@ pub use segment::{DIR, create, create_after};
 
 use crate::log::disk::Volume;
 
-
-
-/// Identifies a replica, its volume and its log.
+/// Whose directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster id, which is chosen at bootstrap.

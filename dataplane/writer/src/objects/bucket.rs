@@ -16,27 +16,27 @@
 
 pub(crate) mod claim;
 
-use std::pin::{pin};
-use std::sync::{Arc};
-use std::time::{Duration};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
-use pyramid_protocol::{Entropy};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_protocol::pb::stored::v1::command::{Command};
-use pyramid_protocol::text::{error_chain};
-use pyramid_storage::{ObjectKey};
+use pyramid_protocol::Entropy;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
+use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
 use pyramid_storage::object_store::{self, Version};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use self::claim::{CHALLENGE_TIMEOUT, ClaimState, Conflict, Id, Step, runs_elsewhere};
 use crate::log::appender::{AppenderHandle, Failure};
-use crate::log::wal::{Wal};
-use crate::objects::chunks::{Chunks};
+use crate::log::wal::Wal;
+use crate::objects::chunks::Chunks;
 use crate::objects::retry::{Pages, call_timeout};
+use crate::state::view::View;
 use crate::state::{ControlRefused, INCARNATION_LEN, Incarnation};
-use crate::state::view::{View};
-use self::claim::{CHALLENGE_TIMEOUT, Conflict, Id, ClaimState, Step, runs_elsewhere};
 
 /// How often a running Writer reads `cluster.json`: several times per challenge timeout.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,7 +61,6 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long shutdown waits for the object store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
 
 /// The contents and version of `cluster.json`, or `None` if the file does not exist.
 pub(crate) type FileVersion = Option<(ClusterFile, Version)>;
@@ -454,7 +453,8 @@ impl Bucket {
             let generated = claim.generated;
             let challenge =
                 claim.challenge.map(|(id, since)| (id, started.saturating_duration_since(since)));
-            let claim_state = ClaimState { place, take_over, own, has_objects, generated, challenge };
+            let claim_state =
+                ClaimState { place, take_over, own, has_objects, generated, challenge };
             let step = match claim_state.next_step(found.as_ref().map(|(file, _)| file)) {
                 Ok(step) => step,
                 Err(Conflict::NoFile) => return Err(Error::OtherStore),
@@ -555,7 +555,9 @@ impl Bucket {
         };
         let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
         let mut pages = Pages::new(&**store, &prefix);
-        while let Some(page) = within(call_timeout(0), pages.next()).await?.map_err(Error::Compare)? {
+        while let Some(page) =
+            within(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
+        {
             newer.extend(page.into_iter().map(|object| object.key).filter(is_newer));
         }
         Ok(newer)
@@ -652,7 +654,11 @@ pub(crate) async fn read_file(chunks: &Chunks) -> Result<FileVersion, cluster_fi
 
 /// Replaces the version of `cluster.json` that was read, or creates the file if there was none.
 /// Returns the new version, or `None` if the file has changed since the read.
-pub(crate) async fn write_file(chunks: &Chunks, file: &ClusterFile, read: Option<&Version>) -> Result<Option<Version>, cluster_file::Error> {
+pub(crate) async fn write_file(
+    chunks: &Chunks,
+    file: &ClusterFile,
+    read: Option<&Version>,
+) -> Result<Option<Version>, cluster_file::Error> {
     let Chunks { store, names, .. } = chunks;
     let written = match read {
         Some(version) => cluster_file::replace(&**store, names, file, version).await,

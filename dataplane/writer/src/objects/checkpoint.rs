@@ -19,7 +19,6 @@
 //!
 //! The [checkpointer](super::checkpointer) decides when to write one.
 
-
 use std::io;
 use std::sync::Arc;
 
@@ -96,7 +95,6 @@ pub struct CheckpointScan {
     /// All checkpoints that appear usable, oldest first.
     pub kept: Vec<CheckpointInfo>,
 }
-
 
 impl Checkpoint {
     /// Returns the metadata that is kept in memory.
@@ -324,7 +322,6 @@ fn header(disk: &dyn Disk, path: &str) -> Result<Option<Header>, Error> {
     Ok(Header::decode(bytes.get(..read).unwrap_or_default()))
 }
 
-
 /// Returns the bytes before the trailing hash, or `None` if the hash does not match them.
 fn strip_hash(bytes: &[u8]) -> Option<&[u8]> {
     let (checked, hash) = bytes.split_at_checked(bytes.len().checked_sub(HASH_LEN)?)?;
@@ -420,7 +417,10 @@ mod tests {
             disk.damage(&path, |bytes| bytes.truncate(cut)).unwrap();
             assert_same(found(&disk).as_ref(), &first);
         }
-        assert!(find(&disk, &[9; 16]).unwrap().newest.is_none(), "the checkpoints belong to another cluster");
+        assert!(
+            find(&disk, &[9; 16]).unwrap().newest.is_none(),
+            "the checkpoints belong to another cluster"
+        );
     }
 
     #[test]

@@ -7,29 +7,28 @@
 //!
 //! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
-use std::{io};
-use std::sync::{Arc};
-use std::time::{Duration};
-
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Canary, Offset, StreamId};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_protocol::pb::stored::v1::command::{Command};
-use pyramid_protocol::text::{error_chain};
-use tokio::task::{JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::{CancellationToken};
+use tokio_util::sync::CancellationToken;
 
-use crate::log::appender::{AppenderHandle};
+use crate::log::appender::AppenderHandle;
 use crate::log::disk::{Disk, is_full};
-use crate::log::raft::{Consensus};
+use crate::log::raft::Consensus;
 use crate::log::wal::{LogId, Wal};
 use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, keep_only, open};
-use crate::objects::shipper::{ShipperHandle};
+use crate::objects::shipper::ShipperHandle;
 use crate::objects::snapshot::{Error, Publisher, SnapshotRetention};
-use crate::state::{State};
-use crate::state::live_index::{LiveIndex};
-use crate::state::view::{View};
+use crate::state::State;
+use crate::state::live_index::LiveIndex;
+use crate::state::view::View;
 
 /// How often the checkpointer checks for work.
 const TICK: Duration = Duration::from_millis(250);
@@ -49,7 +48,6 @@ const BUDGET_DIVISOR: u64 = 8;
 /// Records that hold up the candidate are sealed when the log has grown by its budget divided by
 /// this.
 const LATE_DIVISOR: u64 = 4;
-
 
 /// The components that the checkpointer uses.
 pub struct Parts {
@@ -409,7 +407,6 @@ async fn flushed_upto(wal: &Wal, index: u64) -> io::Result<()> {
     }
 }
 
-
 /// The thresholds that trigger a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -438,9 +435,7 @@ impl Limits {
     fn is_due(&self, since: &Activity) -> bool {
         let bytes = self.log_bytes_min.max(SIZE_FACTOR * since.len_bytes);
         let bytes = bytes.min(self.wal_bytes_max / BUDGET_DIVISOR);
-        since.log_bytes >= bytes
-            || (since.is_unsaved && since.age >= self.age)
-            || since.is_blocking
+        since.log_bytes >= bytes || (since.is_unsaved && since.age >= self.age) || since.is_blocking
     }
 
     /// Returns whether the candidate holds back too much log, given the log bytes written since.
@@ -456,7 +451,10 @@ struct RetryTimer {
 }
 
 impl RetryTimer {
-    const READY: Self = Self { backoff: Backoff::new(Duration::from_millis(500), Duration::from_secs(60)), until: None };
+    const READY: Self = Self {
+        backoff: Backoff::new(Duration::from_millis(500), Duration::from_secs(60)),
+        until: None,
+    };
 
     fn is_ready(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| until <= now)
@@ -524,7 +522,10 @@ mod tests {
             assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
         }
         let small = Limits { wal_bytes_max: 80 * MIB, ..LIMITS };
-        assert!(small.is_due(&Activity { log_bytes: 10 * MIB, ..QUIET }), "an eighth of the budget");
+        assert!(
+            small.is_due(&Activity { log_bytes: 10 * MIB, ..QUIET }),
+            "an eighth of the budget"
+        );
     }
 
     #[test]

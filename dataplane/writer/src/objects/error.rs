@@ -77,7 +77,15 @@ impl Error {
         match self {
             Self::Store(error) => error.wait().unwrap_or_default(),
             Self::Bucket(error) => error.retry_after().unwrap_or_default(),
-            Self::Read(_) | Self::RecordsMissing | Self::Key(_) | Self::Seal(_) | Self::Damaged(_) | Self::Timeout | Self::Reappeared(_) | Self::Log(_) | Self::Refused(_) => Duration::ZERO,
+            Self::Read(_)
+            | Self::RecordsMissing
+            | Self::Key(_)
+            | Self::Seal(_)
+            | Self::Damaged(_)
+            | Self::Timeout
+            | Self::Reappeared(_)
+            | Self::Log(_)
+            | Self::Refused(_) => Duration::ZERO,
         }
     }
 }

@@ -313,7 +313,8 @@ mod tests {
     #[test]
     fn upload_error_takes_precedence_over_store_error() {
         let (mut errors, error) = (ShipErrors::default(), |text: &str| Some(text.to_owned()));
-        let changes = [None, error("refused"), error("timed out")].map(|e| errors.set_store_error(e));
+        let changes =
+            [None, error("refused"), error("timed out")].map(|e| errors.set_store_error(e));
         assert_eq!((changes, errors.message().as_str()), ([false, true, false], "timed out"));
         errors.set_upload_error(error("denied"));
         assert_eq!(errors.message(), "denied");

@@ -3,26 +3,24 @@
 //! The key file is reloaded periodically. The last key in the file wraps new stream keys, and the
 //! cleaner rewraps the keys that older KEKs have wrapped.
 
-
 use std::path::{Path, PathBuf};
-use std::sync::{Arc};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration};
+use std::time::Duration;
 
-use parking_lot::{RwLock};
-use pyramid_protocol::{Threads};
-use pyramid_protocol::text::{error_chain};
-use pyramid_storage::{Keks};
-use pyramid_storage::keys::{LoadError};
-use tokio::time::{timeout};
-use tokio_util::sync::{CancellationToken};
+use parking_lot::RwLock;
+use pyramid_protocol::Threads;
+use pyramid_protocol::text::error_chain;
+use pyramid_storage::Keks;
+use pyramid_storage::keys::LoadError;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
-use crate::objects::retry::{LogLimiter};
-use crate::state::view::{View};
+use crate::objects::retry::LogLimiter;
+use crate::state::view::View;
 
 /// How often the key file is reloaded.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-
 
 /// The KEKs currently in use. Clones share the same keys.
 #[derive(Clone, Debug)]
@@ -74,7 +72,8 @@ impl SharedKeks {
         while timeout(RELOAD_INTERVAL, shutdown.cancelled()).await.is_err() {
             let path = file.clone();
             let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
-            let rejection = self.try_switch(loaded.expect("reading a key file does not panic"), &view);
+            let rejection =
+                self.try_switch(loaded.expect("reading a key file does not panic"), &view);
             self.is_refused.store(rejection.is_some(), Ordering::Relaxed);
             let Some(error) = rejection else {
                 log_limiter = LogLimiter::new();

@@ -5,16 +5,15 @@
 //! read back after it is written, and older ones are deleted only after [`ensure`] has found the
 //! current one intact.
 
-
-use bytes::{Bytes};
-use pyramid_protocol::{Entropy};
-use pyramid_storage::{Damaged, Keks, ObjectKey, StreamKey};
+use bytes::Bytes;
+use pyramid_protocol::Entropy;
 use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
 use pyramid_storage::object_store::{self, Condition, Object};
+use pyramid_storage::{Damaged, Keks, ObjectKey, StreamKey};
 
-use crate::objects::chunks::{Chunks};
-use crate::objects::error::{Error};
-use crate::state::{Stream};
+use crate::objects::chunks::Chunks;
+use crate::objects::error::Error;
+use crate::state::Stream;
 
 /// Stores a stream key in a new key object. Returns the random part `r` of its name.
 pub(super) async fn store(

@@ -1,14 +1,13 @@
 //! Pure decisions of the shipper: when and where to seal a stream, and which chunk to build next.
 
+use std::time::Duration;
 
-use std::time::{Duration};
-
+use pyramid_protocol::pb::stored::v1::OpenSeal;
+use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, millis};
-use pyramid_protocol::pb::stored::v1::{OpenSeal};
-use pyramid_protocol::pb::v1::{StreamSettings};
 
-use crate::state::{Stream};
-use crate::state::live_index::{Unsealed};
+use crate::state::Stream;
+use crate::state::live_index::Unsealed;
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
 /// lower; see [`Defaults::chunk_bytes_max`].
@@ -59,7 +58,11 @@ pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: Defaults) -> u64 
 }
 
 impl Rule {
-    pub(super) fn new(settings: &StreamSettings, defaults: Defaults, is_under_pressure: bool) -> Self {
+    pub(super) fn new(
+        settings: &StreamSettings,
+        defaults: Defaults,
+        is_under_pressure: bool,
+    ) -> Self {
         let chunk_bytes = chunk_bytes(settings, defaults);
         let age_ms = match settings.chunk_age_ms {
             0 => millis(defaults.chunk_age),
@@ -134,7 +137,12 @@ mod tests {
         Unsealed { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
     }
 
-    fn due(settings: StreamSettings, is_under_pressure: bool, len_bytes: u64, now_ms: u64) -> Option<Due> {
+    fn due(
+        settings: StreamSettings,
+        is_under_pressure: bool,
+        len_bytes: u64,
+        now_ms: u64,
+    ) -> Option<Due> {
         Rule::new(&settings, DEFAULTS, is_under_pressure).due(&unsealed(len_bytes), now_ms)
     }
 

@@ -15,39 +15,41 @@
 //! two concurrent recoveries, one fails with [`Error::Overtaken`].
 
 mod chain;
-mod scan;
 mod plan;
+mod scan;
 pub use self::plan::{LostStream, RecoveredStream, Report, UnreadableSnapshot};
 
-use std::collections::{BTreeMap};
-use std::{fmt};
-use std::sync::{Arc};
-use std::time::{Duration};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
+use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::{Entropy, Priority, StreamId, Threads};
-use pyramid_protocol::pb::stored::v1::{SnapshotDescriptor};
-use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore};
 use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
-use pyramid_storage::key_object::{OpenError};
-use pyramid_storage::keys::{UnwrapError};
+use pyramid_storage::key_object::OpenError;
+use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_store::{self, PatientStore, Version};
-use pyramid_storage::verify::{WriterView};
+use pyramid_storage::verify::WriterView;
+use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
+use self::plan::{Plan, PlanInputs};
+use self::scan::Snapshots;
 use crate::log::data_dir::{self, Contents, DataDir, Identity};
-use crate::log::{wal};
-use crate::objects::bucket::{self, CHECK_INTERVAL, CHECK_VALID_FOR, FileVersion, CHALLENGE_POLL_INTERVAL};
-use crate::objects::bucket::claim::{Conflict, Id, ClaimState, Step};
-use crate::objects::checkpoint::{Checkpoint};
-use crate::objects::chunks::{Chunks};
-use crate::objects::keks::{SharedKeks};
-use crate::objects::{snapshot};
+use crate::log::wal;
+use crate::objects::bucket::claim::{ClaimState, Conflict, Id, Step};
+use crate::objects::bucket::{
+    self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_VALID_FOR, FileVersion,
+};
+use crate::objects::checkpoint::Checkpoint;
+use crate::objects::chunks::Chunks;
+use crate::objects::keks::SharedKeks;
+use crate::objects::snapshot;
+use crate::state::entry::LogId;
+use crate::state::view::Image;
 use crate::state::{ImageError, State};
-use crate::state::entry::{LogId};
-use crate::state::view::{Image};
-use self::plan::{PlanInputs, Plan};
-use self::scan::{Snapshots};
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -168,9 +170,7 @@ pub enum Error {
         source: UnwrapError,
     },
     /// A newer version of the Writer wrote the snapshot.
-    #[error(
-        "{key} contains data that this version does not support; recover with a newer version"
-    )]
+    #[error("{key} contains data that this version does not support; recover with a newer version")]
     Newer {
         /// The key of the snapshot.
         key: ObjectKey,
@@ -266,7 +266,8 @@ impl Recovery {
         };
         let gets = Semaphore::new(scan::GETS_MAX);
         let (verified_kek, epoch_max) = (String::new(), 0);
-        let mut recovery = Self { chunks, entropy, options, progress, gets, verified_kek, epoch_max };
+        let mut recovery =
+            Self { chunks, entropy, options, progress, gets, verified_kek, epoch_max };
         recovery.set_phase(Phase::VerifyingKey, 0);
         let file = recovery.read_file().await?;
         let snapshots = recovery.snapshots(None).await?;
@@ -469,7 +470,10 @@ impl Recovery {
                     self.write(&own, found.as_ref().map(|(_, version)| version)).await?;
                 }
                 Err(
-                    Conflict::HolderResponded | Conflict::InUse | Conflict::Superseded | Conflict::NoFile,
+                    Conflict::HolderResponded
+                    | Conflict::InUse
+                    | Conflict::Superseded
+                    | Conflict::NoFile,
                 ) => return Err(Error::InUse { key: self.chunks.names.cluster_file() }),
             }
         }
@@ -499,7 +503,6 @@ impl Recovery {
         }
         before.map_err(Error::ClusterFile)
     }
-
 
     /// Replaces the version that was read. The caller must read the file again, because another
     /// process may have won the race.

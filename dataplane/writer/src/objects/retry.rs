@@ -26,7 +26,11 @@ pub(crate) fn call_timeout(len: u64) -> Duration {
 
 /// Counts a failure and returns the delay before the next attempt. Jitter shortens the backoff,
 /// but never the delay that the object store has requested.
-pub(crate) fn retry_delay(backoff: &mut Backoff, entropy: &dyn Entropy, requested: Duration) -> Duration {
+pub(crate) fn retry_delay(
+    backoff: &mut Backoff,
+    entropy: &dyn Entropy,
+    requested: Duration,
+) -> Duration {
     backoff.next_jittered(entropy).max(requested)
 }
 
@@ -67,7 +71,8 @@ impl<K: PartialEq> LogLimiter<K> {
     /// Returns whether to log a message of this kind now, and if so records that it was logged. A
     /// message of another kind than the previous one is always logged.
     pub(crate) fn admit(&mut self, kind: K) -> bool {
-        let is_due = self.0.as_ref().is_none_or(|(last, at)| *last != kind || at.elapsed() >= LOG_INTERVAL);
+        let is_due =
+            self.0.as_ref().is_none_or(|(last, at)| *last != kind || at.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.0 = Some((kind, Instant::now()));
         }
@@ -84,7 +89,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn repeated_message_is_logged_once_a_minute() {
         let mut limiter = LogLimiter::new();
-        let cases = [(0, "store", true), (59, "store", false), (1, "store", true), (0, "timeout", true), (1, "store", true)];
+        let cases = [
+            (0, "store", true),
+            (59, "store", false),
+            (1, "store", true),
+            (0, "timeout", true),
+            (1, "store", true),
+        ];
         for (seconds, kind, expected) in cases {
             advance(Duration::from_secs(seconds)).await;
             assert_eq!(limiter.admit(kind), expected, "{kind} after {seconds} s");

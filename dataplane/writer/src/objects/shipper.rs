@@ -10,40 +10,30 @@
 //! upload on the cores that appends leave idle, and with the same priority as appends once the log
 //! fills up.
 
-
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc};
+use std::sync::Arc;
 
-use parking_lot::{Mutex};
+use parking_lot::Mutex;
 use pyramid_protocol::{Entropy, Offset, StreamId};
-use tokio::task::{JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::{CancellationToken};
+use tokio_util::sync::CancellationToken;
 
 use crate::log::wal::{self, Wal};
-use crate::metrics::{Metrics};
-use crate::objects::bucket::{Bucket};
-use crate::objects::chunks::{Chunks};
-use crate::objects::handle::{is_due, is_unreferenced};
-use crate::objects::plan::{self, TICK};
+use crate::metrics::Metrics;
+use crate::objects::bucket::Bucket;
+use crate::objects::chunks::Chunks;
 pub use crate::objects::handle::ShipperHandle;
+use crate::objects::handle::{is_due, is_unreferenced};
 pub(crate) use crate::objects::plan::CHUNK_BYTES_MAX;
+use crate::objects::plan::{self, TICK};
 pub use crate::objects::plan::{CHUNK_MEMORY, Defaults};
-use crate::objects::retry::{LogLimiter};
+use crate::objects::retry::LogLimiter;
 use crate::objects::upkeep::{Cleaner, Deleter};
 use crate::objects::upload::{ChunkMemory, UploadSlots, Uploader};
 
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
-
-
-
-
-
-
-
-
-
 
 /// The background task that seals, uploads and deletes.
 pub struct Shipper {
@@ -171,7 +161,9 @@ impl Shipper {
                 max_bytes,
                 "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
             ),
-            (false, false) => tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again"),
+            (false, false) => {
+                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again")
+            }
         }
     }
 
@@ -215,8 +207,7 @@ impl Shipper {
         let wait = self.handle.defaults.delete_wait;
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
             let due = state.all_deleting().filter(|(_, one)| {
-                is_due(one, running_ms, wait)
-                    && is_unreferenced(one, &self.handle.snapshots)
+                is_due(one, running_ms, wait) && is_unreferenced(one, &self.handle.snapshots)
             });
             due.map(|(id, _)| id).collect()
         });

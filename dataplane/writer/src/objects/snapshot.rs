@@ -8,28 +8,27 @@
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
 //! an unreferenced object, which the next snapshot removes.
 
+use std::sync::Arc;
 
-use std::sync::{Arc};
-
-use bytes::{Bytes};
-use parking_lot::{Mutex};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Entropy, Priority};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_protocol::pb::stored::v1::command::{Command};
-use pyramid_storage::{ObjectKey, ObjectStore, key_object};
-use pyramid_storage::object_names::{SnapshotName};
+use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};
 use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::{ObjectKey, ObjectStore, key_object};
 use sha2::{Digest as _, Sha256};
-use tokio::time::{timeout};
+use tokio::time::timeout;
 
 use crate::log::appender::{AppenderHandle, Failure};
 use crate::objects::bucket::{self, Bucket};
-use crate::objects::{checkpoint};
-use crate::objects::chunks::{Chunks};
+use crate::objects::checkpoint;
+use crate::objects::chunks::Chunks;
 use crate::objects::retry::{Pages, call_timeout};
+use crate::state::entry::LogId;
 use crate::state::{ControlRefused, State};
-use crate::state::entry::{LogId};
 
 /// The number of snapshots retained in the object store.
 const RETAINED: usize = 3;
@@ -336,7 +335,6 @@ impl SnapshotRetention {
     pub(crate) fn set_oldest(&self, oldest: Option<u64>) {
         self.0.lock().oldest = oldest;
     }
-
 }
 
 #[cfg(test)]

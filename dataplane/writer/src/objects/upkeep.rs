@@ -9,26 +9,25 @@
 //! A failure of one stream or object does not block the others. It is logged, and retried in the
 //! next round or sweep.
 
-
 mod delete;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Arc};
-use std::time::{Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Offset, StreamId};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_protocol::pb::stored::v1::{ChunkRef};
-use pyramid_protocol::pb::stored::v1::command::{Command};
-use pyramid_protocol::text::{error_chain};
+use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::{ObjectKey, ObjectNames, object_store};
-use pyramid_storage::object_names::{ChunkName};
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::delete::Deleter;
-use crate::log::appender::{Failure};
-use crate::log::wal::{Wal};
-use crate::objects::error::{Error};
+use crate::log::appender::Failure;
+use crate::log::wal::Wal;
+use crate::objects::error::Error;
 use crate::objects::handle::{ShipperHandle, has_elapsed};
 use crate::objects::retry::{LogLimiter, Pages};
 use crate::state::{ControlRefused, State, Stream};
@@ -96,7 +95,8 @@ impl Cleaner {
                 self.failures.push((None, error));
             }
             let failures = std::mem::take(&mut self.failures);
-            let Some(requested) = failures.iter().map(|(_, error)| error.retry_after()).max() else {
+            let Some(requested) = failures.iter().map(|(_, error)| error.retry_after()).max()
+            else {
                 wait = ROUND_INTERVAL;
                 continue;
             };
@@ -206,7 +206,8 @@ impl Cleaner {
         // An object that the store refuses to delete becomes an orphan. Otherwise it would keep all
         // later marked chunks of the stream in State.
         let (stream_id, base_offset) = (stream_id.get(), last);
-        self.commit(Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset })).await?;
+        self.commit(Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset }))
+            .await?;
         deleted
     }
 
@@ -235,7 +236,7 @@ impl Cleaner {
         let mut unlisted = self.handle.view.read(|state, _| Unlisted::new(state));
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = Pages::new(&*self.deleter.chunks.store, &prefix);
- while let Some(keys) = Deleter::next_keys(&mut pages).await? {
+            while let Some(keys) = Deleter::next_keys(&mut pages).await? {
                 // State is read after the listing, so its verdict holds for every listed object.
                 self.handle.view.read(|state, _| {
                     for key in keys {
@@ -252,7 +253,8 @@ impl Cleaner {
             }
         }
         self.suspects = suspects;
-        let is_old = |since: &Instant| now.duration_since(*since) >= self.handle.defaults.orphan_age;
+        let is_old =
+            |since: &Instant| now.duration_since(*since) >= self.handle.defaults.orphan_age;
         let old = self.suspects.iter().filter(|(_, since)| is_old(since));
         let mut old: Vec<ObjectKey> = old.map(|(key, _)| key.clone()).collect();
         let mut unverified: BTreeSet<StreamId> = self.handle.view.read(|state, _| {
@@ -326,7 +328,6 @@ fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
     )
 }
 
-
 impl Cleaner {
     /// Moves all stream keys to the newest KEK.
     ///
@@ -338,7 +339,8 @@ impl Cleaner {
         let newest = keks.newest_id().to_owned();
         let (is_known, due) = self.handle.view.read(|state, _| {
             let due = state.streams().filter(|stream| !stream.uses_only_kek(&newest));
-            let due: Vec<StreamId> = due.map(|stream| stream.id).take(REWRAPS_PER_ROUND_MAX).collect();
+            let due: Vec<StreamId> =
+                due.map(|stream| stream.id).take(REWRAPS_PER_ROUND_MAX).collect();
             // A new cluster with a single KEK has no change to record.
             let is_new =
                 state.kek_id().is_empty() && state.stream_count() == 0 && keks.ids().count() == 1;
@@ -391,7 +393,6 @@ impl Cleaner {
         }
     }
 }
-
 
 /// Counts, per stream, the committed chunks that a sweep has not listed yet.
 ///

@@ -8,42 +8,41 @@
 //! limited by [`ChunkMemory`]. All object store requests belong to the upload, and are limited by
 //! [`UploadSlots`].
 
-
 mod limits;
 
-use std::sync::{Arc};
-use std::time::{Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::{join};
-use parking_lot::{Mutex};
+use futures::future::join;
+use parking_lot::Mutex;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::OpenSeal;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Batch, Entropy, Offset, StreamId, millis};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_protocol::pb::stored::v1::{OpenSeal};
-use pyramid_protocol::pb::stored::v1::command::{Command};
-use pyramid_protocol::text::{error_chain};
-use pyramid_storage::{StreamKey};
+use pyramid_storage::StreamKey;
 use pyramid_storage::chunk::{self, DIGEST_LEN, Identity, SealedChunk};
-use pyramid_storage::object_store::{Condition};
+use pyramid_storage::object_store::Condition;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
-use tokio::{try_join};
-use tokio_util::task::{AbortOnDropHandle};
+use tokio::try_join;
+use tokio_util::task::AbortOnDropHandle;
 
+use self::limits::{ChunkContent, ChunkPermit, UploadResult};
 pub(super) use self::limits::{ChunkMemory, UploadSlots};
-use crate::log::appender::{AppenderHandle};
-use crate::log::{live};
-use crate::log::wal::{Wal};
+use crate::log::appender::AppenderHandle;
+use crate::log::live;
+use crate::log::wal::Wal;
 use crate::metrics::{Metrics, UploadFailure};
 use crate::objects::bucket::{self, Bucket, CHECK_INTERVAL};
-use crate::objects::chunks::{Chunks};
+use crate::objects::chunks::Chunks;
 use crate::objects::error::{Error, within_timeout};
-use crate::objects::handle::{ShipperHandle};
-use crate::objects::{key_objects};
+use crate::objects::handle::ShipperHandle;
+use crate::objects::key_objects;
 use crate::objects::plan::{self, NextBuild, TICK};
 use crate::objects::retry::{LogLimiter, retry_delay};
+use crate::state::view::View;
 use crate::state::{ControlRefused, Stream};
-use crate::state::view::{View};
-use self::limits::{ChunkContent, ChunkPermit, UploadResult};
 
 /// The backoff between upload attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -76,9 +75,6 @@ struct Building {
     seal: OpenSeal,
     chunk: AbortOnDropHandle<Result<(SealedChunk, ChunkPermit), Error>>,
 }
-
-
-
 
 /// Logs a failed upload. This line is the only explanation of why records stay in the log.
 fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
@@ -269,7 +265,6 @@ impl Uploader {
             batches_max: live.range_batches_max(stream_id, range),
         })
     }
-
 
     async fn upload(
         &self,

@@ -20,11 +20,11 @@ use crate::log::raft::{self, Consensus, RaftThread};
 use crate::log::wal::Wal;
 use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
+use crate::objects::bucket::{Bucket, Claimant};
 use crate::objects::checkpoint::CheckpointInfo;
 use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::Chunks;
 use crate::objects::shared_volume::SharedVolume;
-use crate::objects::bucket::{Bucket, Claimant};
 use crate::objects::shipper::{Shipper, ShipperHandle};
 use crate::objects::snapshot::Publisher;
 use crate::replica::{Error, LoadedData, Parts, load, settings};
@@ -175,7 +175,12 @@ impl Running {
     }
 
     /// Starts what a replica does by itself.
-    fn begin_work(&mut self, parts: &Parts, kept: Vec<CheckpointInfo>, shutdown: &CancellationToken) {
+    fn begin_work(
+        &mut self,
+        parts: &Parts,
+        kept: Vec<CheckpointInfo>,
+        shutdown: &CancellationToken,
+    ) {
         let Parts { config, wal, keks, threads, .. } = parts;
         let member = Arc::clone(&self.member);
         let (keks, view) = (keks.clone(), Arc::clone(&member.view));

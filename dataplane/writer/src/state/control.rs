@@ -730,7 +730,6 @@ impl State {
     }
 }
 
-
 impl State {
     /// Returns the newest published snapshot. Entries up to its index may be purged.
     #[must_use]

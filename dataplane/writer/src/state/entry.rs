@@ -498,7 +498,6 @@ const fn malformed(what: &'static str) -> Error {
     Error::Malformed { what }
 }
 
-
 /// Packs appends into one entry, up to [`ENTRY_BYTES_MAX`] and [`OPS_MAX`], or one larger append.
 ///
 /// The record bytes are copied once, by [`BatchBuilder::finish`], into the buffer that the
@@ -583,7 +582,6 @@ impl BatchBuilder {
         Some(bytes.into())
     }
 }
-
 
 /// The kind of an entry, which can be read without decoding the whole payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -49,7 +49,9 @@ impl State {
         let image = stored::State::decode(bytes.clone())
             .map_err(|error| invalid(format!("not a protobuf message: {error}")))?;
         let state = Self::from_image(image)?;
-        check(state.encode() == bytes, || "not in canonical form, or written by a newer version".into())?;
+        check(state.encode() == bytes, || {
+            "not in canonical form, or written by a newer version".into()
+        })?;
         Ok(state)
     }
 
@@ -237,8 +239,9 @@ impl Stream {
     }
 
     fn from_image(image: stored::Stream, epoch: u32) -> Result<Self> {
-        let object =
-            object(image.object.as_ref()).map_err(|refused| invalid(format!("{refused:?}")))?.clone();
+        let object = object(image.object.as_ref())
+            .map_err(|refused| invalid(format!("{refused:?}")))?
+            .clone();
         let wrapped_key = image.wrapped_key.ok_or(invalid("no wrapped key"))?;
         check(wrapped_key.wrapped.len() == WRAPPED_KEY_LEN, || "length of the key".into())?;
         let last_digest = <[u8; DIGEST_LEN]>::try_from(image.last_digest.as_ref())

@@ -170,7 +170,10 @@ impl LiveIndex {
         let stream = self.streams.get(&stream_id)?;
         let later = stream.blocks.partition_point(|block| block.first().time_ms < time_ms);
         let from = stream.blocks.get(later.saturating_sub(1))?.first().base;
-        stream.boundaries(from).map(|boundary| boundary.batch).find(|batch| batch.time_ms >= time_ms)
+        stream
+            .boundaries(from)
+            .map(|boundary| boundary.batch)
+            .find(|batch| batch.time_ms >= time_ms)
     }
 
     /// Returns the first live offset of a stream, or `None` if it has no live batch.
@@ -408,8 +411,9 @@ impl Stream {
     }
 
     fn range_bytes(&self, range: Range<Offset>) -> u64 {
-        let bytes_before =
-            |offset| self.boundary_at(offset).map_or(self.end_bytes, |boundary| boundary.bytes_before);
+        let bytes_before = |offset| {
+            self.boundary_at(offset).map_or(self.end_bytes, |boundary| boundary.bytes_before)
+        };
         bytes_before(range.end).saturating_sub(bytes_before(range.start))
     }
 
@@ -436,7 +440,6 @@ impl Stream {
         size_of::<(StreamId, Self)>() + self.blocks.capacity() * size_of::<Block>() + rows
     }
 }
-
 
 /// The number of batches per block, which bounds the rows that a lookup decodes.
 const BLOCK_LEN: u32 = 128;
@@ -593,7 +596,6 @@ fn take(rows: &mut &[u8]) -> Option<u64> {
     }
     None
 }
-
 
 impl LiveIndex {
     /// Converts the index to protobuf messages for a checkpoint. Only the blocks are stored; the

@@ -140,8 +140,9 @@ impl Producers {
         request: &Init<'_>,
         running_ms: u64,
     ) -> Result<ProducerReady, ControlRefused> {
-        let named =
-            |producer: &Producer| producer.identity == request.identity && producer.name == request.name;
+        let named = |producer: &Producer| {
+            producer.identity == request.identity && producer.name == request.name
+        };
         if let Some((id, producer)) = self.by_id.iter_mut().find(|(_, producer)| named(producer)) {
             let producer = Arc::make_mut(producer);
             producer.epoch = producer.epoch.checked_add(1).ok_or(ControlRefused::Overflow)?;

@@ -105,7 +105,6 @@ impl Stream {
     }
 }
 
-
 /// The number of chunks per block, which bounds what `push` copies while the list is shared.
 const BLOCK_LEN: usize = 256;
 
@@ -202,7 +201,6 @@ impl Chunks {
         taken
     }
 }
-
 
 /// The number of shards. A clone copies this many pointers, and the first change after it copies
 /// one shard.

@@ -5,19 +5,18 @@
 //! There is no per-reader queue of records, so a slow reader pins no memory and a wakeup cannot be
 //! lost.
 
-
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc};
+use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{StreamId, StreamName};
-use pyramid_protocol::pb::stored::v1::{SnapshotDescriptor};
-use pyramid_protocol::pb::stored::v1::command::{Command};
 use tokio::sync::{Notify, watch};
 
-use crate::state::{Applied, Change, State};
 use crate::state::entry::{Entry, LogId};
-use crate::state::live_index::{LiveIndex};
+use crate::state::live_index::LiveIndex;
+use crate::state::{Applied, Change, State};
 
 /// The number of configuration changes that the view remembers. A watcher that misses more than
 /// this rescans everything.
@@ -191,7 +190,6 @@ impl View {
         missed.collect()
     }
 
-
     /// Subscribes to changes of these streams. To miss none, read the state after this call.
     #[must_use]
     pub fn subscribe(self: &Arc<Self>, streams: BTreeSet<StreamId>) -> Subscription {
@@ -318,9 +316,7 @@ impl Subscription {
     /// No change is lost if the future is dropped.
     pub async fn changed(&self) -> BTreeSet<StreamId> {
         loop {
-            let grown = std::mem::take(
-                &mut *self.subscriber.grown.lock(),
-            );
+            let grown = std::mem::take(&mut *self.subscriber.grown.lock());
             if !grown.is_empty() {
                 return grown;
             }

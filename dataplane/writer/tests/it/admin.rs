@@ -8,11 +8,12 @@ use tokio::time::sleep;
 use tonic::Request;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, Folder, POLL_INTERVAL, Writer, append, offsets, refusal, subscription,
+    CLUSTER, DEADLINE, POLL_INTERVAL, TestDir, Writer, append, new_cluster, object_ref, offsets,
+    refusal, subscription, with_stream_a,
 };
 
 fn put(name: &str, uid: &str, generation: u64) -> pb::PutStream {
-    let object = Some(pb::ObjectRef { uid: uid.to_owned(), generation, ..Default::default() });
+    let object = Some(object_ref(uid, generation));
     pb::PutStream { object, name: name.to_owned(), ..Default::default() }
 }
 
@@ -29,15 +30,11 @@ async fn put_streams(
     results.collect()
 }
 
-async fn info(writer: &mut Writer) -> pb::GetInfoResponse {
-    writer.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_replica_waits_and_bootstraps_once() {
-    let folder = Folder::new();
-    let mut writer = folder.start(&[]).await;
-    let empty = info(&mut writer).await;
+    let dir = TestDir::new();
+    let mut writer = dir.start(&[]).await;
+    let empty = writer.get_info().await;
     assert_eq!((empty.data_state(), empty.node_id, empty.leader), (DataState::Empty, 0, false));
     let early = writer.calls.get_stream(pb::GetStreamRequest::default()).await.unwrap_err();
     assert_eq!(
@@ -57,7 +54,7 @@ async fn empty_replica_waits_and_bootstraps_once() {
         (foreign.reason(), foreign.effect(), foreign.retry),
         (Reason::Foreign, Effect::NoEffect, false)
     );
-    let member = info(&mut writer).await;
+    let member = writer.get_info().await;
     assert_eq!((member.data_state(), member.node_id, member.leader), (DataState::Member, 1, true));
     assert_eq!(member.cluster_id, CLUSTER.to_vec());
     assert!(member.wal_bytes > 0 && member.wal_bytes_max > member.wal_bytes, "{member:?}");
@@ -71,19 +68,17 @@ async fn empty_replica_waits_and_bootstraps_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_replica_is_never_reported_as_empty() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (dir, mut writer) = with_stream_a().await;
     writer.stop().await;
-    let mut config = folder.config(&[]);
+    let mut config = dir.config(&[]);
     // With these timeouts the replica never starts an election.
     config.timing.election_min = DEADLINE * 10;
     config.timing.election_max = DEADLINE * 20;
-    for config in [config, folder.config(&[])] {
+    for config in [config, dir.config(&[])] {
         let is_to_lead = config.timing.election_min < DEADLINE;
-        let mut starting = folder.begin_start(config).await;
+        let mut starting = dir.spawn_replica(config).await;
         loop {
-            let info = info(&mut starting).await;
+            let info = starting.get_info().await;
             assert_eq!((info.data_state(), info.node_id), (DataState::Member, 1));
             assert_eq!(info.cluster_id, CLUSTER.to_vec());
             if info.leader {
@@ -102,8 +97,7 @@ async fn starting_replica_is_never_reported_as_empty() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_put_refuses_older_generation() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let mut streams = vec![put("a", "u", 5), put("b", "v", 1), put("", "w", 1), put("c", "", 1)];
     streams.extend(["a ", " a", "a\u{a0}"].map(|name| put(name, "x", 1)));
     let results = put_streams(&mut writer, streams).await;
@@ -132,8 +126,7 @@ async fn stream_put_refuses_older_generation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_stream_frees_its_name_but_not_its_id() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let old = writer.put_stream("a").await.stream_id;
     writer.append("a", &["x"]).await;
     let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
@@ -144,7 +137,11 @@ async fn deleted_stream_frees_its_name_but_not_its_id() {
     };
     let other = writer.put_stream("b").await.stream_id;
     let wrong = refusal(writer.admin.delete_stream(delete(other)).await.unwrap_err());
-    assert_eq!(wrong.reason(), Reason::StreamRecreated, "the id belongs to a stream with another name");
+    assert_eq!(
+        wrong.reason(),
+        Reason::StreamRecreated,
+        "the id belongs to a stream with another name"
+    );
     let wrong = refusal(writer.admin.delete_stream(delete(0)).await.unwrap_err());
     assert_eq!(wrong.reason(), Reason::Invalid);
     let admin = writer.admin.clone();
@@ -156,10 +153,10 @@ async fn deleted_stream_frees_its_name_but_not_its_id() {
     assert_eq!(left(unused).await, Ok(0), "the stream never existed");
     assert_eq!(left(old).await, Ok(0), "none of its records was shipped");
     assert_eq!(left(old).await, Ok(0));
-    let anew = writer.put_stream("a").await;
+    let recreated = writer.put_stream("a").await;
     assert_eq!(left(old).await, Ok(0), "the new stream with this name is unaffected");
-    assert_ne!(anew.stream_id, old);
-    assert_eq!((anew.first_offset, anew.next_offset), (0, 0));
+    assert_ne!(recreated.stream_id, old);
+    assert_eq!((recreated.first_offset, recreated.next_offset), (0, 0));
     assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (0, 1));
     writer.set_closed("a", true).await;
     assert!(writer.info("a").await.closed);
@@ -171,13 +168,7 @@ async fn deleted_stream_frees_its_name_but_not_its_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_put_detects_concurrent_change() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    let object = |uid: &str, generation| pb::ObjectRef {
-        uid: uid.to_owned(),
-        generation,
-        ..Default::default()
-    };
+    let (_dir, mut writer) = new_cluster().await;
     let rights = |reader: &str| pb::StreamRights {
         readers: vec![reader.to_owned()],
         ..pb::StreamRights::default()
@@ -187,7 +178,7 @@ async fn conditional_put_detects_concurrent_change() {
     let new = pb::PutStream {
         settings,
         rights: Some(rights("spiffe://td/a")),
-        expected: Some(object("", 0)),
+        expected: Some(object_ref("", 0)),
         ..put("a", "u", 1)
     };
     let id = put_streams(&mut writer, vec![new.clone()]).await.remove(0).unwrap().0;
@@ -199,7 +190,7 @@ async fn conditional_put_detects_concurrent_change() {
     let read = writer.admin.get_stream_config(get("a")).await.unwrap().into_inner();
     let stream = read.stream.unwrap();
     assert_eq!((stream.stream_id, stream.settings), (id, settings));
-    assert_eq!((read.object, read.rights), (Some(object("u", 1)), new.rights.clone()));
+    assert_eq!((read.object, read.rights), (Some(object_ref("u", 1)), new.rights.clone()));
     let missing = refusal(writer.admin.get_stream_config(get("b")).await.unwrap_err());
     assert_eq!(missing.reason(), Reason::NotFound);
 
@@ -208,13 +199,13 @@ async fn conditional_put_detects_concurrent_change() {
         expected: Some(expected),
         ..put("a", "u", 2)
     };
-    let put_changed = vec![changed(object("u", 1)), changed(object("u", 1))];
+    let put_changed = vec![changed(object_ref("u", 1)), changed(object_ref("u", 1))];
     let mut results = put_streams(&mut writer, put_changed).await;
     assert_eq!(reason(results.pop().unwrap()), Reason::AlreadyExists);
     assert_eq!(results, [Ok((id, false))]);
     let read = writer.admin.get_stream_config(get("a")).await.unwrap().into_inner();
     assert_eq!(read.rights, Some(rights("spiffe://td/b")));
-    let gone = pb::PutStream { name: "b".to_owned(), ..changed(object("u", 1)) };
+    let gone = pb::PutStream { name: "b".to_owned(), ..changed(object_ref("u", 1)) };
     let gone = put_streams(&mut writer, vec![gone]).await.remove(0);
     assert_eq!(reason(gone), Reason::NotFound);
     writer.stop().await;
@@ -227,8 +218,7 @@ async fn config_page(writer: &mut Writer, after: &str, limit: u32) -> pb::ListCo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_listing_is_paged_and_hashes_declarations() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     for name in ["b", "a/x", "c"] {
         writer.put_stream(name).await;
     }
@@ -255,7 +245,7 @@ async fn config_listing_is_paged_and_hashes_declarations() {
         };
         assert_eq!(object.stream, expected, "{}", object.name);
     }
-    let of_t = pb::ObjectRef { uid: "uid of t".into(), generation: 3, ..Default::default() };
+    let of_t = object_ref("uid of t", 3);
     assert_eq!(all.objects[4].object, Some(of_t));
     for limit in 1..=6 {
         let (mut after, mut objects) = (String::new(), Vec::new());
@@ -293,8 +283,7 @@ async fn config_listing_is_paged_and_hashes_declarations() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_subscription_is_refused() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let many: Vec<String> = (0..1025).map(|number| number.to_string()).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     let wrong = [
@@ -319,8 +308,7 @@ async fn invalid_subscription_is_refused() {
 /// A stream that is retained after its object is deleted passes to the next object with its name.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_object_adopts_and_reopens_closed_stream() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let id = put_streams(&mut writer, vec![put("a", "old", 7)]).await.remove(0).unwrap().0;
     writer.append("a", &["x"]).await;
     writer.set_closed("a", true).await;
@@ -340,7 +328,7 @@ async fn new_object_adopts_and_reopens_closed_stream() {
 
     // A conditional put changes the declaration but does not reopen the stream.
     writer.set_closed("a", true).await;
-    let expected = Some(pb::ObjectRef { uid: "new".into(), generation: 2, ..Default::default() });
+    let expected = Some(object_ref("new", 2));
     let changed = pb::PutStream { expected, ..put("a", "third", 1) };
     assert_eq!(put_streams(&mut writer, vec![changed]).await, [Ok((id, false))]);
     assert!(writer.info("a").await.closed);
@@ -349,8 +337,7 @@ async fn new_object_adopts_and_reopens_closed_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_with_stale_term_is_fenced() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let call = async |writer: &mut Writer, term: u64, name: &str| {
         let streams = vec![put(name, name, 1)];
         let cluster_id = CLUSTER.to_vec().into();

@@ -7,17 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_client::append::{AppendSession, Options, Pending};
 use pyramid_client::{Client, connection};
-use pyramid_protocol::limits::{
-    APPEND_RECORDS_MAX, PRODUCERS_PER_STREAM_MAX, RESERVED_HEADER_PREFIX,
-};
+use pyramid_protocol::limits::{APPEND_RECORDS_MAX, RESERVED_HEADER_PREFIX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{DEADLINE, Folder, Session, append, offsets, records, verdict};
+use crate::harness::{
+    DEADLINE, Session, append, new_cluster, offsets, records, refusal_kind, with_stream_a,
+};
 use crate::machine::Machine;
-use crate::ops::shows;
+use crate::ops::wait_for_metric;
 
 const BROKEN: (Reason, Effect, bool) = (Reason::SessionBroken, Effect::NoEffect, true);
 
@@ -27,8 +27,7 @@ fn expecting(stream: &str, values: &[&str], next_offset: u64) -> pb::AppendReque
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_are_in_request_order() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let streams = ["a", "b", "c"];
     for stream in streams {
         writer.put_stream(stream).await;
@@ -43,11 +42,11 @@ async fn responses_are_in_request_order() {
         expected.push((next[stream], next[stream] + count as u64));
         next[stream] += count as u64;
     }
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..1_000 {
-        answers.push(offsets(session.answer().await));
+        responses.push(offsets(session.response().await));
     }
-    assert_eq!(answers, expected);
+    assert_eq!(responses, expected);
     for (stream, next) in streams.into_iter().zip(next) {
         assert_eq!(writer.info(stream).await.next_offset, next);
     }
@@ -56,9 +55,7 @@ async fn responses_are_in_request_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_expectation_writes_nothing() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(expecting("a", &["x", "y"], 0)).await), (0, 2));
     assert_eq!(offsets(session.append(expecting("a", &["z"], 2)).await), (2, 3));
@@ -71,17 +68,15 @@ async fn failed_expectation_writes_nothing() {
         );
     }
     let of_later_epoch = pb::AppendRequest { epoch: 1, ..expecting("a", &["no"], 3) };
-    let answer = writer.session().await.append(of_later_epoch).await;
-    assert_eq!(verdict(answer), (Reason::Unavailable, Effect::NoEffect, true));
+    let response = writer.session().await.append(of_later_epoch).await;
+    assert_eq!(refusal_kind(response), (Reason::Unavailable, Effect::NoEffect, true));
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn appends_wait_for_an_earlier_expectation() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     session.send(append("a", &["0"])).await;
@@ -90,20 +85,22 @@ async fn appends_wait_for_an_earlier_expectation() {
     session.send(expecting("a", &["no"], 7)).await;
     session.send(append("a", &["never"])).await;
     session.send(append("b", &["0"])).await;
-    assert_eq!(offsets(session.answer().await), (0, 1));
-    assert_eq!(offsets(session.answer().await), (1, 2));
-    assert_eq!(offsets(session.answer().await), (2, 3));
-    assert_eq!(verdict(session.answer().await), (Reason::WrongOffset, Effect::NoEffect, false));
-    assert_eq!(verdict(session.answer().await), BROKEN);
-    assert_eq!(offsets(session.answer().await), (0, 1));
+    assert_eq!(offsets(session.response().await), (0, 1));
+    assert_eq!(offsets(session.response().await), (1, 2));
+    assert_eq!(offsets(session.response().await), (2, 3));
+    assert_eq!(
+        refusal_kind(session.response().await),
+        (Reason::WrongOffset, Effect::NoEffect, false)
+    );
+    assert_eq!(refusal_kind(session.response().await), BROKEN);
+    assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mismatched_stream_id_is_refused() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let id = writer.put_stream("a").await.stream_id;
     let with_id = |id| pb::AppendRequest { stream_id: Some(id), ..append("a", &["x"]) };
     assert_eq!(offsets(writer.session().await.append(with_id(id)).await), (0, 1));
@@ -117,17 +114,15 @@ async fn mismatched_stream_id_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_does_not_follow_a_recreated_stream() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["x"])).await), (0, 1));
     let mut idle = writer.session().await;
     assert_eq!(offsets(idle.append(append("a", &["y"])).await), (1, 2));
 
     writer.delete_stream("a").await;
-    let answer = session.append(append("a", &["to the deleted one"])).await;
-    assert_eq!(verdict(answer), (Reason::NotFound, Effect::NoEffect, false));
+    let response = session.append(append("a", &["to the deleted one"])).await;
+    assert_eq!(refusal_kind(response), (Reason::NotFound, Effect::NoEffect, false));
     let id = writer.put_stream("a").await.stream_id;
     let refusal = idle.append(append("a", &["to the deleted one"])).await.unwrap_err();
     assert_eq!(
@@ -140,14 +135,13 @@ async fn session_does_not_follow_a_recreated_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn creating_the_stream_does_not_repair_a_session() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     writer.put_stream("there").await;
     let mut session = writer.session().await;
-    let answer = session.append(append("missing", &["first"])).await;
-    assert_eq!(verdict(answer), (Reason::NotFound, Effect::NoEffect, false));
+    let response = session.append(append("missing", &["first"])).await;
+    assert_eq!(refusal_kind(response), (Reason::NotFound, Effect::NoEffect, false));
     writer.put_stream("missing").await;
-    assert_eq!(verdict(session.append(append("missing", &["second"])).await), BROKEN);
+    assert_eq!(refusal_kind(session.append(append("missing", &["second"])).await), BROKEN);
     assert_eq!(offsets(session.append(append("there", &["x"])).await), (0, 1));
     assert_eq!(writer.info("missing").await.next_offset, 0);
     assert_eq!(offsets(writer.session().await.append(append("missing", &["x"])).await), (0, 1));
@@ -156,18 +150,16 @@ async fn creating_the_stream_does_not_repair_a_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reopened_stream_needs_a_new_session() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let mut before = writer.session().await;
     assert_eq!(offsets(before.append(append("a", &["x"])).await), (0, 1));
     writer.set_closed("a", true).await;
-    let answer = writer.session().await.append(append("a", &["y"])).await;
-    assert_eq!(verdict(answer), (Reason::Closed, Effect::NoEffect, false));
+    let response = writer.session().await.append(append("a", &["y"])).await;
+    assert_eq!(refusal_kind(response), (Reason::Closed, Effect::NoEffect, false));
     writer.set_closed("a", false).await;
-    let answer = before.append(append("a", &["y"])).await;
-    assert_eq!(verdict(answer), (Reason::StaleRevision, Effect::NoEffect, true));
-    assert_eq!(verdict(before.append(append("a", &["z"])).await), BROKEN);
+    let response = before.append(append("a", &["y"])).await;
+    assert_eq!(refusal_kind(response), (Reason::StaleRevision, Effect::NoEffect, true));
+    assert_eq!(refusal_kind(before.append(append("a", &["z"])).await), BROKEN);
     assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (1, 2));
     writer.stop().await;
 }
@@ -184,9 +176,7 @@ fn raw(record: pb::Record) -> Bytes {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_appends_are_refused_on_admission() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     writer.put_stream("b").await;
     let good = append("a", &["x"]);
     let reserved = pb::Header { name: format!("{RESERVED_HEADER_PREFIX}x"), value: Bytes::new() };
@@ -218,9 +208,13 @@ async fn invalid_appends_are_refused_on_admission() {
     ];
     for request in wrong {
         let mut session = writer.session().await;
-        let answer = session.append(request.clone()).await;
-        assert_eq!(verdict(answer), (Reason::Invalid, Effect::NoEffect, false), "{request:?}");
-        let again = verdict(session.append(request.clone()).await);
+        let response = session.append(request.clone()).await;
+        assert_eq!(
+            refusal_kind(response),
+            (Reason::Invalid, Effect::NoEffect, false),
+            "{request:?}"
+        );
+        let again = refusal_kind(session.append(request.clone()).await);
         assert_eq!(again, BROKEN);
         assert!(session.append(append("b", &["x"])).await.is_ok(), "the session stays open");
     }
@@ -233,30 +227,28 @@ async fn invalid_appends_are_refused_on_admission() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_message_closes_session_after_earlier_responses() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let mut session = writer.session().await;
     for _ in 0..50 {
         session.send(append("a", &["x"])).await;
     }
     session.send(append_bytes("a", 5 << 20)).await;
     for number in 0..50 {
-        assert_eq!(offsets(session.answer().await), (number, number + 1));
+        assert_eq!(offsets(session.response().await), (number, number + 1));
     }
-    let refusal = session.answer().await.unwrap_err();
+    let refusal = session.response().await.unwrap_err();
     assert_eq!(
         (refusal.reason(), refusal.effect(), refusal.retry),
         (Reason::Invalid, Effect::NoEffect, false)
     );
     assert!(refusal.message.contains("at most 2097152 bytes"), "{}", refusal.message);
-    ends_without_effect(&mut session).await;
+    assert_closed_without_effect(&mut session).await;
     writer.stop().await;
 }
 
 /// Asserts that the Writer closed the session without writing any unacknowledged append.
-async fn ends_without_effect(session: &mut Session) {
-    let end = timeout(DEADLINE, session.answers.message()).await.unwrap().unwrap_err();
+async fn assert_closed_without_effect(session: &mut Session) {
+    let end = timeout(DEADLINE, session.responses.message()).await.unwrap().unwrap_err();
     let end = Refusal::from_trailer(&end).unwrap();
     assert_eq!((end.effect(), end.retry), (Effect::NoEffect, true));
 }
@@ -271,20 +263,20 @@ const STOP_MAX: Duration = Duration::from_secs(10);
 #[tokio::test(start_paused = true)]
 async fn shutdown_responds_to_appends_in_flight() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["x"])).await), (0, 1));
     for _ in 0..500 {
         session.send(append("a", &["x"])).await;
     }
-    assert_eq!(offsets(session.answer().await), (1, 2));
-    let began = Instant::now();
+    assert_eq!(offsets(session.response().await), (1, 2));
+    let started = Instant::now();
     let stopped = writer.stop();
-    let answers = async {
+    let responses = async {
         let (mut written, mut refused) = (2, 0);
-        while let Ok(Some(answer)) = session.answers.message().await {
-            match answer.answer.unwrap() {
+        while let Ok(Some(response)) = session.responses.message().await {
+            match response.answer.unwrap() {
                 pb::append_response::Answer::Appended(appended) => {
                     assert_eq!((appended.first_offset, refused), (Some(written), 0));
                     written += 1;
@@ -297,8 +289,9 @@ async fn shutdown_responds_to_appends_in_flight() {
         }
         written
     };
-    let ((), written) = timeout(DEADLINE, async { tokio::join!(stopped, answers) }).await.unwrap();
-    assert!(began.elapsed() < STOP_MAX, "{:?}", began.elapsed());
+    let ((), written) =
+        timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
+    assert!(started.elapsed() < STOP_MAX, "{:?}", started.elapsed());
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.info("a").await.next_offset, written);
     writer.stop().await;
@@ -307,7 +300,7 @@ async fn shutdown_responds_to_appends_in_flight() {
 #[tokio::test(start_paused = true)]
 async fn held_back_append_does_not_block_other_streams() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.put_stream("b").await;
     let mut session = writer.session().await;
@@ -317,13 +310,13 @@ async fn held_back_append_does_not_block_other_streams() {
     }
     sleep(Duration::from_secs(1)).await;
     machine.disk.set_stalled(false);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..3 {
-        answers.push(session.answer().await.unwrap());
+        responses.push(session.response().await.unwrap());
     }
-    let offsets = answers.iter().map(|appended| appended.first_offset);
+    let offsets = responses.iter().map(|appended| appended.first_offset);
     assert_eq!(offsets.collect::<Vec<_>>(), [Some(0), Some(1), Some(0)]);
-    let times: Vec<_> = answers.iter().map(|appended| appended.append_time_ms).collect();
+    let times: Vec<_> = responses.iter().map(|appended| appended.append_time_ms).collect();
     assert!(times[2] < times[1], "b waited for a: {times:?}");
     writer.stop().await;
 }
@@ -331,9 +324,9 @@ async fn held_back_append_does_not_block_other_streams() {
 #[tokio::test(start_paused = true)]
 async fn held_back_appends_count_against_memory() {
     let machine = Machine::new();
-    let mut config = machine.folder.config(&[]);
+    let mut config = machine.dir.config(&[]);
     config.memory.calls = 1300 << 10;
-    let (mut writer, _) = machine.found_for_many(config).await;
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
@@ -347,9 +340,9 @@ async fn held_back_appends_count_against_memory() {
     sleep(Duration::from_secs(1)).await;
     machine.disk.set_stalled(false);
     for offset in 0..3 {
-        assert_eq!(offsets(session.answer().await), (offset, offset + 1));
+        assert_eq!(offsets(session.response().await), (offset, offset + 1));
     }
-    let refused = verdict(session.answer().await);
+    let refused = refusal_kind(session.response().await);
     assert_eq!(refused, (Reason::ResourceExhausted, Effect::NoEffect, true));
     writer.stop().await;
 }
@@ -358,21 +351,21 @@ async fn held_back_appends_count_against_memory() {
 async fn held_back_appends_share_flushes_across_streams() {
     const STREAMS: u64 = 200;
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     let names: Vec<_> = (0..STREAMS).map(|number| format!("s{number}")).collect();
     writer.put_streams(&names).await;
     let mut session = writer.session().await;
-    let began = Instant::now();
+    let started = Instant::now();
     for name in &names {
         session.send(expecting(name, &["0"], 0)).await;
         session.send(append(name, &["1"])).await;
     }
     for _ in &names {
-        assert_eq!(offsets(session.answer().await), (0, 1));
-        assert_eq!(offsets(session.answer().await), (1, 2));
+        assert_eq!(offsets(session.response().await), (0, 1));
+        assert_eq!(offsets(session.response().await), (1, 2));
     }
     // On the simulated machine a flush takes one millisecond.
-    let took = began.elapsed();
+    let took = started.elapsed();
     assert!(took < Duration::from_millis(STREAMS / 2), "{took:?} for {STREAMS} streams");
     writer.stop().await;
 }
@@ -380,7 +373,7 @@ async fn held_back_appends_share_flushes_across_streams() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_refuses_held_back_appends_without_effect() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
@@ -389,17 +382,17 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
     session.send(append("a", &["2"])).await;
     // The first sleep lets the Writer read all requests, and the second lets it start to shut down.
     sleep(Duration::from_millis(10)).await;
-    let stopped = writer.begin_stop();
+    let stopped = writer.start_shutdown();
     sleep(Duration::from_millis(10)).await;
     machine.disk.set_stalled(false);
-    let answers = async {
-        assert_eq!(offsets(session.answer().await), (0, 1));
-        let refused = session.answer().await;
-        assert_eq!(verdict(refused), (Reason::NotLeader, Effect::NoEffect, true));
-        assert_eq!(verdict(session.answer().await), BROKEN);
-        ends_without_effect(&mut session).await;
+    let responses = async {
+        assert_eq!(offsets(session.response().await), (0, 1));
+        let refused = session.response().await;
+        assert_eq!(refusal_kind(refused), (Reason::NotLeader, Effect::NoEffect, true));
+        assert_eq!(refusal_kind(session.response().await), BROKEN);
+        assert_closed_without_effect(&mut session).await;
     };
-    timeout(DEADLINE, async { tokio::join!(stopped, answers) }).await.unwrap();
+    timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
 }
 
 // After a refusal, a session writes nothing more to that stream, even if it was already sent.
@@ -447,7 +440,7 @@ fn refusals(
 #[tokio::test(start_paused = true)]
 async fn nothing_sent_after_a_refused_append_is_written() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     for number in 0.. {
         let stream = format!("s{number}");
         let stream_id = writer.put_stream(&stream).await.stream_id;
@@ -462,11 +455,11 @@ async fn nothing_sent_after_a_refused_append_is_written() {
         for request in [&refused, &later, &later] {
             session.send(request.clone()).await;
         }
-        assert_eq!(session.answer().await.unwrap_err().reason(), reason, "{what}");
+        assert_eq!(session.response().await.unwrap_err().reason(), reason, "{what}");
         for _ in 0..2 {
-            let answer = session.answer().await;
-            assert!(answer.is_err(), "written: {what}");
-            assert_eq!(verdict(answer), BROKEN, "{what}");
+            let response = session.response().await;
+            assert!(response.is_err(), "written: {what}");
+            assert_eq!(refusal_kind(response), BROKEN, "{what}");
         }
         assert_eq!(writer.info(&stream).await.next_offset, 1, "{what}");
         let again = writer.session().await.append(later).await;
@@ -478,7 +471,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
 #[tokio::test(start_paused = true)]
 async fn retry_with_different_batching_leaves_no_gap() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let of = |sequence, count| numbered("a", (producer.id, producer.epoch), sequence, count);
@@ -490,10 +483,13 @@ async fn retry_with_different_batching_leaves_no_gap() {
     for request in [of(0, 2), of(2, 1), of(3, 1), of(4, 1)] {
         session.send(request).await;
     }
-    assert!(session.answer().await.unwrap().duplicate);
-    assert_eq!(verdict(session.answer().await), (Reason::OutOfOrder, Effect::NoEffect, false));
-    assert_eq!(verdict(session.answer().await), BROKEN);
-    assert_eq!(verdict(session.answer().await), BROKEN);
+    assert!(session.response().await.unwrap().duplicate);
+    assert_eq!(
+        refusal_kind(session.response().await),
+        (Reason::OutOfOrder, Effect::NoEffect, false)
+    );
+    assert_eq!(refusal_kind(session.response().await), BROKEN);
+    assert_eq!(refusal_kind(session.response().await), BROKEN);
     assert_eq!(writer.info("a").await.next_offset, 4);
     writer.stop().await;
 }
@@ -501,7 +497,7 @@ async fn retry_with_different_batching_leaves_no_gap() {
 #[tokio::test(start_paused = true)]
 async fn session_stays_broken_after_the_cause_is_gone() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     for stream in ["plain", "numbered", "deleted"] {
         writer.put_stream(stream).await;
     }
@@ -515,15 +511,15 @@ async fn session_stays_broken_after_the_cause_is_gone() {
     writer.delete_stream("deleted").await;
     let reasons = [Reason::Closed, Reason::Closed, Reason::NotFound];
     for (request, reason) in requests.iter().zip(reasons) {
-        let answer = session.append(request.clone()).await;
-        assert_eq!(verdict(answer), (reason, Effect::NoEffect, false));
+        let response = session.append(request.clone()).await;
+        assert_eq!(refusal_kind(response), (reason, Effect::NoEffect, false));
     }
 
     writer.set_closed("plain", false).await;
     writer.set_closed("numbered", false).await;
     writer.put_stream("deleted").await;
     for request in &requests {
-        assert_eq!(verdict(session.append(request.clone()).await), BROKEN);
+        assert_eq!(refusal_kind(session.append(request.clone()).await), BROKEN);
         assert_eq!(writer.info(&request.stream).await.next_offset, 0);
     }
     writer.stop().await;
@@ -543,7 +539,7 @@ const FILLING: usize = 30;
 struct Sent {
     stream: &'static str,
     value: String,
-    answer: Pending,
+    response: Pending,
 }
 
 /// Sends an append for each number.
@@ -556,8 +552,8 @@ async fn send(
     let mut sent = Vec::new();
     for number in numbers {
         let value = format!("{number}{padding}");
-        let answer = session.append(append(stream, &[&value])).await;
-        sent.push(Sent { stream, value, answer });
+        let response = session.append(append(stream, &[&value])).await;
+        sent.push(Sent { stream, value, response });
     }
     sent
 }
@@ -565,8 +561,8 @@ async fn send(
 #[tokio::test(start_paused = true)]
 async fn append_reported_as_unsent_is_never_written() {
     let machine = Machine::new();
-    let config = machine.folder.config(&FLAGS);
-    let (mut writer, tenants) = machine.found_for_many(config).await;
+    let config = machine.dir.config(&FLAGS);
+    let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
     for stream in STREAMS {
         writer.put_stream(stream).await;
     }
@@ -581,8 +577,8 @@ async fn append_reported_as_unsent_is_never_written() {
     machine.disk.set_stalled(true);
     let large = "x".repeat(1_000_000);
     let first = pb::AppendRequest { expected_next_offset: Some(0), ..append("a", &["first"]) };
-    let answer = session.append(first).await;
-    let mut sent = vec![Sent { stream: "a", value: "first".to_owned(), answer }];
+    let response = session.append(first).await;
+    let mut sent = vec![Sent { stream: "a", value: "first".to_owned(), response }];
     sent.extend(send(&session, "a", 0..1, "").await);
     sent.extend(send(&session, "b", 0..FILLING, &large).await);
     sent.extend(send(&session, "c", 0..3, "").await);
@@ -593,21 +589,21 @@ async fn append_reported_as_unsent_is_never_written() {
     sleep(timeout - Duration::from_millis(500)).await;
     machine.disk.set_stalled(false);
 
-    let mut answers = Vec::new();
-    for Sent { stream, value, answer } in sent {
-        answers.push((stream, value, answer.await));
+    let mut responses = Vec::new();
+    for Sent { stream, value, response } in sent {
+        responses.push((stream, value, response.await));
     }
     drop(session);
-    shows(&writer, "open_calls{call=\"append\"}", 0.0).await;
+    wait_for_metric(&writer, "open_calls{call=\"append\"}", 0.0).await;
     let mut written = HashMap::new();
     for stream in STREAMS {
         written.insert(stream, writer.values(stream, 0).await);
     }
-    for (stream, value, answer) in &answers {
+    for (stream, value, response) in &responses {
         let of_value = written[stream].iter().filter(|(_, found)| found == value);
         let offsets: Vec<_> = of_value.map(|(offset, _)| Some(*offset)).collect();
-        let what = format!("{} in {stream}: {answer:?}", value.trim_end_matches('x'));
-        match answer.as_ref().map_err(Refusal::effect) {
+        let what = format!("{} in {stream}: {response:?}", value.trim_end_matches('x'));
+        match response.as_ref().map_err(Refusal::effect) {
             Ok(appended) => assert_eq!(offsets, [appended.first_offset], "{what}"),
             Err(Effect::NoEffect) => assert!(offsets.is_empty(), "{what}, at {offsets:?}"),
             Err(Effect::Unknown | Effect::Unspecified) => {
@@ -616,8 +612,10 @@ async fn append_reported_as_unsent_is_never_written() {
         }
     }
     let effects = |of: &str| {
-        let answers = answers.iter().filter(|(stream, ..)| *stream == of);
-        answers.map(|(.., answer)| answer.as_ref().err().map(Refusal::effect)).collect::<Vec<_>>()
+        let responses = responses.iter().filter(|(stream, ..)| *stream == of);
+        responses
+            .map(|(.., response)| response.as_ref().err().map(Refusal::effect))
+            .collect::<Vec<_>>()
     };
     assert_eq!(effects("a"), [Some(Effect::Unknown); 2]);
     assert_eq!(effects("c"), [Some(Effect::NoEffect); 3]);
@@ -641,9 +639,7 @@ fn varint(number: usize) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn append_refusals_include_advice() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     writer.append("a", &["x"]).await;
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let second = writer.init_producer("a", "p", None).await.unwrap();
@@ -654,7 +650,7 @@ async fn append_refusals_include_advice() {
         pb::AppendRequest { producer, ..good.clone() }
     };
     let expecting = pb::AppendRequest { expected_next_offset: Some(7), ..good.clone() };
-    for (request, reason, says) in [
+    for (request, reason, advice) in [
         (append("missing", &["x"]), Reason::NotFound, "there is no stream \"missing\""),
         (append(&"n".repeat(513), &["x"]), Reason::Invalid, "; choose a shorter one"),
         (
@@ -692,7 +688,7 @@ async fn append_refusals_include_advice() {
     ] {
         let refusal = writer.session().await.append(request).await.unwrap_err();
         assert_eq!(refusal.reason(), reason, "{refusal:?}");
-        assert!(refusal.message.contains(says), "{says:?}: {refusal:?}");
+        assert!(refusal.message.contains(advice), "{advice:?}: {refusal:?}");
     }
     writer.stop().await;
 }
@@ -700,7 +696,7 @@ async fn append_refusals_include_advice() {
 #[tokio::test(start_paused = true)]
 async fn producer_limit_refusal_includes_advice() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     for number in 0..PRODUCERS_PER_STREAM_MAX {
         writer.init_producer("a", &number.to_string(), None).await.unwrap();
@@ -728,9 +724,7 @@ fn from_producer(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn known_producer_name_resumes_in_a_new_epoch() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let expected = pb::InitProducerResponse {
         id: first.id,
@@ -757,7 +751,7 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     assert_ne!(other.id, first.id);
 
     let fenced = writer.session().await.append(from_producer(&first, 3, &["!"])).await;
-    assert_eq!(verdict(fenced), (Reason::Fenced, Effect::NoEffect, false));
+    assert_eq!(refusal_kind(fenced), (Reason::Fenced, Effect::NoEffect, false));
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(from_producer(&second, 3, &["!"])).await), (3, 4));
     writer.stop().await;
@@ -765,9 +759,7 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_producer_is_never_created_implicitly() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     for resume in [0, 7] {
         let refusal = writer.init_producer("a", "p", Some(resume)).await.unwrap_err();
         assert_eq!(
@@ -777,8 +769,9 @@ async fn unknown_producer_is_never_created_implicitly() {
     }
     let unknown = pb::InitProducerResponse { id: 5, epoch: 1, ..Default::default() };
     for sequence in [0, 3] {
-        let answer = writer.session().await.append(from_producer(&unknown, sequence, &["x"])).await;
-        assert_eq!(verdict(answer), (Reason::UnknownProducer, Effect::NoEffect, false));
+        let response =
+            writer.session().await.append(from_producer(&unknown, sequence, &["x"])).await;
+        assert_eq!(refusal_kind(response), (Reason::UnknownProducer, Effect::NoEffect, false));
     }
     for (stream, name) in [("a", String::new()), ("a", "n".repeat(257)), ("missing", "p".into())] {
         let refusal = writer.init_producer(stream, &name, None).await.unwrap_err();
@@ -791,9 +784,7 @@ async fn unknown_producer_is_never_created_implicitly() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_gets_original_response_even_after_restart() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (dir, mut writer) = with_stream_a().await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let first =
         writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
@@ -803,7 +794,7 @@ async fn retry_gets_original_response_even_after_restart() {
     assert_eq!(again, retried);
     writer.stop().await;
 
-    let mut writer = folder.start(&[]).await;
+    let mut writer = dir.start(&[]).await;
     let again =
         writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
     assert_eq!(again, retried);
@@ -811,17 +802,15 @@ async fn retry_gets_original_response_even_after_restart() {
     let again =
         writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
     assert_eq!(again, retried, "a closed stream still detects duplicates");
-    let answer = writer.session().await.append(from_producer(&producer, 2, &["z"])).await;
-    assert_eq!(verdict(answer), (Reason::Closed, Effect::NoEffect, false));
+    let response = writer.session().await.append(from_producer(&producer, 2, &["z"])).await;
+    assert_eq!(refusal_kind(response), (Reason::Closed, Effect::NoEffect, false));
     assert_eq!(writer.info("a").await.next_offset, 2);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sequence_gap_or_rewind_reports_expected_sequence() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     assert!(session.append(from_producer(&producer, 0, &["0", "1"])).await.is_ok());
@@ -836,25 +825,29 @@ async fn sequence_gap_or_rewind_reports_expected_sequence() {
     session.send(from_producer(&producer, 2, &["2"])).await;
     session.send(from_producer(&producer, 4, &["4"])).await;
     session.send(from_producer(&producer, 3, &["3"])).await;
-    assert_eq!(offsets(session.answer().await), (2, 3));
-    assert_eq!(verdict(session.answer().await), (Reason::OutOfOrder, Effect::NoEffect, false));
-    assert_eq!(verdict(session.answer().await), (Reason::SessionBroken, Effect::NoEffect, true));
+    assert_eq!(offsets(session.response().await), (2, 3));
+    assert_eq!(
+        refusal_kind(session.response().await),
+        (Reason::OutOfOrder, Effect::NoEffect, false)
+    );
+    assert_eq!(
+        refusal_kind(session.response().await),
+        (Reason::SessionBroken, Effect::NoEffect, true)
+    );
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_sixteen_appends_are_remembered() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     for sequence in 0..17 {
         session.send(from_producer(&producer, sequence, &["x"])).await;
     }
     for sequence in 0..17 {
-        assert_eq!(offsets(session.answer().await), (sequence, sequence + 1));
+        assert_eq!(offsets(session.response().await), (sequence, sequence + 1));
     }
     let again = session.append(from_producer(&producer, 1, &["x"])).await.unwrap();
     assert_eq!((again.first_offset, again.next_offset, again.duplicate), (Some(1), Some(2), true));
@@ -865,28 +858,31 @@ async fn the_last_sixteen_appends_are_remembered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn append_does_not_overtake_a_refused_producer_append() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     session.send(append("a", &["0"])).await;
     session.send(from_producer(&producer, 0, &["1"])).await;
     session.send(from_producer(&producer, 5, &["no"])).await;
     session.send(append("a", &["never: it must not overtake the refused one"])).await;
-    assert_eq!(offsets(session.answer().await), (0, 1));
-    assert_eq!(offsets(session.answer().await), (1, 2));
-    assert_eq!(verdict(session.answer().await), (Reason::OutOfOrder, Effect::NoEffect, false));
-    assert_eq!(verdict(session.answer().await), (Reason::SessionBroken, Effect::NoEffect, true));
+    assert_eq!(offsets(session.response().await), (0, 1));
+    assert_eq!(offsets(session.response().await), (1, 2));
+    assert_eq!(
+        refusal_kind(session.response().await),
+        (Reason::OutOfOrder, Effect::NoEffect, false)
+    );
+    assert_eq!(
+        refusal_kind(session.response().await),
+        (Reason::SessionBroken, Effect::NoEffect, true)
+    );
     assert_eq!(writer.info("a").await.next_offset, 2);
     writer.stop().await;
 }
 
-
 #[tokio::test(start_paused = true)]
 async fn acknowledged_record_survives_power_cut() {
     let mut machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     for records in 1..=3 {
         writer.append("a", &["x"]).await;

@@ -12,66 +12,72 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::harness::{CLUSTER, DEADLINE, Folder, Writer, eventually, refusal, subscription};
+use crate::harness::{
+    CLUSTER, DEADLINE, TestDir, Writer, eventually, new_cluster, object_ref, refusal, subscription,
+    with_stream_a,
+};
 use crate::machine::Machine;
 
-async fn heard(watch: &mut Streaming<pb::WatchResponse>) -> Vec<(String, Option<(u64, u64)>)> {
-    let answer = timeout(DEADLINE, watch.message()).await.expect("a response arrives");
-    let streams = answer.unwrap().expect("the watch stays open").streams;
+async fn next_update(
+    watch: &mut Streaming<pb::WatchResponse>,
+) -> Vec<(String, Option<(u64, u64)>)> {
+    let response = timeout(DEADLINE, watch.message()).await.expect("a response arrives");
+    let streams = response.unwrap().expect("the watch stays open").streams;
     let next = |next: Option<pb::Position>| next.map(|next| (next.stream_id, next.offset));
     streams.into_iter().map(|watched| (watched.stream, next(watched.next))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_sends_all_streams_and_then_changes() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let a = writer.put_stream("a").await.stream_id;
     let unwatched = writer.put_stream("c").await;
     writer.append("a", &["x", "y"]).await;
     let request = pb::WatchRequest { streams: vec!["b".into(), "a".into()] };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
-    assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 2))), ("b".into(), None)]);
+    assert_eq!(next_update(&mut watch).await, [("a".into(), Some((a, 2))), ("b".into(), None)]);
     writer.append("a", &["z"]).await;
-    assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 3)))]);
+    assert_eq!(next_update(&mut watch).await, [("a".into(), Some((a, 3)))]);
     // None of these changes the next offset of a or b.
     writer.append("c", &["x"]).await;
     writer.seal("a").await;
     writer.put_stream("d").await;
     assert_eq!(unwatched.next_offset, 0);
     let b = writer.put_stream("b").await.stream_id;
-    assert_eq!(heard(&mut watch).await, [("b".into(), Some((b, 0)))]);
+    assert_eq!(next_update(&mut watch).await, [("b".into(), Some((b, 0)))]);
     writer.append("b", &["x"]).await;
-    assert_eq!(heard(&mut watch).await, [("b".into(), Some((b, 1)))]);
+    assert_eq!(next_update(&mut watch).await, [("b".into(), Some((b, 1)))]);
     writer.delete_stream("a").await;
-    assert_eq!(heard(&mut watch).await, [("a".into(), None)]);
-    let anew = writer.put_stream("a").await.stream_id;
-    assert_eq!(heard(&mut watch).await, [("a".into(), Some((anew, 0)))]);
+    assert_eq!(next_update(&mut watch).await, [("a".into(), None)]);
+    let recreated = writer.put_stream("a").await.stream_id;
+    assert_eq!(next_update(&mut watch).await, [("a".into(), Some((recreated, 0)))]);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_of_longest_names_fits_in_one_message() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let longest = |number: usize| format!("{number:05}{}", "n".repeat(STREAM_NAME_BYTES_MAX - 5));
     let names: Vec<String> = (0..WATCH_STREAMS_MAX).map(longest).collect();
     let request = pb::WatchRequest { streams: names.clone() };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
     let expected: Vec<_> = names.into_iter().map(|name| (name, None)).collect();
-    assert_eq!(heard(&mut watch).await, expected);
+    assert_eq!(next_update(&mut watch).await, expected);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_stream_count_is_limited() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let a = writer.put_stream("a").await.stream_id;
     let mut streams = vec!["a".to_owned(); WATCH_STREAMS_MAX];
     let request = pb::WatchRequest { streams: streams.clone() };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
-    assert_eq!(heard(&mut watch).await, [("a".into(), Some((a, 0)))], "each stream is reported once");
+    assert_eq!(
+        next_update(&mut watch).await,
+        [("a".into(), Some((a, 0)))],
+        "each stream is reported once"
+    );
     streams.push("a".into());
     let refused = writer.calls.watch(pb::WatchRequest { streams }).await.unwrap_err();
     let refusal = pb::Refusal::from_status(&refused);
@@ -81,10 +87,10 @@ async fn watch_stream_count_is_limited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_calls_share_a_memory_limit() {
-    let folder = Folder::new();
-    let mut config = folder.config(&[]);
+    let dir = TestDir::new();
+    let mut config = dir.config(&[]);
     config.memory.reads = 4 << 20;
-    let mut writer = folder.try_start_with(config, |_| {}).await.unwrap();
+    let mut writer = dir.try_start_with(config, |_| {}).await.unwrap();
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams: Vec<String> = (0..WATCH_STREAMS_MAX).map(|number| number.to_string()).collect();
     let mut open = Vec::new();
@@ -109,13 +115,13 @@ async fn watch_calls_share_a_memory_limit() {
     writer.stop().await;
 }
 
-pub(crate) struct Pusher {
-    pub(crate) to: mpsc::Sender<pb::AttachRequest>,
+struct Pusher {
+    to: mpsc::Sender<pb::AttachRequest>,
     from: Streaming<pb::AttachResponse>,
 }
 
 impl Pusher {
-    pub(crate) async fn new(writer: &mut Writer) -> Self {
+    async fn new(writer: &mut Writer) -> Self {
         let (to, requests) = mpsc::channel(8);
         let from = writer.calls.attach(ReceiverStream::new(requests)).await.unwrap().into_inner();
         Self { to, from }
@@ -123,22 +129,24 @@ impl Pusher {
 
     async fn hello(writer: &mut Writer) -> Self {
         let pusher = Self::new(writer).await;
-        pusher.say(hello()).await;
+        pusher.send(hello()).await;
         pusher
     }
 
-    pub(crate) async fn say(&self, message: ToWriter) {
+    async fn send(&self, message: ToWriter) {
         self.to.send(pb::AttachRequest { message: Some(message) }).await.unwrap();
     }
 
-    pub(crate) async fn hears(&mut self) -> Option<FromWriter> {
-        let answer = timeout(DEADLINE, self.from.message()).await.expect("a response arrives");
-        answer.unwrap().map(|answer| answer.message.unwrap())
+    async fn receive(&mut self) -> Option<FromWriter> {
+        let response = timeout(DEADLINE, self.from.message()).await.expect("a response arrives");
+        response.unwrap().map(|response| response.message.unwrap())
     }
 
     async fn refused(&mut self) -> (Reason, Effect, bool) {
-        let Some(FromWriter::Refused(refusal)) = self.hears().await else { panic!("not refused") };
-        assert_eq!(self.hears().await, None);
+        let Some(FromWriter::Refused(refusal)) = self.receive().await else {
+            panic!("not refused")
+        };
+        assert_eq!(self.receive().await, None);
         (refusal.reason(), refusal.effect(), refusal.retry)
     }
 }
@@ -160,10 +168,10 @@ fn report_on(stream: &str) -> ToWriter {
 /// Waits until a pusher has reported `stream`, and returns all reported streams.
 async fn reported(writer: &mut Writer, stream: &str) -> Vec<String> {
     let request = pb::WatchStatsRequest { interval_ms: 100 };
-    let mut answers = writer.admin.watch_stats(request).await.unwrap().into_inner();
+    let mut responses = writer.admin.watch_stats(request).await.unwrap().into_inner();
     let reported = async {
         loop {
-            let stats = answers.message().await.unwrap().unwrap();
+            let stats = responses.message().await.unwrap().unwrap();
             let streams = stats.pushers.into_iter().flat_map(|pusher| pusher.streams);
             let names: Vec<_> = streams.map(|stream| stream.report.unwrap().stream).collect();
             if names.iter().any(|name| name == stream) {
@@ -191,8 +199,7 @@ fn assigned(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn assignment_follows_streams_and_subscription() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let a = writer.put_stream("a").await.stream_id;
     let put = |generation, streams: &[&str], paused| pb::PutSubscription {
         start_from: pb::StartFrom::Latest.into(),
@@ -203,26 +210,25 @@ async fn assignment_follows_streams_and_subscription() {
     writer.put_subscription(put(1, &["b", "a"], false)).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     let expected = assigned(&[("a", Some(a)), ("b", None)], false);
-    assert_eq!(pusher.hears().await, Some(expected));
-    pusher.say(report()).await;
+    assert_eq!(pusher.receive().await, Some(expected));
+    pusher.send(report()).await;
     let b = writer.put_stream("b").await.stream_id;
     let expected = assigned(&[("a", Some(a)), ("b", Some(b))], false);
-    assert_eq!(pusher.hears().await, Some(expected));
+    assert_eq!(pusher.receive().await, Some(expected));
     writer.put_stream("not in it").await;
     writer.put_subscription(put(2, &["b"], true)).await.unwrap();
-    assert_eq!(pusher.hears().await, Some(assigned(&[("b", Some(b))], true)));
+    assert_eq!(pusher.receive().await, Some(assigned(&[("b", Some(b))], true)));
     writer.delete_stream("b").await;
-    assert_eq!(pusher.hears().await, Some(assigned(&[("b", None)], true)));
+    assert_eq!(pusher.receive().await, Some(assigned(&[("b", None)], true)));
     let object = subscription("s", 2, &["b"]).object;
     let gone = |object| pb::DeleteSubscriptionRequest {
         cluster_id: CLUSTER.to_vec().into(),
         name: "s".into(),
         object,
     };
-    let other =
-        Some(pb::ObjectRef { uid: "another object".into(), generation: 9, ..Default::default() });
-    for foreign in [other, None] {
-        let refused = writer.admin.delete_subscription(gone(foreign)).await.unwrap_err();
+    let other = Some(object_ref("another object", 9));
+    for mismatched in [other, None] {
+        let refused = writer.admin.delete_subscription(gone(mismatched)).await.unwrap_err();
         assert_eq!(pb::Refusal::from_status(&refused).reason(), Reason::Invalid);
     }
     writer.admin.delete_subscription(gone(object)).await.unwrap();
@@ -233,43 +239,41 @@ async fn assignment_follows_streams_and_subscription() {
 #[tokio::test(start_paused = true)]
 async fn report_is_dropped_when_stream_leaves_subscription() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a", "b"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    pusher.hears().await;
-    pusher.say(report_on("a")).await;
+    pusher.receive().await;
+    pusher.send(report_on("a")).await;
     assert_eq!(reported(&mut writer, "a").await, ["a"]);
     writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
     // This report races with the new assignment.
-    pusher.say(report_on("a")).await;
-    pusher.hears().await;
-    pusher.say(report_on("b")).await;
+    pusher.send(report_on("a")).await;
+    pusher.receive().await;
+    pusher.send(report_on("b")).await;
     assert_eq!(reported(&mut writer, "b").await, ["b"]);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hello_must_be_first_and_sent_once() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let mut pusher = Pusher::hello(&mut writer).await;
     let unknown = pusher.refused().await;
     assert_eq!(unknown, (Reason::NotFound, Effect::NoEffect, true), "it may be declared later");
     let mut pusher = Pusher::new(&mut writer).await;
-    pusher.say(report()).await;
+    pusher.send(report()).await;
     assert_eq!(pusher.refused().await, (Reason::Invalid, Effect::NoEffect, false));
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    assert!(matches!(pusher.hears().await, Some(FromWriter::Assignment(_))));
-    pusher.say(hello()).await;
+    assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
+    pusher.send(hello()).await;
     assert_eq!(pusher.refused().await, (Reason::Invalid, Effect::NoEffect, false));
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trust_bundle_hash_must_be_valid_or_empty() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     for (hash, is_good) in [
         (String::new(), true),
@@ -282,9 +286,9 @@ async fn trust_bundle_hash_must_be_valid_or_empty() {
         let ToWriter::Hello(hello) = hello() else { panic!("a hello") };
         let mut pusher = Pusher::new(&mut writer).await;
         let hello = pb::AttachHello { trust_bundle_sha256: hash.clone(), ..hello };
-        pusher.say(ToWriter::Hello(hello)).await;
+        pusher.send(ToWriter::Hello(hello)).await;
         if is_good {
-            assert!(matches!(pusher.hears().await, Some(FromWriter::Assignment(_))), "{hash}");
+            assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))), "{hash}");
         } else {
             let refused = pusher.refused().await;
             assert_eq!(refused, (Reason::Invalid, Effect::NoEffect, false), "{hash}");
@@ -296,27 +300,25 @@ async fn trust_bundle_hash_must_be_valid_or_empty() {
 #[tokio::test(start_paused = true)]
 async fn pusher_is_notified_of_shutdown() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    assert!(matches!(pusher.hears().await, Some(FromWriter::Assignment(_))));
+    assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
     let ((), refused) = tokio::join!(writer.stop(), pusher.refused());
     assert_eq!(refused, (Reason::Unavailable, Effect::NoEffect, true));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stats_include_pusher_reports_and_stream_offsets() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (_dir, mut writer) = with_stream_a().await;
     writer.append("a", &["x", "y"]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    pusher.hears().await;
+    pusher.receive().await;
     let request = pb::WatchStatsRequest { interval_ms: 100 };
     let mut stats = writer.admin.watch_stats(request).await.unwrap().into_inner();
-    pusher.say(report()).await;
-    let told = timeout(DEADLINE, async {
+    pusher.send(report()).await;
+    let received = timeout(DEADLINE, async {
         loop {
             let stats = stats.message().await.unwrap().unwrap();
             if stats.pushers.iter().any(|pusher| !pusher.streams.is_empty()) {
@@ -324,20 +326,21 @@ async fn stats_include_pusher_reports_and_stream_offsets() {
             }
         }
     });
-    let told = told.await.expect("the stats include the report");
-    assert_eq!((told.stream_count, told.open_seals), (1, 0));
-    assert!(told.live_bytes > 0 && told.wal_bytes > 0, "{told:?}");
-    let pushers: Vec<_> =
-        told.pushers
-            .iter()
-            .map(|pusher| {
-                let hello = pusher.hello.as_ref().unwrap();
-                let streams = pusher.streams.iter().map(|stream| {
-                    (stream.report.as_ref().unwrap().stream.clone(), stream.next_offset)
-                });
-                (hello.subscription.clone(), streams.collect::<Vec<_>>())
-            })
-            .collect();
+    let received = received.await.expect("the stats include the report");
+    assert_eq!((received.stream_count, received.open_seals), (1, 0));
+    assert!(received.live_bytes > 0 && received.wal_bytes > 0, "{received:?}");
+    let pushers: Vec<_> = received
+        .pushers
+        .iter()
+        .map(|pusher| {
+            let hello = pusher.hello.as_ref().unwrap();
+            let streams = pusher
+                .streams
+                .iter()
+                .map(|stream| (stream.report.as_ref().unwrap().stream.clone(), stream.next_offset));
+            (hello.subscription.clone(), streams.collect::<Vec<_>>())
+        })
+        .collect();
     assert_eq!(pushers, [("s".to_owned(), vec![("a".to_owned(), Some(2))])]);
     writer.stop().await;
 }
@@ -359,56 +362,56 @@ async fn attach(writer: &mut Writer, pod: &str) -> Pusher {
     let pusher = Pusher::new(writer).await;
     let (subscription, pod) = ("s".to_owned(), pod.to_owned());
     let hello = pb::AttachHello { subscription, pod, ..Default::default() };
-    pusher.say(ToWriter::Hello(hello)).await;
+    pusher.send(ToWriter::Hello(hello)).await;
     pusher
 }
 
 impl Pusher {
     /// Receives the next assignment and renews its leases with a report. Returns the leased streams
     /// with their lease durations.
-    async fn told(&mut self) -> Vec<(String, u32)> {
-        let Some(FromWriter::Assignment(told)) = self.hears().await else {
+    async fn renew(&mut self) -> Vec<(String, u32)> {
+        let Some(FromWriter::Assignment(received)) = self.receive().await else {
             panic!("no assignment")
         };
-        assert_eq!(told.mode(), pb::DeliveryMode::Exclusive);
+        assert_eq!(received.mode(), pb::DeliveryMode::Exclusive);
         let report = |stream: &pb::AssignedStream| pb::StreamReport {
             stream: stream.stream.clone(),
             state: if stream.leased { PushState::Pushing } else { PushState::Standby }.into(),
             ..Default::default()
         };
-        let streams = told.streams.iter().map(report).collect();
-        self.say(ToWriter::Report(pb::AttachReport { streams })).await;
-        let leased = told.streams.into_iter().filter(|stream| stream.leased);
+        let streams = received.streams.iter().map(report).collect();
+        self.send(ToWriter::Report(pb::AttachReport { streams })).await;
+        let leased = received.streams.into_iter().filter(|stream| stream.leased);
         leased.map(|stream| (stream.stream, stream.lease_ms)).collect()
     }
 
     /// Keeps reporting until the pusher holds the leases of exactly these streams.
-    async fn holds(&mut self, streams: &str) {
+    async fn wait_for_leases(&mut self, streams: &str) {
         let held = async {
             loop {
-                let told = self.told().await;
-                let names: String = told.iter().map(|(name, _)| name.as_str()).collect();
+                let received = self.renew().await;
+                let names: String = received.iter().map(|(name, _)| name.as_str()).collect();
                 if names == streams {
-                    return told;
+                    return received;
                 }
             }
         };
-        let told = timeout(DEADLINE, held).await.expect("the pusher gets its leases in time");
-        for (name, lease_ms) in told {
+        let received = timeout(DEADLINE, held).await.expect("the pusher gets its leases in time");
+        for (name, lease_ms) in received {
             assert!((1..=3_000).contains(&lease_ms), "{name} for {lease_ms} ms");
         }
     }
 }
 
 /// Keeps one pusher reporting while `other` runs.
-async fn while_talking<T>(talking: &mut Pusher, other: impl Future<Output = T>) -> T {
-    let talk = async {
+async fn while_reporting<T>(reporting: &mut Pusher, other: impl Future<Output = T>) -> T {
+    let report_forever = async {
         loop {
-            talking.told().await;
+            reporting.renew().await;
         }
     };
     tokio::select! {
-        () = talk => unreachable!("the loop never ends"),
+        () = report_forever => unreachable!("the loop never ends"),
         done = other => done,
     }
 }
@@ -417,36 +420,36 @@ async fn while_talking<T>(talking: &mut Pusher, other: impl Future<Output = T>) 
 async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     let machine = Machine::new();
     let founded = Instant::now();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.put_subscription(exclusive(1, &["a"])).await.unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     let mut second = attach(&mut writer, "pod-2").await;
-    while_talking(&mut second, first.holds("a")).await;
+    while_reporting(&mut second, first.wait_for_leases("a")).await;
     assert!(founded.elapsed() >= LEASE, "leases of a previous leader may still be valid");
     for _ in 0..2 {
-        let told = while_talking(&mut first, second.told()).await;
-        assert_eq!(told, [], "the second pusher stands by while the first reports");
+        let received = while_reporting(&mut first, second.renew()).await;
+        assert_eq!(received, [], "the second pusher stands by while the first reports");
     }
 
     // A clean disconnect releases the lease immediately.
     let stopped = Instant::now();
     drop(first.to);
-    second.holds("a").await;
+    second.wait_for_leases("a").await;
     assert!(stopped.elapsed() < LEASE / 2, "{:?}", stopped.elapsed());
 
     // The second pusher goes silent but stays connected.
     let mut third = attach(&mut writer, "pod-3").await;
     let silent = Instant::now();
-    third.holds("a").await;
+    third.wait_for_leases("a").await;
     // The second pusher last reported after the first one had stopped.
     assert!(stopped.elapsed() >= LEASE, "{:?}", stopped.elapsed());
     assert!(silent.elapsed() < TAKEOVER_MAX, "{:?}", silent.elapsed());
     // The second pusher resumes reporting, and stands by.
-    while_talking(&mut third, second.holds("")).await;
+    while_reporting(&mut third, second.wait_for_leases("")).await;
     drop(third);
     let dropped = Instant::now();
-    second.holds("a").await;
+    second.wait_for_leases("a").await;
     assert!(dropped.elapsed() < TAKEOVER_MAX, "{:?}", dropped.elapsed());
     writer.stop().await;
 }
@@ -454,29 +457,34 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
 #[tokio::test(start_paused = true)]
 async fn leases_are_balanced_and_follow_the_subscription() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     for name in ["a", "b", "c"] {
         writer.put_stream(name).await;
     }
     writer.put_subscription(exclusive(1, &["a", "b", "c"])).await.unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
-    first.told().await;
+    first.renew().await;
     let mut second = attach(&mut writer, "pod-2").await;
-    second.told().await;
-    while_talking(&mut second, first.holds("ac")).await;
-    while_talking(&mut first, second.holds("b")).await;
+    second.renew().await;
+    while_reporting(&mut second, first.wait_for_leases("ac")).await;
+    while_reporting(&mut first, second.wait_for_leases("b")).await;
     writer.put_subscription(exclusive(2, &["b", "c", "d"])).await.unwrap();
-    while_talking(&mut second, first.holds("cd")).await;
-    while_talking(&mut first, second.holds("b")).await;
+    while_reporting(&mut second, first.wait_for_leases("cd")).await;
+    while_reporting(&mut first, second.wait_for_leases("b")).await;
     writer.put_subscription(subscription("s", 3, &["b"])).await.unwrap();
     let broadcast = async {
         loop {
-            let Some(FromWriter::Assignment(told)) = first.hears().await else { panic!("ended") };
-            if told.mode() == pb::DeliveryMode::Broadcast {
-                return told.streams[0].leased;
+            let Some(FromWriter::Assignment(received)) = first.receive().await else {
+                panic!("ended")
+            };
+            if received.mode() == pb::DeliveryMode::Broadcast {
+                return received.streams[0].leased;
             }
         }
     };
-    assert!(!timeout(DEADLINE, broadcast).await.expect("the mode changes"), "Broadcast has no leases");
+    assert!(
+        !timeout(DEADLINE, broadcast).await.expect("the mode changes"),
+        "Broadcast has no leases"
+    );
     writer.stop().await;
 }

@@ -4,35 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::error_chain;
 use pyramid_storage::object_store::{Call, Fault, FaultRates};
-use pyramid_storage::{ClusterId, MemoryStore, ObjectNames, cluster_file};
+use pyramid_storage::{MemoryStore, cluster_file};
 use pyramid_writer::replica;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{CLUSTER, Writer, eventually};
 use crate::machine::Machine;
+use crate::store::{STORE_DOWN, names};
 
 /// Separates a start that waits for a challenge to time out from one that does not.
-const AT_ONCE: Duration = Duration::from_secs(5);
-
-/// The object store does not answer.
-const AWAY: FaultRates = FaultRates {
-    fail_before: 1_000,
-    timeout_after: 0,
-    not_found: 0,
-    cut_body: 0,
-    wrong_bit: 0,
-    delay: 0,
-};
+const FAST_START_MAX: Duration = Duration::from_secs(5);
 
 /// Flags that make unreferenced objects eligible for deletion within seconds.
 const SHORT_AGES: [&str; 4] = ["--url-life-seconds", "1", "--orphan-age-seconds", "1"];
-
-fn names() -> ObjectNames {
-    ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
-}
 
 fn cluster_file_of(store: &MemoryStore) -> Bytes {
     let key = names().cluster_file();
@@ -50,19 +36,19 @@ async fn try_start(machine: &Machine) -> Result<(), replica::Error> {
 }
 
 async fn try_start_with(machine: &Machine, flags: &[&str]) -> Result<(), replica::Error> {
-    machine.try_start(machine.folder.config(flags)).await.map(drop)
+    machine.try_start(machine.dir.config(flags)).await.map(drop)
 }
 
 /// Bootstraps a cluster with one record in the stream `a`.
-async fn found(machine: &Machine) -> Writer {
-    let mut writer = machine.found(&[]).await;
+async fn bootstrap_with_record(machine: &Machine) -> Writer {
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["0"]).await;
     writer
 }
 
 /// Returns the exit code and the message that the binary would print.
-fn told(ended: Result<(), replica::Error>) -> (u8, String) {
+fn failure(ended: Result<(), replica::Error>) -> (u8, String) {
     let error = ended.expect_err("the replica fails");
     (error.exit_code(), error_chain(&error))
 }
@@ -95,34 +81,32 @@ fn superseded() -> (u8, String) {
 async fn second_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
     let (first, second) = (Machine::with_store(&store), Machine::with_store(&store));
-    let mut writer = found(&first).await;
+    let mut writer = bootstrap_with_record(&first).await;
     let file = cluster_file_of(&store);
     // Bootstrap the same cluster again, while the store holds only cluster.json.
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
-    assert_eq!(told(other.ended().await), in_use());
+    assert_eq!(failure(other.exited().await), in_use());
     assert_eq!(cluster_file_of(&store), file);
     writer.seal("a").await;
     assert_eq!(writer.values("a", 0).await, [(0, "0".to_owned())]);
     writer.stop().await;
-    assert_eq!(told(try_start(&second).await), superseded());
+    assert_eq!(failure(try_start(&second).await), superseded());
 }
 
 #[tokio::test(start_paused = true)]
 async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
     let machine = Machine::new();
-    let mut writer = machine.found(&SHORT_AGES).await;
+    let mut writer = machine.bootstrap(&SHORT_AGES).await;
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
-        writer.append(stream, &["before"]).await;
-        writer.seal(stream).await;
+        writer.ship(stream, "before").await;
     }
     let copy = machine.copy();
-    assert_eq!(told(try_start_with(&copy, &SHORT_AGES).await), in_use());
+    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use());
     // The copy does not know this chunk, and would consider it an orphan.
-    writer.append("a", &["after"]).await;
-    writer.seal("a").await;
-    assert_eq!(told(try_start_with(&copy, &SHORT_AGES).await), in_use());
+    writer.ship("a", "after").await;
+    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use());
     // A deletion triggers snapshots, and only objects older than a snapshot can be orphans.
     writer.delete_stream("b").await;
     sleep(Duration::from_secs(60)).await;
@@ -135,10 +119,10 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
 async fn refused_copy_stays_refused_after_original_stops() {
     for (is_killed, refusal) in [(false, superseded()), (true, in_use())] {
         let mut machine = Machine::new();
-        let mut writer = found(&machine).await;
+        let mut writer = bootstrap_with_record(&machine).await;
         writer.seal("a").await;
         let copy = machine.copy();
-        assert_eq!(told(try_start(&copy).await), in_use());
+        assert_eq!(failure(try_start(&copy).await), in_use());
         if is_killed {
             machine.kill(writer).await;
         } else {
@@ -146,12 +130,11 @@ async fn refused_copy_stays_refused_after_original_stops() {
         }
         let objects = machine.store.objects();
         for _ in 0..2 {
-            assert_eq!(told(try_start(&copy).await), refusal, "killed: {is_killed}");
+            assert_eq!(failure(try_start(&copy).await), refusal, "killed: {is_killed}");
         }
         assert_eq!(machine.store.objects(), objects);
         let mut writer = machine.start(&[]).await;
-        writer.append("a", &["1"]).await;
-        writer.seal("a").await;
+        writer.ship("a", "1").await;
         writer.stop().await;
     }
 }
@@ -159,15 +142,15 @@ async fn refused_copy_stays_refused_after_original_stops() {
 #[tokio::test(start_paused = true)]
 async fn challenge_gets_a_response_over_a_slow_network() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
     for call in [Call::Get, Call::Put] {
         for _ in 0..1_000 {
             machine.store.fail_next(call, Fault::Delay(Duration::from_millis(1_500)));
         }
     }
-    assert_eq!(told(try_start(&copy).await), in_use());
-    machine.store.clear_faults();
+    assert_eq!(failure(try_start(&copy).await), in_use());
+    machine.store.mend();
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -175,7 +158,7 @@ async fn challenge_gets_a_response_over_a_slow_network() {
 #[tokio::test(start_paused = true)]
 async fn challenge_gets_a_response_while_the_log_is_slow() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     // An idle Writer only reads cluster.json, every 5 s.
     sleep(Duration::from_secs(100)).await;
@@ -194,31 +177,29 @@ async fn challenge_gets_a_response_while_the_log_is_slow() {
         machine.disk.set_stalled(true);
     };
     let (started, ()) = tokio::join!(try_start(&copy), slow_log);
-    assert_eq!(told(started), in_use());
+    assert_eq!(failure(started), in_use());
     machine.disk.set_stalled(false);
-    writer.append("a", &["1"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "1").await;
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn writer_that_lost_its_volume_yields_its_objects() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;
     // The volume is attached to another machine, and this one still reaches the object store.
     let next = machine.copy();
     machine.disk.crash_at(machine.disk.operations());
-    let began = Instant::now();
+    let started = Instant::now();
     let mut next_writer = next.start(&[]).await;
-    let took = began.elapsed().as_secs();
+    let took = started.elapsed().as_secs();
     assert!(took < 25, "{took} s");
-    let ended = writer.ended().await;
+    let ended = writer.exited().await;
     assert!(matches!(ended, Err(replica::Error::Log(_))), "{ended:?}");
-    next_writer.append("a", &["1"]).await;
-    next_writer.seal("a").await;
+    next_writer.ship("a", "1").await;
     assert_eq!(next_writer.values("a", 0).await.len(), 2);
     next_writer.stop().await;
 }
@@ -226,14 +207,14 @@ async fn writer_that_lost_its_volume_yields_its_objects() {
 #[tokio::test(start_paused = true)]
 async fn challenge_timer_restarts_after_store_outage() {
     let mut machine = Machine::new();
-    let writer = found(&machine).await;
+    let writer = bootstrap_with_record(&machine).await;
     let before = incarnation(&machine.store).await;
     machine.kill(writer).await;
     machine.disk = machine.disk.copy(1);
-    let began = Instant::now();
+    let started = Instant::now();
     let outage = async {
         sleep(Duration::from_secs(15)).await;
-        machine.store.fail_at_random(AWAY, 1);
+        machine.store.fail_at_random(STORE_DOWN, 1);
         sleep(Duration::from_secs(10)).await;
         machine.store.clear_faults();
     };
@@ -243,7 +224,7 @@ async fn challenge_timer_restarts_after_store_outage() {
         (incarnation(&machine.store).await != before).then_some(())
     })
     .await;
-    let took = began.elapsed().as_secs();
+    let took = started.elapsed().as_secs();
     assert!((45..60).contains(&took), "{took} s");
     writer.stop().await;
 }
@@ -251,13 +232,13 @@ async fn challenge_timer_restarts_after_store_outage() {
 #[tokio::test(start_paused = true)]
 async fn sporadic_read_failures_do_not_restart_challenge_timer() {
     let mut machine = Machine::new();
-    let writer = found(&machine).await;
+    let writer = bootstrap_with_record(&machine).await;
     machine.kill(writer).await;
     machine.disk = machine.disk.copy(1);
-    machine.store.fail_at_random(FaultRates { fail_before: 200, ..AWAY }, 1);
-    let began = Instant::now();
+    machine.store.fail_at_random(FaultRates { fail_before: 200, ..STORE_DOWN }, 1);
+    let started = Instant::now();
     let mut writer = machine.start(&[]).await;
-    let took = began.elapsed().as_secs();
+    let took = started.elapsed().as_secs();
     assert!((20..30).contains(&took), "{took} s");
     machine.store.clear_faults();
     writer.seal("a").await;
@@ -267,19 +248,18 @@ async fn sporadic_read_failures_do_not_restart_challenge_timer() {
 #[tokio::test(start_paused = true)]
 async fn first_to_start_of_stopped_writer_and_copy_wins() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     writer.stop().await;
     let copy = machine.copy();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut writer = copy.start(&[]).await;
-    assert!(began.elapsed() < AT_ONCE, "{:?}", began.elapsed());
-    assert_eq!(told(try_start(&machine).await), in_use());
-    writer.append("a", &["1"]).await;
-    writer.seal("a").await;
+    assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
+    assert_eq!(failure(try_start(&machine).await), in_use());
+    writer.ship("a", "1").await;
     writer.stop().await;
     // The original is refused even after the copy stops, because the copy has newer records.
-    assert_eq!(told(try_start(&machine).await), superseded());
+    assert_eq!(failure(try_start(&machine).await), superseded());
     let mut writer = copy.start(&[]).await;
     assert_eq!(writer.values("a", 0).await.len(), 2);
     writer.stop().await;
@@ -288,18 +268,18 @@ async fn first_to_start_of_stopped_writer_and_copy_wins() {
 #[tokio::test(start_paused = true)]
 async fn killed_writer_waits_only_when_moved_to_another_machine() {
     let mut machine = Machine::new();
-    let writer = found(&machine).await;
+    let writer = bootstrap_with_record(&machine).await;
     machine.kill(writer).await;
-    let began = Instant::now();
+    let started = Instant::now();
     let writer = machine.start(&[]).await;
-    assert!(began.elapsed() < AT_ONCE, "{:?}", began.elapsed());
+    assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
     machine.kill(writer).await;
 
     // The machine is lost, and its volume is attached to another one.
     machine.disk = machine.disk.copy(1);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut writer = machine.start(&[]).await;
-    let took = began.elapsed().as_secs();
+    let took = started.elapsed().as_secs();
     assert!((20..25).contains(&took), "{took} s");
     writer.seal("a").await;
     writer.stop().await;
@@ -310,7 +290,7 @@ async fn lost_response_to_cluster_file_write_is_tolerated() {
     // The three writes are the challenge, the new incarnation, and the release on shutdown.
     for changes_before in 0..3 {
         let mut machine = Machine::new();
-        let writer = found(&machine).await;
+        let writer = bootstrap_with_record(&machine).await;
         machine.kill(writer).await;
         machine.disk = machine.disk.copy(1);
         for _ in 0..changes_before {
@@ -331,13 +311,13 @@ async fn lost_response_to_cluster_file_write_is_tolerated() {
 #[tokio::test(start_paused = true)]
 async fn lost_challenge_responses_do_not_change_the_holder() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
     for _ in 0..2 {
         machine.store.fail_next(Call::Put, Fault::TimeoutAfter);
     }
-    assert_eq!(told(try_start(&copy).await), in_use());
-    assert_eq!(machine.store.faults_injected(), 2);
+    assert_eq!(failure(try_start(&copy).await), in_use());
+    assert_eq!(machine.store.faults_met(), 2);
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -345,15 +325,14 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
 #[tokio::test(start_paused = true)]
 async fn takeover_stops_the_running_writer() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     let copy = machine.copy();
-    assert_eq!(told(try_start(&copy).await), in_use());
+    assert_eq!(failure(try_start(&copy).await), in_use());
     let mut other = copy.start(&["--take-over"]).await;
-    assert_eq!(told(writer.ended().await), in_use());
-    assert_eq!(told(try_start(&machine).await), in_use());
-    other.append("a", &["1"]).await;
-    other.seal("a").await;
+    assert_eq!(failure(writer.exited().await), in_use());
+    assert_eq!(failure(try_start(&machine).await), in_use());
+    other.ship("a", "1").await;
     assert_eq!(other.values("a", 0).await.len(), 2);
     other.stop().await;
 }
@@ -361,23 +340,21 @@ async fn takeover_stops_the_running_writer() {
 #[tokio::test(start_paused = true)]
 async fn takeover_reclaims_objects_from_a_copy() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     let copy = machine.copy();
     writer.stop().await;
     let mut other = copy.start(&[]).await;
     for value in ["x", "y", "z"] {
-        other.append("a", &[value]).await;
-        other.seal("a").await;
+        other.ship("a", value).await;
     }
     publish_snapshot(&mut other, &machine.store).await;
     other.stop().await;
 
-    assert_eq!(told(try_start(&machine).await), superseded());
+    assert_eq!(failure(try_start(&machine).await), superseded());
     let mut writer = machine.start(&["--take-over"]).await;
     for value in ["1", "2"] {
-        writer.append("a", &[value]).await;
-        writer.seal("a").await;
+        writer.ship("a", value).await;
         writer.stop().await;
         // Only the first start needs --take-over.
         writer = machine.start(&[]).await;
@@ -385,13 +362,13 @@ async fn takeover_reclaims_objects_from_a_copy() {
     let values = [(0, "0".to_owned()), (1, "1".to_owned()), (2, "2".to_owned())];
     assert_eq!(writer.values("a", 0).await, values);
     writer.stop().await;
-    assert_eq!(told(try_start(&copy).await), superseded());
+    assert_eq!(failure(try_start(&copy).await), superseded());
 }
 
 #[tokio::test(start_paused = true)]
 async fn copy_with_its_own_bucket_starts_with_takeover() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     let mut copy = machine.copy();
     // The objects are copied later than the volume.
@@ -422,29 +399,27 @@ async fn copy_with_its_own_bucket_starts_with_takeover() {
 async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let store = Arc::new(MemoryStore::new());
     let (first, second) = (Machine::with_store(&store), Machine::with_store(&store));
-    let mut writer = found(&first).await;
+    let mut writer = bootstrap_with_record(&first).await;
     writer.seal("a").await;
     let objects = store.objects();
 
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
-    let (code, text) = told(other.ended().await);
-    let begin = "use the object store: the log on this volume does not know ";
-    let end =
-        "the original volume is missing; restore it, or recover the shipped records from the \
+    let (code, text) = failure(other.exited().await);
+    let prefix = "use the object store: the log on this volume does not know ";
+    let end = "the original volume is missing; restore it, or recover the shipped records from the \
          object store";
-    assert!(code == 75 && text.starts_with(begin) && text.ends_with(end), "{code}: {text}");
-    assert_eq!(told(try_start(&second).await), (code, text));
+    assert!(code == 75 && text.starts_with(prefix) && text.ends_with(end), "{code}: {text}");
+    assert_eq!(failure(try_start(&second).await), (code, text));
 
     assert_eq!(store.objects(), objects);
-    writer.append("a", &["1"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "1").await;
     writer.stop().await;
 }
 
 /// Simulates publishing a snapshot of everything that the Writer has applied.
 async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
-    let info = writer.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
+    let info = writer.get_info().await;
     let key = names().snapshot(info.epoch, info.applied_index, info.term, 7);
     store.tamper(&key, Bytes::from_static(b"a snapshot"));
     key.to_string()
@@ -453,7 +428,7 @@ async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
 #[tokio::test(start_paused = true)]
 async fn newer_snapshot_stops_only_a_rolled_back_volume() {
     let mut machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     writer.stop().await;
 
@@ -469,13 +444,13 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
     }
     let objects = machine.store.objects();
     machine.disk = backup;
-    let (code, text) = told(try_start(&machine).await);
-    let begin = format!(
+    let (code, text) = failure(try_start(&machine).await);
+    let prefix = format!(
         "use the object store: the volume was rolled back: the object store holds {key}, which is \
          newer than the log on this volume was at startup (it ended at entry "
     );
     let then = " of epoch 0); restore the newer volume, or copy the objects ";
-    assert!(code == 75 && text.starts_with(&begin) && text.contains(then), "{code}: {text}");
+    assert!(code == 75 && text.starts_with(&prefix) && text.contains(then), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 
     // The administrator accepts the loss.
@@ -488,7 +463,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
 #[tokio::test(start_paused = true)]
 async fn rollback_check_is_deferred_while_store_is_down() {
     let mut machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     let backup = machine.disk.after_kill();
     writer.append("a", &["1"]).await;
@@ -496,10 +471,10 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     writer.stop().await;
 
     machine.disk = backup;
-    machine.store.fail_at_random(AWAY, 1);
-    let began = Instant::now();
+    machine.store.fail_at_random(STORE_DOWN, 1);
+    let started = Instant::now();
     let mut writer = machine.start(&[]).await;
-    assert!(began.elapsed().as_secs() >= 5, "{:?}", began.elapsed());
+    assert!(started.elapsed().as_secs() >= 5, "{:?}", started.elapsed());
     // The Writer cannot detect the rollback while the store is down.
     for value in ["x", "y", "z"] {
         writer.append("a", &[value]).await;
@@ -511,33 +486,32 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     // The entries written since then do not hide the rollback.
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 1).await.len(), 3);
-    machine.store.clear_faults();
-    let (code, text) = told(writer.ended().await);
+    machine.store.mend();
+    let (code, text) = failure(writer.exited().await);
     assert!(code == 75 && text.contains("the volume was rolled back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 }
 
 /// Returns the shipping error that `GetInfo` reports.
 async fn shipping_error(writer: &Writer) -> String {
-    let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap();
-    info.into_inner().shipping_error
+    writer.get_info().await.shipping_error
 }
 
-async fn complains(writer: &Writer, of: &str) {
+async fn wait_for_error(writer: &Writer, of: &str) {
     eventually(of, || async { shipping_error(writer).await.contains(of).then_some(()) }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn pending_challenge_is_not_reported_as_store_error() {
     let mut machine = Machine::new();
-    let writer = found(&machine).await;
+    let writer = bootstrap_with_record(&machine).await;
     let before = incarnation(&machine.store).await;
     machine.kill(writer).await;
     machine.disk = machine.disk.copy(1);
-    machine.store.fail_at_random(AWAY, 1);
+    machine.store.fail_at_random(STORE_DOWN, 1);
     let writer = machine.start(&[]).await;
-    complains(&writer, "injected failure").await;
-    machine.store.clear_faults();
+    wait_for_error(&writer, "refused by a fault").await;
+    machine.store.mend();
     for _ in 0..60 {
         let error = shipping_error(&writer).await;
         assert!(!error.contains("wait for a response"), "{error}");
@@ -551,15 +525,14 @@ async fn pending_challenge_is_not_reported_as_store_error() {
 #[tokio::test(start_paused = true)]
 async fn missing_cluster_file_is_reported_until_restored() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
     machine.store.lose(&key);
     let missing = "the object store has no cluster.json";
-    complains(&writer, missing).await;
+    wait_for_error(&writer, missing).await;
     // Chunks are still shipped.
-    writer.append("a", &["1"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "1").await;
     let error = shipping_error(&writer).await;
     assert!(error.contains(missing), "{error}");
     machine.store.tamper(&key, file);
@@ -574,11 +547,10 @@ async fn missing_cluster_file_is_reported_until_restored() {
 async fn long_deletion_stops_when_cluster_file_is_gone() {
     const CHUNKS: usize = 50;
     let machine = Machine::new();
-    let mut writer = machine.found(&SHORT_AGES).await;
+    let mut writer = machine.bootstrap(&SHORT_AGES).await;
     writer.put_stream("a").await;
     for _ in 0..CHUNKS {
-        writer.append("a", &["x"]).await;
-        writer.seal("a").await;
+        writer.ship("a", "x").await;
     }
     let left = || {
         let keys = machine.store.objects().into_iter();
@@ -604,7 +576,7 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
 #[tokio::test(start_paused = true)]
 async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
     let machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     writer.stop().await;
     let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
@@ -620,7 +592,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
-        complains(&writer, "is not a format 2 cluster file for this cluster").await;
+        wait_for_error(&writer, "is not a cluster file of this cluster and format 2").await;
         assert_eq!(machine.store.objects(), objects);
         assert_eq!(writer.info("a").await.shipped_offset, next);
         machine.store.tamper(&key, good.clone());
@@ -632,12 +604,13 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
 #[tokio::test(start_paused = true)]
 async fn wrong_empty_bucket_stays_empty() {
     let mut machine = Machine::new();
-    let mut writer = found(&machine).await;
+    let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
     let mut writer = machine.start(&[]).await;
-    complains(&writer, "the object store has no cluster.json although chunks were shipped").await;
+    wait_for_error(&writer, "the object store has no cluster.json although chunks were shipped")
+        .await;
     writer.append("a", &["1"]).await;
     writer.seal_only("a").await;
     writer.stop().await;
@@ -653,7 +626,7 @@ async fn wrong_empty_bucket_stays_empty() {
 #[tokio::test(start_paused = true)]
 async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     let machine = Machine::new();
-    found(&machine).await.stop().await;
+    bootstrap_with_record(&machine).await.stop().await;
     let file = cluster_file_of(&machine.store);
     let own = incarnation(&machine.store).await;
     let start = file.windows(32).position(|part| part == own.as_bytes()).unwrap();

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,8 +33,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::ops::OpsPort;
-
 /// The timeout for all waits. No test takes this long, even on a slow machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -45,7 +44,7 @@ const SEGMENT_BYTES: u64 = 2 << 20;
 
 /// Flags for the smallest segment size that the binary accepts. Used for directories that the
 /// binary also opens, and for tests of sizes.
-pub(crate) const PROGRAM_SEGMENTS: [&str; 2] = ["--segment-bytes", "16777216"];
+pub(crate) const BINARY_SEGMENT_FLAGS: [&str; 2] = ["--segment-bytes", "16777216"];
 
 pub(crate) const CLUSTER: [u8; 16] = [7; 16];
 
@@ -59,14 +58,14 @@ pub(crate) struct Writer {
     pub(crate) shutdown: CancellationToken,
 }
 
-pub(crate) struct Folder(pub(crate) TempDir);
+pub(crate) struct TestDir(pub(crate) TempDir);
 
-impl Folder {
+impl TestDir {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let kek = Keks::generate("kek-1", &SystemEntropy);
-        std::fs::write(folder.path().join("kek"), kek.as_bytes()).unwrap();
-        Self(folder)
+        std::fs::write(dir.path().join("kek"), kek.as_bytes()).unwrap();
+        Self(dir)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -83,7 +82,7 @@ impl Folder {
         line.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut config =
             <Args as clap::Parser>::try_parse_from(line).unwrap().replica.into_config().unwrap();
-        if !flags.contains(&PROGRAM_SEGMENTS[0]) {
+        if !flags.contains(&BINARY_SEGMENT_FLAGS[0]) {
             config.segment_bytes = SEGMENT_BYTES;
         }
         // A single replica can start its election immediately.
@@ -93,6 +92,21 @@ impl Folder {
             election_max: Duration::from_millis(80),
         };
         config
+    }
+
+    /// Returns a command that runs the Writer binary in this directory, on free ports.
+    pub(crate) fn command(&self, flags: &[&str]) -> Command {
+        let path = |name: &str| self.path().join(name).display().to_string();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
+        command.args(["--data-dir", &path("data"), "--kek-file", &path("kek")]);
+        if !flags.contains(&"--object-store") {
+            command.args(["--object-store", &format!("file:{}", path("objects"))]);
+        }
+        for port in ["--listen", "--admin-listen", "--ops-listen"] {
+            command.args([port, "127.0.0.1:0"]);
+        }
+        command.args(BINARY_SEGMENT_FLAGS).args(flags);
+        command
     }
 
     /// Starts a replica and waits until it serves or is waiting for bootstrap.
@@ -115,19 +129,19 @@ impl Folder {
     }
 
     /// Spawns a replica without waiting until it serves.
-    pub(crate) async fn begin_start(&self, config: Config) -> Writer {
+    pub(crate) async fn spawn_replica(&self, config: Config) -> Writer {
         self.spawn(config, |_| {}).await.expect("the replica starts").0
     }
 
     /// Bootstraps a new cluster. Socket clients are local users, and [`Tenants`] opens in-memory
     /// connections with any identity.
-    pub(crate) async fn found_for_many(&self) -> (Writer, Tenants) {
+    pub(crate) async fn bootstrap_with_tenants(&self) -> (Writer, Tenants) {
         let (tenants, writers, admins) = Tenants::new();
         let started = self.try_start_with(self.config(&[]), |parts| {
-            let writer = std::mem::replace(&mut parts.writer, Box::new(Nobody));
-            parts.writer = Box::new(Door::new(writer, writers));
-            let admin = std::mem::replace(&mut parts.admin, Box::new(Nobody));
-            parts.admin = Box::new(Door::new(admin, admins));
+            let writer = std::mem::replace(&mut parts.writer, Box::new(NoListener));
+            parts.writer = Box::new(Listener::new(writer, writers));
+            let admin = std::mem::replace(&mut parts.admin, Box::new(NoListener));
+            parts.admin = Box::new(Listener::new(admin, admins));
         });
         let mut writer = started.await.expect("the replica starts");
         writer.bootstrap(CLUSTER).await.unwrap();
@@ -155,14 +169,14 @@ impl Folder {
     }
 
     /// Starts a replica and bootstraps a new cluster.
-    pub(crate) async fn found(&self, flags: &[&str]) -> Writer {
+    pub(crate) async fn bootstrap(&self, flags: &[&str]) -> Writer {
         let mut writer = self.start(flags).await;
         writer.bootstrap(CLUSTER).await.unwrap();
         writer
     }
 
     /// Starts a replica whose chunks go to `store`, and bootstraps a new cluster.
-    pub(crate) async fn found_on(&self, store: &Arc<MemoryStore>, flags: &[&str]) -> Writer {
+    pub(crate) async fn bootstrap_on(&self, store: &Arc<MemoryStore>, flags: &[&str]) -> Writer {
         let mut writer = self.start_on(store, flags).await;
         writer.bootstrap(CLUSTER).await.unwrap();
         writer
@@ -205,15 +219,15 @@ impl Writer {
         served: oneshot::Receiver<()>,
     ) -> Result<Self, replica::Error> {
         if timeout(DEADLINE, served).await.expect("the replica starts in time").is_err() {
-            return Err(self.ended().await.unwrap_err());
+            return Err(self.exited().await.unwrap_err());
         }
         Ok(self)
     }
 
     pub(crate) async fn bootstrap(&mut self, cluster_id: [u8; 16]) -> Result<u64, Refusal> {
         let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
-        let answer = self.admin.bootstrap(request).await;
-        answer.map(|answer| answer.into_inner().node_id).map_err(refusal)
+        let response = self.admin.bootstrap(request).await;
+        response.map(|response| response.into_inner().node_id).map_err(refusal)
     }
 
     pub(crate) async fn delete_stream(&mut self, name: &str) {
@@ -232,8 +246,8 @@ impl Writer {
 
     pub(crate) async fn trim(&mut self, name: &str, first_offset: u64) -> Result<u64, Refusal> {
         let request = pb::TrimRequest { stream: name.into(), stream_id: None, first_offset };
-        let answer = self.calls.trim(request).await;
-        answer.map(|answer| answer.into_inner().first_offset).map_err(refusal)
+        let response = self.calls.trim(request).await;
+        response.map(|response| response.into_inner().first_offset).map_err(refusal)
     }
 
     pub(crate) async fn init_producer(
@@ -267,19 +281,19 @@ impl Writer {
     }
 
     /// Waits for the replica to exit on its own.
-    pub(crate) async fn ended(self) -> Result<(), replica::Error> {
+    pub(crate) async fn exited(self) -> Result<(), replica::Error> {
         drop((self.calls, self.admin));
         timeout(DEADLINE, self.running).await.expect("the replica exits").unwrap()
     }
 
     pub(crate) async fn stop(self) {
-        self.begin_stop().await;
+        self.start_shutdown().await;
     }
 
     /// Starts a shutdown. The returned future completes when the replica has exited.
-    pub(crate) fn begin_stop(self) -> impl Future<Output = ()> {
+    pub(crate) fn start_shutdown(self) -> impl Future<Output = ()> {
         self.shutdown.cancel();
-        async { self.ended().await.expect("a clean stop") }
+        async { self.exited().await.expect("a clean stop") }
     }
 
     pub(crate) async fn put_stream(&mut self, name: &str) -> pb::StreamInfo {
@@ -310,11 +324,7 @@ impl Writer {
         rights: pb::StreamRights,
     ) -> pb::StreamInfo {
         let put = pb::PutStream {
-            object: Some(pb::ObjectRef {
-                uid: format!("uid of {name}"),
-                generation: 1,
-                ..Default::default()
-            }),
+            object: Some(object_ref(&format!("uid of {name}"), 1)),
             name: name.to_owned(),
             settings: Some(settings),
             rights: Some(rights),
@@ -341,11 +351,7 @@ impl Writer {
     /// Creates many streams in one request.
     pub(crate) async fn put_streams(&mut self, names: &[String]) {
         let streams = names.iter().map(|name| pb::PutStream {
-            object: Some(pb::ObjectRef {
-                uid: format!("uid of {name}"),
-                generation: 1,
-                ..Default::default()
-            }),
+            object: Some(object_ref(&format!("uid of {name}"), 1)),
             name: name.clone(),
             settings: Some(pb::StreamSettings::default()),
             rights: None,
@@ -393,14 +399,14 @@ impl Writer {
 
     /// Waits until all of a stream is in the object store.
     pub(crate) async fn shipped(&mut self, stream: &str) -> pb::StreamInfo {
-        let began = Instant::now();
+        let started = Instant::now();
         let all_shipped = async {
             loop {
                 let info = self.info(stream).await;
                 if info.shipped_offset == info.next_offset {
                     return info;
                 }
-                sleep(poll_interval(began)).await;
+                sleep(poll_interval(started)).await;
             }
         };
         timeout(DEADLINE, all_shipped).await.expect("the stream is shipped")
@@ -411,11 +417,39 @@ impl Writer {
         self.calls.seal(request).await.unwrap().into_inner().sealed_offset
     }
 
-    /// Seals all of a stream and waits until it is shipped.
+    /// Appends one record and waits until the whole stream is shipped.
+    pub(crate) async fn ship(&mut self, stream: &str, value: &str) {
+        self.append(stream, &[value]).await;
+        self.seal(stream).await;
+    }
+
+    pub(crate) async fn get_info(&self) -> pb::GetInfoResponse {
+        self.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
+    }
+
+    /// Seals a whole stream and waits until it is shipped.
     pub(crate) async fn seal(&mut self, stream: &str) -> pb::StreamInfo {
         self.seal_only(stream).await;
         self.shipped(stream).await
     }
+}
+
+/// Starts a replica with the default flags and bootstraps a new cluster.
+pub(crate) async fn new_cluster() -> (TestDir, Writer) {
+    let dir = TestDir::new();
+    let writer = dir.bootstrap(&[]).await;
+    (dir, writer)
+}
+
+/// Bootstraps a new cluster with the empty stream `a`.
+pub(crate) async fn with_stream_a() -> (TestDir, Writer) {
+    let (dir, mut writer) = new_cluster().await;
+    writer.put_stream("a").await;
+    (dir, writer)
+}
+
+pub(crate) fn object_ref(uid: &str, generation: u64) -> pb::ObjectRef {
+    pb::ObjectRef { uid: uid.to_owned(), generation, ..Default::default() }
 }
 
 pub(crate) fn append(stream: &str, values: &[&str]) -> pb::AppendRequest {
@@ -459,11 +493,7 @@ pub(crate) fn values(item: &Item) -> Vec<(u64, String)> {
 
 pub(crate) fn subscription(name: &str, generation: u64, streams: &[&str]) -> pb::PutSubscription {
     pb::PutSubscription {
-        object: Some(pb::ObjectRef {
-            uid: format!("uid of {name}"),
-            generation,
-            ..Default::default()
-        }),
+        object: Some(object_ref(&format!("uid of {name}"), generation)),
         name: name.to_owned(),
         streams: streams.iter().map(|name| (*name).to_owned()).collect(),
         ..Default::default()
@@ -476,21 +506,21 @@ pub(crate) fn refusal(status: tonic::Status) -> Refusal {
 }
 
 /// Returns the parts of a refusal that a client acts on: reason, effect and retry flag.
-pub(crate) fn verdict(answer: Result<pb::Appended, Refusal>) -> (Reason, Effect, bool) {
-    let refusal = answer.expect_err("the append is refused");
+pub(crate) fn refusal_kind(response: Result<pb::Appended, Refusal>) -> (Reason, Effect, bool) {
+    let refusal = response.expect_err("the append is refused");
     assert!(!refusal.message.is_empty());
     (refusal.reason(), refusal.effect(), refusal.retry)
 }
 
 /// Returns the first and next offset of a successful append.
-pub(crate) fn offsets(answer: Result<pb::Appended, Refusal>) -> (u64, u64) {
-    let appended = answer.expect("the append is written");
+pub(crate) fn offsets(response: Result<pb::Appended, Refusal>) -> (u64, u64) {
+    let appended = response.expect("the append is written");
     (appended.first_offset.unwrap(), appended.next_offset.unwrap())
 }
 
 /// Returns a growing interval, so that minutes on a paused clock do not take thousands of polls.
-fn poll_interval(began: Instant) -> Duration {
-    POLL_INTERVAL.max(began.elapsed() / 20)
+fn poll_interval(started: Instant) -> Duration {
+    POLL_INTERVAL.max(started.elapsed() / 20)
 }
 
 /// Polls until `poll` returns a value. Panics after the deadline.
@@ -498,30 +528,49 @@ pub(crate) async fn eventually<T, F>(what: &str, mut poll: impl FnMut() -> F) ->
 where
     F: Future<Output = Option<T>>,
 {
-    let began = Instant::now();
+    let started = Instant::now();
     let found = async {
         loop {
             if let Some(found) = poll().await {
                 return found;
             }
-            sleep(poll_interval(began)).await;
+            sleep(poll_interval(started)).await;
         }
     };
     timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("{what} did not happen in time"))
 }
 
-// The client side of an append session.
+/// A connector for the health and metrics port.
+pub(crate) struct OpsPort {
+    connect: Arc<dyn Connect>,
+    address: String,
+}
 
+impl OpsPort {
+    pub(crate) fn new(connect: Arc<dyn Connect>, address: String) -> Self {
+        Self { connect, address }
+    }
+
+    pub(crate) fn tcp(address: String) -> Self {
+        Self::new(Arc::new(TcpConnect), address)
+    }
+
+    pub(crate) async fn connect(&self) -> io::Result<BoxIo> {
+        self.connect.connect(&self.address).await
+    }
+}
+
+/// The client side of an append session.
 pub(crate) struct Session {
     pub(crate) requests: mpsc::Sender<pb::AppendRequest>,
-    pub(crate) answers: Streaming<pb::AppendResponse>,
+    pub(crate) responses: Streaming<pb::AppendResponse>,
 }
 
 impl Session {
     pub(crate) async fn open(calls: &mut WriterClient<Channel>) -> Self {
         let (requests, received) = mpsc::channel(1024);
-        let answers = calls.append(ReceiverStream::new(received)).await.unwrap().into_inner();
-        Self { requests, answers }
+        let responses = calls.append(ReceiverStream::new(received)).await.unwrap().into_inner();
+        Self { requests, responses }
     }
 
     pub(crate) async fn append(
@@ -529,16 +578,17 @@ impl Session {
         request: pb::AppendRequest,
     ) -> Result<pb::Appended, Refusal> {
         self.send(request).await;
-        self.answer().await
+        self.response().await
     }
 
     pub(crate) async fn send(&mut self, request: pb::AppendRequest) {
         self.requests.send(request).await.unwrap();
     }
 
-    pub(crate) async fn answer(&mut self) -> Result<pb::Appended, Refusal> {
-        let answer = timeout(DEADLINE, self.answers.message()).await.expect("a response arrives");
-        match answer.unwrap().expect("the session stays open").answer.unwrap() {
+    pub(crate) async fn response(&mut self) -> Result<pb::Appended, Refusal> {
+        let response =
+            timeout(DEADLINE, self.responses.message()).await.expect("a response arrives");
+        match response.unwrap().expect("the session stays open").answer.unwrap() {
             Answer::Appended(appended) => Ok(appended),
             Answer::Refused(refusal) => Err(refusal),
         }
@@ -550,15 +600,15 @@ impl Session {
 /// The buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 1 << 16;
 
-type Knock = (DuplexStream, Option<SpiffeId>);
+type Incoming = (DuplexStream, Option<SpiffeId>);
 
 /// The identity of the operator in the test trust domain.
 pub(crate) const OPERATOR: &str = "spiffe://td/operator";
 
 /// Opens connections to one replica.
 pub(crate) struct Tenants {
-    writer: mpsc::Sender<Knock>,
-    admin: mpsc::Sender<Knock>,
+    writer: mpsc::Sender<Incoming>,
+    admin: mpsc::Sender<Incoming>,
 }
 
 /// The clients of one identity.
@@ -570,7 +620,7 @@ pub(crate) struct Tenant {
 
 impl Tenants {
     /// Also returns the receivers of incoming connections for the Writer and Admin ports.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Knock>, mpsc::Receiver<Knock>) {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Incoming>, mpsc::Receiver<Incoming>) {
         let (writer, writers) = mpsc::channel(16);
         let (admin, admins) = mpsc::channel(16);
         (Self { writer, admin }, writers, admins)
@@ -588,12 +638,12 @@ impl Tenants {
 
     /// Opens connections without TLS to the `Writer` service.
     pub(crate) fn writer_connector(&self) -> Arc<dyn Connect> {
-        Arc::new(Pipe { door: self.writer.clone(), identity: None })
+        Arc::new(Pipe { listener: self.writer.clone(), identity: None })
     }
 
     fn connect(&self, identity: Option<&SpiffeId>) -> Tenant {
-        let to = |door: &mpsc::Sender<Knock>| {
-            let connect = Pipe { door: door.clone(), identity: identity.cloned() };
+        let to = |listener: &mpsc::Sender<Incoming>| {
+            let connect = Pipe { listener: listener.clone(), identity: identity.cloned() };
             channel(Arc::new(connect), "in-memory:1").unwrap()
         };
         Tenant {
@@ -604,13 +654,13 @@ impl Tenants {
 }
 
 /// Returns an in-memory listener, and a connector for it that has no identity.
-pub(crate) fn pipes() -> (Door, Arc<dyn Connect>) {
-    let (door, knocks) = mpsc::channel(16);
-    (Door::new(Box::new(Nobody), knocks), Arc::new(Pipe { door, identity: None }))
+pub(crate) fn pipes() -> (Listener, Arc<dyn Connect>) {
+    let (listener, connections) = mpsc::channel(16);
+    (Listener::new(Box::new(NoListener), connections), Arc::new(Pipe { listener, identity: None }))
 }
 
 struct Pipe {
-    door: mpsc::Sender<Knock>,
+    listener: mpsc::Sender<Incoming>,
     identity: Option<SpiffeId>,
 }
 
@@ -618,26 +668,26 @@ struct Pipe {
 impl Connect for Pipe {
     async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
         let (here, there) = duplex(PIPE_BYTES);
-        let knock = (there, self.identity.clone());
-        self.door.send(knock).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        let incoming = (there, self.identity.clone());
+        self.listener.send(incoming).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
         Ok(Box::new(here))
     }
 }
 
 /// A listener that accepts both socket and in-memory connections.
-pub(crate) struct Door {
+pub(crate) struct Listener {
     sockets: Box<dyn Accept>,
-    pipes: Mutex<mpsc::Receiver<Knock>>,
+    pipes: Mutex<mpsc::Receiver<Incoming>>,
 }
 
-impl Door {
-    pub(crate) fn new(sockets: Box<dyn Accept>, pipes: mpsc::Receiver<Knock>) -> Self {
+impl Listener {
+    pub(crate) fn new(sockets: Box<dyn Accept>, pipes: mpsc::Receiver<Incoming>) -> Self {
         Self { sockets, pipes: Mutex::new(pipes) }
     }
 }
 
 #[tonic::async_trait]
-impl Accept for Door {
+impl Accept for Listener {
     async fn accept(&self) -> io::Result<Accepted> {
         let mut pipes = self.pipes.lock().await;
         tokio::select! {
@@ -651,25 +701,24 @@ impl Accept for Door {
 }
 
 /// A listener that never accepts a connection.
-pub(crate) struct Nobody;
+pub(crate) struct NoListener;
 
 #[tonic::async_trait]
-impl Accept for Nobody {
+impl Accept for NoListener {
     async fn accept(&self) -> io::Result<Accepted> {
         std::future::pending().await
     }
 }
 
-
 /// Issues TLS directories for a Writer and for a user.
-pub(crate) fn certificates(folder: &Folder) -> [PathBuf; 2] {
+pub(crate) fn certificates(dir: &TestDir) -> [PathBuf; 2] {
     let life = Duration::from_secs(3600);
     let authority = Authority::generate("td", 2 * life, &SystemClock).unwrap();
     let issue = |name: &str, identity, usage| {
         let ip_addresses = vec![Ipv4Addr::LOCALHOST.into()];
         let request = Request { identity, usage, dns_names: vec![], ip_addresses, life };
         let issued = authority.issue(&request, &SystemClock).unwrap();
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         write_directory(&path, &issued, authority.bundle_pem()).unwrap();
         path
     };

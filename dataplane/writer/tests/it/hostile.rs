@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, Folder, POLL_INTERVAL, PROGRAM_SEGMENTS, Session, append, read, values,
+    CLUSTER, DEADLINE, POLL_INTERVAL, Session, TestDir, append, object_ref, read, values,
 };
 
 const APPEND: &str = "/pyramid.v1.Writer/Append";
@@ -39,12 +39,12 @@ const CALM: [u8; 4] = [0, 0, 0, 11];
 /// The HPACK encoding of `:status 200`.
 const STATUS_200: u8 = 0x88;
 
-fn calm(raw: &Raw) -> bool {
+fn has_calm_goaway(raw: &RawConnection) -> bool {
     raw.first(GOAWAY, 0).is_some_and(|frame| frame.payload.get(4..8) == Some(&CALM))
 }
 
 /// Sends a request with one empty message and extra headers. Returns whether the status was 200.
-async fn asks(raw: &mut Raw, path: &str, stream: u32, more: &[u8]) -> bool {
+async fn request_succeeds(raw: &mut RawConnection, path: &str, stream: u32, more: &[u8]) -> bool {
     let mut headers = call(path);
     headers.extend(more);
     let mut bytes = Vec::new();
@@ -56,8 +56,8 @@ async fn asks(raw: &mut Raw, path: &str, stream: u32, more: &[u8]) -> bool {
     }
     bytes.extend(frame(DATA, END_STREAM, stream, &message(&[])));
     raw.send(&bytes).await;
-    let done = |raw: &Raw| {
-        raw.has_ended()
+    let done = |raw: &RawConnection| {
+        raw.is_closed()
             || raw.first(HEADERS, stream).is_some()
             || raw.first(RST_STREAM, stream).is_some()
     };
@@ -69,9 +69,9 @@ async fn asks(raw: &mut Raw, path: &str, stream: u32, more: &[u8]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn rapid_reset_closes_the_connection() {
     const RESETS: u32 = 50_000;
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
-    for (address, path) in [(&program.writer, APPEND), (&program.admin, GET_INFO)] {
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
+    for (address, path) in [(&process.writer, APPEND), (&process.admin, GET_INFO)] {
         let resets = |from: u32, to: u32| -> Vec<u8> {
             let one = |number: u32| {
                 let stream = 2 * number + 1;
@@ -82,102 +82,102 @@ async fn rapid_reset_closes_the_connection() {
             (from..to).flat_map(one).collect()
         };
         // A few resets are harmless.
-        let mut raw = Raw::open(address, &[]).await;
+        let mut raw = RawConnection::open(address, &[]).await;
         assert!(raw.send(&resets(0, 10)).await);
         raw.ping().await;
-        assert!(!calm(&raw) && !raw.has_ended());
+        assert!(!has_calm_goaway(&raw) && !raw.is_closed());
 
         let attack = async {
-            let mut raw = Raw::open(address, &[]).await;
+            let mut raw = RawConnection::open(address, &[]).await;
             for hundred in 0..RESETS / 100 {
                 if !raw.send(&resets(hundred * 100, (hundred + 1) * 100)).await {
                     break;
                 }
             }
-            raw.until("calm", calm).await;
-            raw.ended().await;
+            raw.until("calm", has_calm_goaway).await;
+            raw.closed().await;
         };
-        program.under("rapid reset", attack).await;
+        process.run_attack("rapid reset", attack).await;
     }
-    program.check(GROWN_KIB_MAX);
+    process.check(GROWN_KIB_MAX);
 }
 
 /// Row A17: unbounded headers, as one list or as a flood of frames.
 #[tokio::test(flavor = "multi_thread")]
 async fn header_size_and_frame_count_are_limited() {
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
-    for (address, path) in [(&program.writer, GET_STREAM), (&program.admin, GET_INFO)] {
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
+    for (address, path) in [(&process.writer, GET_STREAM), (&process.admin, GET_INFO)] {
         let long = |bytes: usize| header("x-long", &"x".repeat(bytes));
-        let mut raw = Raw::open(address, &[]).await;
-        assert!(asks(&mut raw, path, 1, &long(15_000)).await, "within the limit");
-        assert!(asks(&mut raw, path, 3, &[long(7_500), long(7_500)].concat()).await);
+        let mut raw = RawConnection::open(address, &[]).await;
+        assert!(request_succeeds(&mut raw, path, 1, &long(15_000)).await, "within the limit");
+        assert!(request_succeeds(&mut raw, path, 3, &[long(7_500), long(7_500)].concat()).await);
         let attack = async {
             for list in [long(17_000), long(200_000), long(100).repeat(1_000)] {
-                let mut raw = Raw::open(address, &[]).await;
-                assert!(!asks(&mut raw, path, 1, &list).await, "over the limit");
+                let mut raw = RawConnection::open(address, &[]).await;
+                assert!(!request_succeeds(&mut raw, path, 1, &list).await, "over the limit");
             }
         };
-        program.under("long headers", attack).await;
+        process.run_attack("long headers", attack).await;
 
         let attack = async {
-            let mut raw = Raw::open(address, &[]).await;
+            let mut raw = RawConnection::open(address, &[]).await;
             raw.send(&frame(HEADERS, 0, 1, &call(path))).await;
             let (mut sent, one) = (0, frame(CONTINUATION, 0, 1, &long(1_000)));
             while sent < 100_000 && raw.send(&one).await {
                 sent += 1;
             }
-            raw.ended().await;
+            raw.closed().await;
             assert!(sent < 100_000, "the frame limit closes the connection");
-            let mut raw = Raw::open(address, &[]).await;
+            let mut raw = RawConnection::open(address, &[]).await;
             raw.send(&frame(HEADERS, 0, 1, &call(path))).await;
             let mut sent = 0;
             while sent < 100_000 && raw.send(&frame(CONTINUATION, 0, 1, &[])).await {
                 sent += 1;
             }
-            raw.ended().await;
+            raw.closed().await;
             assert!(sent < 100_000, "empty frames count too");
         };
-        program.under("CONTINUATION flood", attack).await;
+        process.run_attack("CONTINUATION flood", attack).await;
     }
-    program.check(GROWN_KIB_MAX);
+    process.check(GROWN_KIB_MAX);
 }
 
 /// Row A17: a connection may have at most 4,096 concurrent calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_beyond_4096_per_connection_are_refused() {
     const CALLS_MAX: usize = 4_096;
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
     let opened = |calls: u32| -> Vec<u8> {
         let one = |number: u32| frame(HEADERS, END_HEADERS, 2 * number + 1, &call(APPEND));
         (0..calls).flat_map(one).collect()
     };
-    let mut raw = Raw::open(&program.writer, &[]).await;
+    let mut raw = RawConnection::open(&process.writer, &[]).await;
     assert!(raw.send(&opened(4_096)).await);
     raw.ping().await;
-    assert_eq!((raw.count(RST_STREAM), raw.has_ended()), (0, false));
+    assert_eq!((raw.count(RST_STREAM), raw.is_closed()), (0, false));
     let attack = async {
-        let mut raw = Raw::open(&program.writer, &[]).await;
+        let mut raw = RawConnection::open(&process.writer, &[]).await;
         raw.send(&opened(10_000)).await;
-        raw.until("refusals", |raw| raw.has_ended() || raw.count(RST_STREAM) >= 10_000 - CALLS_MAX)
+        raw.until("refusals", |raw| raw.is_closed() || raw.count(RST_STREAM) >= 10_000 - CALLS_MAX)
             .await;
-        if !raw.has_ended() {
+        if !raw.is_closed() {
             assert_eq!(raw.count(RST_STREAM), 10_000 - CALLS_MAX);
         }
         raw
     };
-    let raw = program.under("10,000 calls", attack).await;
+    let raw = process.run_attack("10,000 calls", attack).await;
     drop(raw);
-    program.check(GROWN_KIB_MAX);
+    process.check(GROWN_KIB_MAX);
 }
 
 /// Row A17: a stalled reader pins only the data that is in flight to it.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_readers_do_not_block_other_clients() {
-    let folder = Folder::new();
-    let mut program = Program::start(&folder).await;
-    let mut session = Session::open(&mut program.calls).await;
+    let dir = TestDir::new();
+    let mut process = WriterProcess::start(&dir).await;
+    let mut session = Session::open(&mut process.calls).await;
     let value = "x".repeat(10_000);
     // This is less than a chunk, so all reads are served from the log.
     for _ in 0..6 {
@@ -185,7 +185,7 @@ async fn stalled_readers_do_not_block_other_clients() {
             session.send(append("bystander", &[&value])).await;
         }
         for _ in 0..100 {
-            session.answer().await.unwrap();
+            session.response().await.unwrap();
         }
     }
     let mut request = Vec::new();
@@ -202,21 +202,22 @@ async fn stalled_readers_do_not_block_other_clients() {
     let attack = async {
         let mut connections = Vec::new();
         for (window, count) in [(0, 1_000), (1, 32), (70_000, 32)] {
-            let mut raw = Raw::open(&program.writer, &[(INITIAL_WINDOW_SIZE, window)]).await;
+            let mut raw =
+                RawConnection::open(&process.writer, &[(INITIAL_WINDOW_SIZE, window)]).await;
             assert!(raw.send(&calls(count)).await);
             raw.ping().await;
-            let answered = usize::try_from(count).unwrap();
-            raw.until("all responses start", |raw| raw.answered() >= answered).await;
+            let responded = usize::try_from(count).unwrap();
+            raw.until("all responses start", |raw| raw.responded() >= responded).await;
             let data = if window == 0 { 0 } else { 1 };
             raw.until("the window is filled", |raw| raw.count(DATA) >= data).await;
             connections.push(raw);
         }
         connections
     };
-    let connections = program.under("slow readers", attack).await;
-    let second = program.under("slow readers stay", async {}).await;
+    let connections = process.run_attack("slow readers", attack).await;
+    let second = process.run_attack("slow readers stay", async {}).await;
     drop((connections, second));
-    program.check(GROWN_KIB_MAX);
+    process.check(GROWN_KIB_MAX);
 }
 
 /// Row A17: maximum-size requests whose last byte never arrives.
@@ -224,8 +225,8 @@ async fn stalled_readers_do_not_block_other_clients() {
 async fn partial_requests_are_refused_and_use_only_received_bytes() {
     /// Together they would need 400 MiB.
     const CALLS: u32 = 100;
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
     let half_requests = |path: &str| -> Vec<u8> {
         let one = |number: u32| {
             let stream = 2 * number + 1;
@@ -237,19 +238,19 @@ async fn partial_requests_are_refused_and_use_only_received_bytes() {
         (0..CALLS).flat_map(one).collect()
     };
     let attack = async {
-        let mut short = Raw::open(&program.writer, &[]).await;
+        let mut short = RawConnection::open(&process.writer, &[]).await;
         assert!(short.send(&half_requests(GET_STREAM)).await);
         let calls = usize::try_from(CALLS).unwrap();
-        short.until("all are refused", |raw| raw.answered() >= calls).await;
-        let mut appends = Raw::open(&program.writer, &[]).await;
+        short.until("all are refused", |raw| raw.responded() >= calls).await;
+        let mut appends = RawConnection::open(&process.writer, &[]).await;
         assert!(appends.send(&half_requests(APPEND)).await);
         // When the memory for calls is full, a connection without an authorized call is closed.
-        let refused = |raw: &Raw| raw.count(DATA) >= calls || raw.has_ended();
+        let refused = |raw: &RawConnection| raw.count(DATA) >= calls || raw.is_closed();
         appends.until("all are refused, too", refused).await;
         (short, appends)
     };
-    let connections = program.under("half requests", attack).await;
-    program.check(64 << 10);
+    let connections = process.run_attack("half requests", attack).await;
+    process.check(64 << 10);
     drop(connections);
 }
 
@@ -259,11 +260,11 @@ async fn open_calls_release_request_memory() {
     const CALLS: usize = 100;
     /// All calls together send 400 MB.
     const REQUEST_BYTES: usize = 4_000_000;
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
     let records = vec![0; REQUEST_BYTES].into();
     let request = pb::AppendRequest { records, ..append("missing", &["x"]) };
-    let mut calls = WriterClient::new(channel(Arc::new(TcpConnect), &program.writer).unwrap());
+    let mut calls = WriterClient::new(channel(Arc::new(TcpConnect), &process.writer).unwrap());
     let attack = async {
         let mut sessions = Vec::new();
         for _ in 0..CALLS {
@@ -274,8 +275,8 @@ async fn open_calls_release_request_memory() {
         }
         sessions
     };
-    let sessions = program.under("calls that stay open", attack).await;
-    program.check(64 << 10);
+    let sessions = process.run_attack("calls that stay open", attack).await;
+    process.check(64 << 10);
     drop(sessions);
 }
 
@@ -289,8 +290,8 @@ async fn unread_requests_stay_within_their_memory_share() {
     const FRAME_BYTES: usize = 16_000;
     /// The share is 36 MiB, and the allocator retains more.
     const SHARE_KIB_MAX: u64 = 100 << 10;
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
     let mut refused = Vec::new();
     prost::Message::encode(&append("missing", &["x"]), &mut refused).unwrap();
     let refused = message(&refused);
@@ -298,50 +299,51 @@ async fn unread_requests_stay_within_their_memory_share() {
         (0..CALLS).flat_map(|number| part(2 * number + 1)).collect()
     };
     let calls = each(&|stream| {
-        let begin = frame(HEADERS, END_HEADERS, stream, &call(APPEND));
-        [begin, frame(DATA, 0, stream, &refused)].concat()
+        let prefix = frame(HEADERS, END_HEADERS, stream, &call(APPEND));
+        [prefix, frame(DATA, 0, stream, &refused)].concat()
     });
     let more = each(&|stream| frame(DATA, 0, stream, &[0; FRAME_BYTES]).repeat(FRAMES));
     let attack = async {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
-            let mut raw = Raw::open(&program.writer, &[(INITIAL_WINDOW_SIZE, 0)]).await;
+            let mut raw = RawConnection::open(&process.writer, &[(INITIAL_WINDOW_SIZE, 0)]).await;
             // The Writer may close the connection at any time: the bystander needs memory.
             raw.send(&calls).await;
-            let begun = usize::try_from(CALLS).unwrap();
-            let have_begun = |raw: &Raw| raw.answered() >= begun || raw.has_ended();
-            raw.until("all calls have started", have_begun).await;
+            let started = usize::try_from(CALLS).unwrap();
+            let have_started = |raw: &RawConnection| raw.responded() >= started || raw.is_closed();
+            raw.until("all calls have started", have_started).await;
             if raw.send(&more).await && raw.send(&frame(PING, 0, 0, &[7; 8])).await {
-                let is_taken =
-                    |raw: &Raw| raw.count(PING) + raw.count(GOAWAY) > 0 || raw.has_ended();
+                let is_taken = |raw: &RawConnection| {
+                    raw.count(PING) + raw.count(GOAWAY) > 0 || raw.is_closed()
+                };
                 raw.until("all frames are processed", is_taken).await;
             }
             connections.push(raw);
         }
         connections
     };
-    let connections = program.under("requests that are not read", attack).await;
-    program.under("requests that are not read stay", async {}).await;
-    program.check(SHARE_KIB_MAX);
+    let connections = process.run_attack("requests that are not read", attack).await;
+    process.run_attack("requests that are not read stay", async {}).await;
+    process.check(SHARE_KIB_MAX);
     drop(connections);
 }
 
 /// Row A19: random bytes, from the start of the connection or after a valid preface.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_bytes_do_no_harm() {
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
     let seed = 11;
-    crate::tell(&format!("seed {seed}"));
+    crate::print_stats(&format!("seed {seed}"));
     let mut random = StdRng::seed_from_u64(seed);
-    for address in [&program.writer, &program.admin] {
+    for address in [&process.writer, &process.admin] {
         let attack = async {
             let mut ended = 0;
             for number in 0..300 {
                 let mut bytes = vec![0; random.random_range(1..4_096)];
                 random.fill_bytes(&mut bytes);
-                let mut raw = Raw::connect(address).await;
-                let begin: Vec<u8> = match number % 3 {
+                let mut raw = RawConnection::connect(address).await;
+                let prefix: Vec<u8> = match number % 3 {
                     0 => vec![],
                     1 => [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat(),
                     // One frame of a random type with a valid header.
@@ -352,19 +354,19 @@ async fn random_bytes_do_no_harm() {
                         [PREFACE, &frame(SETTINGS, 0, 0, &[]), &body].concat()
                     }
                 };
-                raw.send(&begin).await;
+                raw.send(&prefix).await;
                 raw.send(&bytes).await;
                 if number % 3 == 0 {
-                    raw.ended().await;
+                    raw.closed().await;
                 }
-                ended += u32::from(raw.has_ended());
+                ended += u32::from(raw.is_closed());
             }
             ended
         };
-        let ended = program.under("random bytes", attack).await;
+        let ended = process.run_attack("random bytes", attack).await;
         assert!(ended >= 100, "{ended}");
     }
-    program.check(GROWN_KIB_MAX);
+    process.check(GROWN_KIB_MAX);
 }
 
 /// The files that declare the services, one service each.
@@ -443,16 +445,16 @@ fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_messages_on_every_method_do_no_harm() {
     const MESSAGES: u32 = 50;
-    let folder = Folder::new();
-    let program = Program::start(&folder).await;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
     let seed = 12;
-    crate::tell(&format!("seed {seed}"));
+    crate::print_stats(&format!("seed {seed}"));
     let mut random = StdRng::seed_from_u64(seed);
-    let writer = methods(WRITER_PROTO).into_iter().map(|path| (&program.writer, path));
-    let admin = methods(ADMIN_PROTO).into_iter().map(|path| (&program.admin, path));
+    let writer = methods(WRITER_PROTO).into_iter().map(|path| (&process.writer, path));
+    let admin = methods(ADMIN_PROTO).into_iter().map(|path| (&process.admin, path));
     for (address, path) in writer.chain(admin) {
         let attack = async {
-            let mut raw = Raw::open(address, &[]).await;
+            let mut raw = RawConnection::open(address, &[]).await;
             for number in 0..MESSAGES {
                 let stream = 2 * number + 1;
                 let mut bytes = frame(HEADERS, END_HEADERS, stream, &call(&path));
@@ -464,13 +466,13 @@ async fn random_messages_on_every_method_do_no_harm() {
                 assert!(raw.send(&bytes).await, "{path} keeps the connection open");
             }
             let calls = usize::try_from(MESSAGES).unwrap();
-            raw.until("all calls get a response", |raw| raw.answered() >= calls).await;
-            assert!(!raw.has_ended(), "{path}");
+            raw.until("all calls get a response", |raw| raw.responded() >= calls).await;
+            assert!(!raw.is_closed(), "{path}");
         };
         let attack = async { timeout(2 * DEADLINE, attack).await.expect("in time") };
-        program.under(&path, attack).await;
+        process.run_attack(&path, attack).await;
     }
-    program.check(GROWN_KIB_MAX);
+    process.check(GROWN_KIB_MAX);
 }
 
 // The real binary, which aborts on any panic, and a bystander that uses it during attacks.
@@ -482,26 +484,19 @@ const STREAM: &str = "bystander";
 const ROUNDS_MIN: u32 = 3;
 
 /// A bootstrapped Writer process with a stream for the bystander. Dropping it kills the process.
-pub(crate) struct Program {
+struct WriterProcess {
     child: Child,
     errors: PathBuf,
-    pub(crate) writer: String,
-    pub(crate) admin: String,
-    pub(crate) calls: WriterClient<Channel>,
+    writer: String,
+    admin: String,
+    calls: WriterClient<Channel>,
     rss_before_kib: u64,
 }
 
-impl Program {
-    pub(crate) async fn start(folder: &Folder) -> Self {
-        let path = |name: &str| folder.path().join(name).display().to_string();
-        let errors = folder.path().join("errors");
-        let mut child = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"))
-            .args(["--data-dir", &path("data"), "--kek-file", &path("kek")])
-            .args(["--object-store", &format!("file:{}", path("objects"))])
-            .args(["--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"])
-            .args(["--ops-listen", "127.0.0.1:0"])
-            .args(PROGRAM_SEGMENTS)
-            .args(["--memory-bytes-max", "268435456"])
+impl WriterProcess {
+    async fn start(dir: &TestDir) -> Self {
+        let errors = dir.path().join("errors");
+        let mut child = Command::from(dir.command(&["--memory-bytes-max", "268435456"]))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(std::fs::File::create(&errors).unwrap())
@@ -509,7 +504,8 @@ impl Program {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let ready = timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
+        let ready =
+            timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
         let ready = ready.unwrap().expect("the Writer prints its addresses");
         let address = |key: &str| -> String {
             let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
@@ -521,7 +517,7 @@ impl Program {
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
         let founding = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
         operator.bootstrap(founding).await.unwrap();
-        let object = Some(pb::ObjectRef { uid: "u".into(), generation: 1, ..Default::default() });
+        let object = Some(object_ref("u", 1));
         let stream = pb::PutStream { object, name: STREAM.into(), ..Default::default() };
         let put = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };
         operator.put_streams(put).await.unwrap();
@@ -533,7 +529,7 @@ impl Program {
 
     /// Runs an attack while the bystander appends and reads, and checks that it still can
     /// afterwards.
-    pub(crate) async fn under<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
+    async fn under<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
         let rounds = AtomicU32::new(0);
         let attacked = AtomicU32::new(0);
         let using = async {
@@ -554,17 +550,19 @@ impl Program {
         };
         let (result, ()) = tokio::join!(attack, using);
         let (rounds, grown_kib) = (rounds.into_inner(), self.grown_kib());
-        crate::tell(&format!("{what}: {rounds} bystander rounds, memory grew by {grown_kib} KiB"));
+        crate::print_stats(&format!(
+            "{what}: {rounds} bystander rounds, memory grew by {grown_kib} KiB"
+        ));
         result
     }
 
     /// Returns the growth of the resident memory since before the first attack.
-    pub(crate) fn grown_kib(&self) -> u64 {
+    fn grown_kib(&self) -> u64 {
         rss_kib(&self.child).saturating_sub(self.rss_before_kib)
     }
 
     /// Asserts that the process is alive, has not panicked, and has grown by at most this much.
-    pub(crate) fn check(mut self, grown_kib_max: u64) {
+    fn check(mut self, grown_kib_max: u64) {
         let grown = self.grown_kib();
         assert_eq!(self.child.try_wait().unwrap(), None, "{}", errors(&self.errors));
         let errors = errors(&self.errors);
@@ -602,53 +600,53 @@ fn rss_kib(child: &Child) -> u64 {
 
 // A hand-written HTTP/2 client that can violate the protocol.
 
-pub(crate) const DATA: u8 = 0;
-pub(crate) const HEADERS: u8 = 1;
-pub(crate) const RST_STREAM: u8 = 3;
-pub(crate) const SETTINGS: u8 = 4;
-pub(crate) const PING: u8 = 6;
-pub(crate) const GOAWAY: u8 = 7;
-pub(crate) const CONTINUATION: u8 = 9;
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const CONTINUATION: u8 = 9;
 
-pub(crate) const END_STREAM: u8 = 1;
-pub(crate) const END_HEADERS: u8 = 4;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
 
-pub(crate) const INITIAL_WINDOW_SIZE: u16 = 4;
+const INITIAL_WINDOW_SIZE: u16 = 4;
 
 /// The HTTP/2 connection preface.
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A received frame.
 #[derive(Clone, Debug)]
-pub(crate) struct Frame {
-    pub(crate) kind: u8,
-    pub(crate) stream: u32,
-    pub(crate) payload: Vec<u8>,
+struct Frame {
+    kind: u8,
+    stream: u32,
+    payload: Vec<u8>,
 }
 
 /// The received frames, and whether the server has closed the connection.
 #[derive(Default)]
-struct Heard {
+struct Received {
     frames: Vec<Frame>,
     ended: bool,
 }
 
 /// A raw HTTP/2 connection.
-pub(crate) struct Raw {
+struct RawConnection {
     io: OwnedWriteHalf,
-    heard: Arc<Mutex<Heard>>,
+    received: Arc<Mutex<Received>>,
     _reading: JoinSet<()>,
 }
 
-impl Raw {
+impl RawConnection {
     /// Connects without sending anything.
-    pub(crate) async fn connect(address: &str) -> Self {
+    async fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let (mut from, io) = stream.into_split();
-        let heard = Arc::new(Mutex::new(Heard::default()));
+        let received = Arc::new(Mutex::new(Received::default()));
         let mut reading = JoinSet::new();
-        let hears = Arc::clone(&heard);
+        let shared = Arc::clone(&received);
         reading.spawn(async move {
             let mut head = [0; 9];
             while from.read_exact(&mut head).await.is_ok() {
@@ -660,15 +658,15 @@ impl Raw {
                 }
                 let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
                 let frame = Frame { kind: head[3], stream, payload };
-                hears.lock().unwrap().frames.push(frame);
+                shared.lock().unwrap().frames.push(frame);
             }
-            hears.lock().unwrap().ended = true;
+            shared.lock().unwrap().ended = true;
         });
-        Self { io, heard, _reading: reading }
+        Self { io, received, _reading: reading }
     }
 
     /// Connects and sends the preface with these settings.
-    pub(crate) async fn open(address: &str, settings: &[(u16, u32)]) -> Self {
+    async fn open(address: &str, settings: &[(u16, u32)]) -> Self {
         let mut raw = Self::connect(address).await;
         let mut payload = Vec::new();
         for (key, value) in settings {
@@ -682,14 +680,14 @@ impl Raw {
     }
 
     /// Returns whether the server accepted the bytes. It need not accept any after a GOAWAY.
-    pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
-        if self.has_ended() {
+    async fn send(&mut self, bytes: &[u8]) -> bool {
+        if self.is_closed() {
             return false;
         }
-        let Self { io, heard, .. } = self;
+        let Self { io, received, .. } = self;
         let is_closing = || {
-            let heard = heard.lock().unwrap();
-            heard.ended || heard.frames.iter().any(|frame| frame.kind == GOAWAY)
+            let received = received.lock().unwrap();
+            received.ended || received.frames.iter().any(|frame| frame.kind == GOAWAY)
         };
         let closing = async {
             while !is_closing() {
@@ -706,53 +704,54 @@ impl Raw {
         timeout(DEADLINE, sending).await.unwrap_or(false)
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
-        self.heard.lock().unwrap().ended
+    fn is_closed(&self) -> bool {
+        self.received.lock().unwrap().ended
     }
 
     /// Returns the number of received frames of this type.
-    pub(crate) fn count(&self, kind: u8) -> usize {
-        self.heard.lock().unwrap().frames.iter().filter(|frame| frame.kind == kind).count()
+    fn count(&self, kind: u8) -> usize {
+        self.received.lock().unwrap().frames.iter().filter(|frame| frame.kind == kind).count()
     }
 
     /// Returns the number of streams on which a response has started.
-    pub(crate) fn answered(&self) -> usize {
-        let heard = self.heard.lock().unwrap();
-        let begun = heard.frames.iter().filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
-        begun.map(|frame| frame.stream).collect::<BTreeSet<_>>().len()
+    fn responded(&self) -> usize {
+        let received = self.received.lock().unwrap();
+        let started =
+            received.frames.iter().filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
+        started.map(|frame| frame.stream).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the first received frame of this type on this stream.
-    pub(crate) fn first(&self, kind: u8, stream: u32) -> Option<Frame> {
-        let heard = self.heard.lock().unwrap();
-        heard.frames.iter().find(|frame| (frame.kind, frame.stream) == (kind, stream)).cloned()
+    fn first(&self, kind: u8, stream: u32) -> Option<Frame> {
+        let received = self.received.lock().unwrap();
+        received.frames.iter().find(|frame| (frame.kind, frame.stream) == (kind, stream)).cloned()
     }
 
     /// Waits until the received frames satisfy a condition.
-    pub(crate) async fn until(&self, what: &str, look: impl Fn(&Self) -> bool) {
+    async fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let seen = async {
-            while !look(self) {
+            while !condition(self) {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let what = || format!("{what}: {:?}", self.heard.lock().unwrap().frames);
+        let what = || format!("{what}: {:?}", self.received.lock().unwrap().frames);
         timeout(DEADLINE, seen).await.unwrap_or_else(|_| panic!("{}", what()));
     }
 
     /// Waits until the server has closed the connection.
-    pub(crate) async fn ended(&self) {
-        self.until("the end of the connection", Self::has_ended).await;
+    async fn closed(&self) {
+        self.until("the end of the connection", Self::is_closed).await;
     }
 
     /// Waits for a ping response, which proves that the server has processed all earlier frames.
-    pub(crate) async fn ping(&mut self) {
+    async fn ping(&mut self) {
         let before = self.count(PING);
         assert!(self.send(&frame(PING, 0, 0, &[7; 8])).await);
         self.until("the ping response", |raw| raw.count(PING) > before).await;
     }
 }
 
-pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let mut bytes = vec![len[1], len[2], len[3], kind, flags];
     bytes.extend(stream.to_be_bytes());
@@ -761,7 +760,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
 }
 
 /// Encodes a header as an HPACK literal without indexing.
-pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
+fn header(name: &str, value: &str) -> Vec<u8> {
     let mut bytes = vec![0];
     for text in [name, value] {
         // The length is an integer with a 7-bit prefix.
@@ -783,7 +782,7 @@ pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
 }
 
 /// Encodes the headers of a gRPC call.
-pub(crate) fn call(path: &str) -> Vec<u8> {
+fn call(path: &str) -> Vec<u8> {
     let headers = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -796,7 +795,7 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
 }
 
 /// Adds the gRPC length prefix to a message.
-pub(crate) fn message(bytes: &[u8]) -> Vec<u8> {
+fn message(bytes: &[u8]) -> Vec<u8> {
     let mut framed = vec![0];
     framed.extend(u32::try_from(bytes.len()).unwrap().to_be_bytes());
     framed.extend(bytes);

@@ -17,21 +17,20 @@ use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::harness::{CLUSTER, Door, Folder, Nobody, Tenants, Writer, pipes};
-use crate::ops::OpsPort;
+use crate::harness::{CLUSTER, Listener, NoListener, OpsPort, Tenants, TestDir, Writer, pipes};
 
 /// The wall clock time at the start of a test, since the Unix epoch.
-const BEGAN: Duration = Duration::from_secs(1_800_000_000);
+const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 
 /// A wall clock that follows the runtime's clock, with an optional skew.
 struct RuntimeClock {
-    began: Instant,
+    started: Instant,
     ahead_ms: AtomicU64,
 }
 
 impl Clock for RuntimeClock {
     fn wall_ms(&self) -> u64 {
-        let right_ms = u64::try_from((BEGAN + self.began.elapsed()).as_millis()).unwrap();
+        let right_ms = u64::try_from((START_TIME + self.started.elapsed()).as_millis()).unwrap();
         right_ms + self.ahead_ms.load(Ordering::Relaxed)
     }
 }
@@ -39,7 +38,7 @@ impl Clock for RuntimeClock {
 /// The environment of a replica, which outlives the replica.
 pub(crate) struct Machine {
     /// The directory that holds the key file.
-    pub(crate) folder: Folder,
+    pub(crate) dir: TestDir,
     pub(crate) disk: SimDisk,
     pub(crate) store: Arc<MemoryStore>,
     clock: Arc<RuntimeClock>,
@@ -53,10 +52,10 @@ impl Machine {
     /// Creates a machine whose object store may be shared with other machines.
     pub(crate) fn with_store(store: &Arc<MemoryStore>) -> Self {
         Self {
-            folder: Folder::new(),
+            dir: TestDir::new(),
             disk: SimDisk::new(),
             store: Arc::clone(store),
-            clock: Arc::new(RuntimeClock { began: Instant::now(), ahead_ms: AtomicU64::new(0) }),
+            clock: Arc::new(RuntimeClock { started: Instant::now(), ahead_ms: AtomicU64::new(0) }),
         }
     }
 
@@ -67,10 +66,10 @@ impl Machine {
 
     /// Returns another machine with a copy of this disk, the same keys and the same object store.
     pub(crate) fn copy(&self) -> Self {
-        let folder = Folder::new();
-        std::fs::copy(self.folder.path().join("kek"), folder.path().join("kek")).unwrap();
+        let dir = TestDir::new();
+        std::fs::copy(self.dir.path().join("kek"), dir.path().join("kek")).unwrap();
         let (store, clock) = (Arc::clone(&self.store), Arc::clone(&self.clock));
-        Self { folder, disk: self.disk.copy(1), store, clock }
+        Self { dir, disk: self.disk.copy(1), store, clock }
     }
 
     /// Kills a replica on this machine, like `kill -9`.
@@ -82,16 +81,16 @@ impl Machine {
 
     /// Starts a replica on this disk and waits until it serves or is waiting for bootstrap.
     pub(crate) async fn start(&self, flags: &[&str]) -> Writer {
-        self.try_start(self.folder.config(flags)).await.expect("the replica starts").0
+        self.try_start(self.dir.config(flags)).await.expect("the replica starts").0
     }
 
     /// Starts a replica and bootstraps a new cluster.
-    pub(crate) async fn found(&self, flags: &[&str]) -> Writer {
-        self.found_for_many(self.folder.config(flags)).await.0
+    pub(crate) async fn bootstrap(&self, flags: &[&str]) -> Writer {
+        self.bootstrap_with_tenants(self.dir.config(flags)).await.0
     }
 
     /// Bootstraps a new cluster, and also returns a connector for clients with identities.
-    pub(crate) async fn found_for_many(&self, config: Config) -> (Writer, Tenants) {
+    pub(crate) async fn bootstrap_with_tenants(&self, config: Config) -> (Writer, Tenants) {
         let (mut writer, tenants) = self.try_start(config).await.expect("the replica starts");
         writer.bootstrap(CLUSTER).await.unwrap();
         (writer, tenants)
@@ -116,8 +115,8 @@ impl Machine {
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SystemEntropy),
             threads: Threads::One,
-            writer: Box::new(Door::new(Box::new(Nobody), writers)),
-            admin: Box::new(Door::new(Box::new(Nobody), admins)),
+            writer: Box::new(Listener::new(Box::new(NoListener), writers)),
+            admin: Box::new(Listener::new(Box::new(NoListener), admins)),
             ops: Some(Box::new(ops)),
             tls: None,
         };

@@ -22,10 +22,11 @@ mod recover;
 mod retention;
 mod rights;
 mod shipping;
+mod store;
 mod wal;
 
 /// Prints a test's statistics to standard error, bypassing the output capture.
-fn tell(text: &str) {
+fn print_stats(text: &str) {
     use std::io::Write;
 
     // A closed standard error cannot be reported anywhere.

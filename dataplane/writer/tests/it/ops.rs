@@ -1,7 +1,6 @@
 //! Health checks and metrics of a replica, through the port that the kubelet and Prometheus use.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use pyramid_protocol::batch::FIXED_LEN;
 use pyramid_protocol::net::{BoxIo, Connect, TcpConnect, channel};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::MemoryStore;
-use pyramid_storage::object_store::{Call, Fault, FaultRates};
+use pyramid_storage::object_store::{Call, Fault};
 use pyramid_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -21,38 +20,19 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, Folder, Writer, append, certificates, eventually, read, records,
-    subscription,
+    CLUSTER, DEADLINE, OpsPort, TestDir, Writer, append, certificates, eventually, new_cluster,
+    records, subscription,
 };
 use crate::machine::Machine;
-
-/// A connector for the health and metrics port.
-pub(crate) struct OpsPort {
-    connect: Arc<dyn Connect>,
-    address: String,
-}
-
-impl OpsPort {
-    pub(crate) fn new(connect: Arc<dyn Connect>, address: String) -> Self {
-        Self { connect, address }
-    }
-
-    pub(crate) fn tcp(address: String) -> Self {
-        Self::new(Arc::new(TcpConnect), address)
-    }
-
-    async fn connect(&self) -> io::Result<BoxIo> {
-        self.connect.connect(&self.address).await
-    }
-}
+use crate::store::STORE_DOWN;
 
 /// Sends a GET request, and returns the status and the body.
 pub(crate) async fn get(port: &OpsPort, path: &str) -> Option<(u16, String)> {
-    ask(port.connect().await.ok()?, path).await
+    send_get(port.connect().await.ok()?, path).await
 }
 
-async fn ask(mut connection: BoxIo, path: &str) -> Option<(u16, String)> {
-    let asked = async {
+async fn send_get(mut connection: BoxIo, path: &str) -> Option<(u16, String)> {
+    let exchange = async {
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n");
         connection.write_all(request.as_bytes()).await.ok()?;
         let mut response = String::new();
@@ -60,17 +40,17 @@ async fn ask(mut connection: BoxIo, path: &str) -> Option<(u16, String)> {
         let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
     };
-    timeout(DEADLINE, asked).await.expect("a response arrives")
+    timeout(DEADLINE, exchange).await.expect("a response arrives")
 }
 
 /// Returns the statuses of the startup, liveness and readiness probes, and the readiness message.
 async fn health(writer: &Writer) -> ([u16; 3], String) {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for path in ["/startupz", "/healthz", "/readyz"] {
-        answers.push(get(&writer.ops, path).await.unwrap());
+        responses.push(get(&writer.ops, path).await.unwrap());
     }
-    let why = answers[2].1.clone();
-    ([answers[0].0, answers[1].0, answers[2].0], why)
+    let why = responses[2].1.clone();
+    ([responses[0].0, responses[1].0, responses[2].0], why)
 }
 
 /// Returns all series, keyed by name and labels without the metric prefix.
@@ -87,7 +67,11 @@ async fn scrape(writer: &Writer) -> BTreeMap<String, f64> {
 }
 
 /// Waits until a series has the expected value, and returns all series.
-pub(crate) async fn shows(writer: &Writer, series: &str, expected: f64) -> BTreeMap<String, f64> {
+pub(crate) async fn wait_for_metric(
+    writer: &Writer,
+    series: &str,
+    expected: f64,
+) -> BTreeMap<String, f64> {
     eventually(&format!("{series} is {expected}"), || async {
         let all = scrape(writer).await;
         (all.get(series) == Some(&expected)).then_some(all)
@@ -114,39 +98,39 @@ async fn replica_is_ready_only_while_serving() {
     writer.bootstrap(CLUSTER).await.unwrap();
     assert_eq!(health(&writer).await, ([200, 200, 200], "ok\n".to_owned()));
     // A recent scrape is served from the cache, so poll.
-    shows(&writer, "serving", 1.0).await;
+    wait_for_metric(&writer, "serving", 1.0).await;
     // Open a connection before the replica stops accepting them.
     let connection = writer.ops.connect().await.unwrap();
     // Connections are accepted in order, so this request proves that the earlier one was accepted.
     get(&writer.ops, "/healthz").await.unwrap();
-    let stopping = writer.begin_stop();
-    let answer = ask(connection, "/readyz").await;
-    assert_eq!(answer, Some((503, "no: shutting down\n".to_owned())));
+    let stopping = writer.start_shutdown();
+    let response = send_get(connection, "/readyz").await;
+    assert_eq!(response, Some((503, "no: it stops\n".to_owned())));
     stopping.await;
 }
 
-fn of_writer_service() -> HealthCheckRequest {
+fn writer_service_request() -> HealthCheckRequest {
     HealthCheckRequest { service: "pyramid.v1.Writer".to_owned() }
 }
 
 /// Waits until gRPC clients get this status.
-async fn has_status(client: &HealthClient<Channel>, expected: ServingStatus) {
+async fn wait_for_status(client: &HealthClient<Channel>, expected: ServingStatus) {
     eventually(expected.as_str_name(), || async {
-        let answer = client.clone().check(of_writer_service()).await.ok()?;
-        (answer.into_inner().status() == expected).then_some(())
+        let response = client.clone().check(writer_service_request()).await.ok()?;
+        (response.into_inner().status() == expected).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_health_tracks_writer_and_does_not_delay_shutdown() {
-    let folder = Folder::new();
-    let mut writer = folder.start(&[]).await;
+    let dir = TestDir::new();
+    let mut writer = dir.start(&[]).await;
     let mut client = HealthClient::new(channel(Arc::new(TcpConnect), &writer.address).unwrap());
-    has_status(&client, ServingStatus::NotServing).await;
+    wait_for_status(&client, ServingStatus::NotServing).await;
     writer.bootstrap(CLUSTER).await.unwrap();
-    has_status(&client, ServingStatus::Serving).await;
-    let mut statuses = client.watch(of_writer_service()).await.unwrap().into_inner();
+    wait_for_status(&client, ServingStatus::Serving).await;
+    let mut statuses = client.watch(writer_service_request()).await.unwrap().into_inner();
     let first = statuses.message().await.unwrap().expect("the current status is sent first");
     assert_eq!(first.status(), ServingStatus::Serving);
     writer.stop().await;
@@ -156,8 +140,8 @@ async fn grpc_health_tracks_writer_and_does_not_delay_shutdown() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn appends_and_reads_are_counted() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&["--chunk-age-ms", "3600000"]).await;
+    let dir = TestDir::new();
+    let mut writer = dir.bootstrap(&["--chunk-age-ms", "3600000"]).await;
     writer.put_stream("a").await;
     let before = scrape(&writer).await;
     let names = [
@@ -181,7 +165,7 @@ async fn appends_and_reads_are_counted() {
     let mut session = writer.session().await;
     session.append(append("missing", &["x"])).await.unwrap_err();
     writer.values("a", 0).await;
-    let after = shows(&writer, names[3], 1.0).await;
+    let after = wait_for_metric(&writer, names[3], 1.0).await;
     let [appends, records, latencies, _, live, chunk, locations, next, ..] = values(&after, names);
     assert_eq!(
         [appends, records, latencies, chunk, locations, next],
@@ -197,19 +181,18 @@ async fn appends_and_reads_are_counted() {
     assert!(indexes[0] >= 3.0 && indexes[1] >= 3.0, "{indexes:?}");
 
     // The earlier calls close asynchronously.
-    shows(&writer, "open_calls{call=\"append\"}", 1.0).await;
+    wait_for_metric(&writer, "open_calls{call=\"append\"}", 1.0).await;
     writer.trim("missing", 1).await.unwrap_err();
-    shows(&writer, "refusals_total{call=\"other\",reason=\"NOT_FOUND\"}", 1.0).await;
+    wait_for_metric(&writer, "refusals_total{call=\"other\",reason=\"NOT_FOUND\"}", 1.0).await;
     drop(session);
-    shows(&writer, "open_calls{call=\"append\"}", 0.0).await;
+    wait_for_metric(&writer, "open_calls{call=\"append\"}", 0.0).await;
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_and_their_failures_are_counted() {
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &["--chunk-age-ms", "3600000"]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &["--chunk-age-ms", "3600000"]).await;
     writer.put_stream("a").await;
     writer.append("a", &["one", "two"]).await;
     let before = scrape(&writer).await;
@@ -217,7 +200,7 @@ async fn uploads_and_their_failures_are_counted() {
     store.fail_next(Call::Put, Fault::FailBefore);
     writer.seal("a").await;
     // This metric is updated last.
-    let shipped = shows(&writer, "upload_latency_seconds_count", 1.0).await;
+    let shipped = wait_for_metric(&writer, "upload_latency_seconds_count", 1.0).await;
     let names = [
         "uploads_total",
         "upload_failures_total{reason=\"store\"}",
@@ -240,7 +223,7 @@ async fn uploads_and_their_failures_are_counted() {
 
     writer.values("a", 0).await;
     writer.read(pb::ReadRequest { want_locations: true, ..read("a", 0) }).await;
-    let sent = shows(&writer, "locations_total", 1.0).await;
+    let sent = wait_for_metric(&writer, "locations_total", 1.0).await;
     assert_eq!(sent["sent_bytes_total{from=\"chunk\"}"], batch);
     assert_eq!(sent["sent_bytes_total{from=\"live\"}"], 0.0);
     writer.stop().await;
@@ -248,14 +231,13 @@ async fn uploads_and_their_failures_are_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn age_of_unshipped_records_grows() {
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &["--chunk-age-ms", "3600000"]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &["--chunk-age-ms", "3600000"]).await;
     writer.put_stream("a").await;
     writer.append("a", &["one"]).await;
     store.fail_next(Call::Put, Fault::Hang);
     writer.seal_only("a").await;
-    shows(&writer, "open_seals", 1.0).await;
+    wait_for_metric(&writer, "open_seals", 1.0).await;
     eventually("reporting the ages", || async {
         let all = scrape(&writer).await;
         let ages = values(&all, ["open_seal_age_max_seconds", "unshipped_age_max_seconds"]);
@@ -270,16 +252,15 @@ async fn age_of_unshipped_records_grows() {
 #[tokio::test(start_paused = true)]
 async fn clock_jump_does_not_age_open_seals() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
-    let is_away = FaultRates { fail_before: 1_000, ..FaultRates::default() };
-    machine.store.fail_at_random(is_away, 1);
+    machine.store.fail_at_random(STORE_DOWN, 1);
     writer.append("a", &["x"]).await;
     writer.seal_only("a").await;
     writer.stop().await;
     machine.set_clock_ahead(Duration::from_secs(8 * 3_600));
     let writer = machine.start(&[]).await;
-    let all = shows(&writer, "open_seals", 1.0).await;
+    let all = wait_for_metric(&writer, "open_seals", 1.0).await;
     let age = all["open_seal_age_max_seconds"];
     assert!(age < 3_600.0, "{age} s");
     writer.stop().await;
@@ -287,8 +268,7 @@ async fn clock_jump_does_not_age_open_seals() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lag_is_reported_per_pusher() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let info = writer.put_stream("a").await;
     writer.append("a", &["1", "2", "3"]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
@@ -304,26 +284,26 @@ async fn lag_is_reported_per_pusher() {
         sender.send(pb::AttachRequest { message: Some(message) }).await.unwrap();
     }
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-    let _told = writer.calls.attach(requests).await.unwrap();
+    let _responses = writer.calls.attach(requests).await.unwrap();
     let series = "pusher_lag_records{subscription=\"s\",stream=\"a\",pod=\"p\"}";
-    let all = shows(&writer, series, 2.0).await;
+    let all = wait_for_metric(&writer, series, 2.0).await;
     let totals = values(&all, ["lag_records", "lag_max_records", "pushers"]);
     assert_eq!(totals, [2.0, 2.0, 1.0]);
     drop(sender);
-    let all = shows(&writer, "pushers", 0.0).await;
+    let all = wait_for_metric(&writer, "pushers", 0.0).await;
     assert_eq!((all.get(series), all["lag_records"]), (None, 0.0));
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_streams_are_listed_with_id_and_size() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&["--chunk-age-ms", "3600000"]).await;
+    let dir = TestDir::new();
+    let mut writer = dir.bootstrap(&["--chunk-age-ms", "3600000"]).await;
     let id = writer.put_stream("a").await.stream_id;
     writer.append("a", &["one", "two"]).await;
     writer.set_closed("a", true).await;
     let series = format!("closed_stream_bytes{{stream=\"a\",stream_id=\"{id}\"}}");
-    shows(&writer, &series, encoded_len(&["one", "two"])).await;
+    wait_for_metric(&writer, &series, encoded_len(&["one", "two"])).await;
     writer.set_closed("a", false).await;
     eventually("the stream is not listed", || async {
         (!scrape(&writer).await.contains_key(&series)).then_some(())
@@ -335,24 +315,24 @@ async fn closed_streams_are_listed_with_id_and_size() {
 #[tokio::test(start_paused = true)]
 async fn per_stream_series_stop_above_1000_streams() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     let of_streams = |all: &BTreeMap<String, f64>| {
         all.keys().filter(|name| name.starts_with("stream_next_offset")).count()
     };
     let names: Vec<String> = (0..1_000).map(|number| format!("s{number}")).collect();
     writer.put_streams(&names).await;
-    let all = shows(&writer, "streams", 1_000.0).await;
+    let all = wait_for_metric(&writer, "streams", 1_000.0).await;
     assert_eq!(of_streams(&all), 1_000);
     writer.put_stream("one more").await;
-    let all = shows(&writer, "streams", 1_001.0).await;
+    let all = wait_for_metric(&writer, "streams", 1_001.0).await;
     assert_eq!(of_streams(&all), 0);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_reference_is_current() {
-    let folder = Folder::new();
-    let writer = folder.found(&[]).await;
+    let dir = TestDir::new();
+    let writer = dir.bootstrap(&[]).await;
     let (_, text) = get(&writer.ops, "/metrics").await.unwrap();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
     let written = std::fs::read_to_string(path).unwrap();
@@ -367,16 +347,16 @@ async fn metrics_reference_is_current() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handshakes_and_their_failures_are_counted() {
-    let folder = Folder::new();
-    let [writer_directory, user_directory] = certificates(&folder);
-    let writer = folder.start(&["--tls", writer_directory.to_str().unwrap()]).await;
-    shows(&writer, "handshakes_total", 0.0).await;
+    let dir = TestDir::new();
+    let [writer_directory, user_directory] = certificates(&dir);
+    let writer = dir.start(&["--tls", writer_directory.to_str().unwrap()]).await;
+    wait_for_metric(&writer, "handshakes_total", 0.0).await;
     let user = Tls::open(&user_directory, Arc::new(SystemClock)).unwrap();
     let connection = user.connect(Arc::new(TcpConnect)).connect(&writer.address).await;
     drop(connection.expect("the handshake succeeds"));
     let mut plain = TcpStream::connect(&writer.address).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let all = shows(&writer, r#"handshakes_refused_total{reason="not_tls"}"#, 1.0).await;
+    let all = wait_for_metric(&writer, r#"handshakes_refused_total{reason="not_tls"}"#, 1.0).await;
     let others = r#"handshakes_refused_total{reason="untrusted"}"#;
     assert_eq!(values(&all, ["handshakes_total", others]), [1.0, 0.0]);
     writer.stop().await;

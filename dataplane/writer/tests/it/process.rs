@@ -32,28 +32,20 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, Folder, POLL_INTERVAL, PROGRAM_SEGMENTS, Session, Writer, append,
-    certificates, eventually, offsets, read, subscription, values,
+    BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, OpsPort, POLL_INTERVAL, Session, TestDir, Writer,
+    append, certificates, eventually, object_ref, offsets, read, subscription, values,
 };
-use crate::ops::{OpsPort, get};
+use crate::ops::get;
 
-/// Returns a command that runs the Writer binary.
-fn program(folder: &Path, flags: &[&str]) -> Command {
-    let path = |name: &str| folder.join(name).display().to_string();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
-    command.args(["--data-dir", &path("data"), "--kek-file", &path("kek")]);
-    if !flags.contains(&"--object-store") {
-        command.args(["--object-store", &format!("file:{}", path("objects"))]);
-    }
-    command.args(["--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
-    command.args(["--ops-listen", "127.0.0.1:0"]);
-    command.args(PROGRAM_SEGMENTS).args(["--log", "off"]);
-    command.args(flags).stdout(Stdio::piped()).stderr(Stdio::piped());
+/// Returns a command that runs the Writer binary without logging, and captures its output.
+fn program(dir: &TestDir, flags: &[&str]) -> Command {
+    let mut command = dir.command(flags);
+    command.args(["--log", "off"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
 /// Runs a process that fails at startup, and returns its exit code and standard error.
-async fn ends(mut command: Command) -> (Option<i32>, String) {
+async fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     assert_eq!(output.stdout, b"", "the Writer must not become ready");
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
@@ -65,10 +57,10 @@ fn line(text: impl std::fmt::Display) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_key_file_prevents_startup() {
-    let folder = Folder::new();
-    let kek = folder.path().join("kek");
+    let dir = TestDir::new();
+    let kek = dir.path().join("kek");
     fs::remove_file(&kek).unwrap();
-    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = line(format_args!(
         "--kek-file {0}: read the key file {0}; encryption is mandatory, so specify a \
          file with at least one line \"id = 64 hexadecimal digits\", or a directory with a 32-byte \
@@ -76,104 +68,106 @@ async fn missing_key_file_prevents_startup() {
         kek.display()
     ));
     assert_eq!((code, printed), (Some(78), expected));
-    assert!(!folder.path().join("data").join("identity").exists());
+    assert!(!dir.path().join("data").join("identity").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_of_another_cluster_prevent_startup() {
-    let folder = Folder::new();
-    let kek = folder.path().join("kek");
+    let dir = TestDir::new();
+    let kek = dir.path().join("kek");
     let right = fs::read(&kek).unwrap();
-    let mut writer = folder.found(&[]).await;
+    let mut writer = dir.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
     writer.stop().await;
     for id in ["kek-1", "another"] {
         fs::write(&kek, Keks::generate(id, &SystemEntropy).as_bytes()).unwrap();
-        let error = folder.try_start(&[]).await.map(|_| ()).unwrap_err();
+        let error = dir.try_start(&[]).await.map(|_| ()).unwrap_err();
         assert_eq!(error.exit_code(), 78);
         assert_eq!(error.to_string(), format!("--kek-file {}", kek.display()));
     }
     // Keys are rotated by adding a newer one next to the old one.
     let newer = Keks::generate("kek-2", &SystemEntropy);
     fs::write(&kek, [&right[..], newer.as_bytes()].concat()).unwrap();
-    let mut writer = folder.start(&[]).await;
+    let mut writer = dir.start(&[]).await;
     assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directory_is_locked_to_one_process() {
-    let folder = Folder::new();
-    let writer = folder.found(&[]).await;
-    let error = folder.try_start(&[]).await.map(|_| ()).unwrap_err();
+    let dir = TestDir::new();
+    let writer = dir.bootstrap(&[]).await;
+    let error = dir.try_start(&[]).await.map(|_| ()).unwrap_err();
     assert_eq!(error.exit_code(), 73);
-    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = line(
         "open the data directory: the data directory is in use by another process; stop that \
          process, or use a different directory",
     );
     assert_eq!((code, printed), (Some(73), expected));
     writer.stop().await;
-    folder.start(&[]).await.stop().await;
+    dir.start(&[]).await.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_object_store_url_is_reported() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     for url in ["gs://bucket", "file:"] {
-        let (code, printed) = ends(program(folder.path(), &["--object-store", url])).await;
-        let expected = line(format_args!("--object-store {url}: expected file:DIR or s3://BUCKET"));
+        let (code, printed) = run_to_exit(program(&dir, &["--object-store", url])).await;
+        let expected = line(format_args!(
+            "--object-store {url}: give file:DIR with a directory for the objects, or s3://BUCKET"
+        ));
         assert_eq!((code, printed), (Some(78), expected));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_certificate_is_rejected_for_serving() {
-    let folder = Folder::new();
-    let [writer, user] = certificates(&folder);
-    let (code, printed) = ends(program(folder.path(), &["--tls", user.to_str().unwrap()])).await;
+    let dir = TestDir::new();
+    let [writer, user] = certificates(&dir);
+    let (code, printed) = run_to_exit(program(&dir, &["--tls", user.to_str().unwrap()])).await;
     let expected = line(format_args!(
         "--tls {0}: {0}: tls.crt of spiffe://td/ns/a/sa/user is not that of a Writer that serves; \
          give the Writer's own directory",
         user.display()
     ));
     assert_eq!((code, printed), (Some(78), expected));
-    folder.start(&["--tls", writer.to_str().unwrap()]).await.stop().await;
+    dir.start(&["--tls", writer.to_str().unwrap()]).await.stop().await;
 }
 
 /// Returns a stopped replica whose log ends with ten appends, each in its own 4 KiB block.
-async fn stopped() -> Folder {
-    let folder = Folder::new();
-    let mut writer = folder.found(&PROGRAM_SEGMENTS).await;
+async fn stopped_replica() -> TestDir {
+    let dir = TestDir::new();
+    let mut writer = dir.bootstrap(&BINARY_SEGMENT_FLAGS).await;
     writer.put_stream("a").await;
     for _ in 0..10 {
         writer.append("a", &[&"x".repeat(3_000)]).await;
     }
     writer.stop().await;
-    folder
+    dir
 }
 
-fn segment(folder: &Folder) -> File {
-    let path = folder.path().join("data/wal/0000000000000000.wal");
+fn segment(dir: &TestDir) -> File {
+    let path = dir.path().join("data/wal/0000000000000000.wal");
     File::options().read(true).write(true).open(path).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_acknowledged_data_prevents_startup() {
-    let folder = stopped().await;
-    let segment = segment(&folder);
+    let dir = stopped_replica().await;
+    let segment = segment(&dir);
     // Corrupt a byte in the middle of one append's records.
     let mut bytes = vec![0; 1 << 20];
     segment.read_exact_at(&mut bytes, 0).unwrap();
     let at = bytes.windows(1_000).position(|run| run == [b'x'; 1_000]).unwrap() + 500;
     segment.write_all_at(b"y", at as u64).unwrap();
-    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let (code, printed) = run_to_exit(program(&dir, &[])).await;
     assert_eq!(code, Some(75));
-    let begin = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
-    let end = "the files were left untouched; replace this replica, or restore the volume if it is \
+    let prefix = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
+    let end = "the files were left as they are; replace this replica, or restore the volume if it is \
                the only one\n";
-    assert!(printed.starts_with(begin) && printed.ends_with(end), "{printed}");
+    assert!(printed.starts_with(prefix) && printed.ends_with(end), "{printed}");
     assert_eq!(printed.lines().count(), 1, "{printed}");
     let mut after = vec![0; 1 << 20];
     segment.read_exact_at(&mut after, 0).unwrap();
@@ -183,10 +177,10 @@ async fn damaged_acknowledged_data_prevents_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_of_another_replica_is_refused() {
-    let (folder, other) = (stopped().await, stopped().await);
-    let wal = |folder: &Folder| folder.path().join("data/wal/0000000000000000.wal");
-    fs::copy(wal(&other), wal(&folder)).unwrap();
-    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let (dir, other) = (stopped_replica().await, stopped_replica().await);
+    let wal = |dir: &TestDir| dir.path().join("data/wal/0000000000000000.wal");
+    fs::copy(wal(&other), wal(&dir)).unwrap();
+    let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = line(
         "open the write-ahead log: wal/0000000000000000.wal belongs to another replica; mount this \
          replica's volume",
@@ -196,14 +190,14 @@ async fn log_of_another_replica_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_with_older_format_is_refused() {
-    let folder = stopped().await;
-    let path = folder.path().join("data/identity");
+    let dir = stopped_replica().await;
+    let path = dir.path().join("data/identity");
     let mut identity = fs::read(&path).unwrap();
     identity[8] = 1;
     let checksum = crc32c::crc32c(&identity[..72]);
     identity[72..76].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, &identity).unwrap();
-    let (code, printed) = ends(program(folder.path(), &[])).await;
+    let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = line(
         "open the data directory: the data directory has format 1, but this version reads format \
          3; run the version that wrote it, or start a new cluster with an empty directory",
@@ -213,13 +207,13 @@ async fn directory_with_older_format_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_failure_stops_replica_and_loses_no_acked_record() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let disk = SimDisk::new();
     let on = |disk: &SimDisk| {
         let disk = Arc::new(disk.clone());
         move |parts: &mut Environment| parts.disk = disk
     };
-    let mut writer = folder.try_start_with(folder.config(&[]), on(&disk)).await.unwrap();
+    let mut writer = dir.try_start_with(dir.config(&[]), on(&disk)).await.unwrap();
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     let mut session = writer.session().await;
@@ -232,24 +226,24 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
     // The next block fails, whether it holds an append or is an idle block.
     let mut acknowledged = 1;
     let requests = async { while session.requests.send(append("a", &["x"])).await.is_ok() {} };
-    let answers = async {
-        while let Ok(Some(answer)) = session.answers.message().await {
-            match answer.answer.unwrap() {
+    let responses = async {
+        while let Ok(Some(response)) = session.responses.message().await {
+            match response.answer.unwrap() {
                 Answer::Appended(_) => acknowledged += 1,
                 Answer::Refused(refusal) => assert_ne!(refusal.reason(), Reason::Invalid),
             }
         }
     };
     tokio::select! {
-        () = answers => {}
+        () = responses => {}
         () = requests => {}
     }
-    let error = writer.ended().await.unwrap_err();
+    let error = writer.exited().await.unwrap_err();
     assert_eq!(error.exit_code(), 74, "{error:?}");
     assert!(disk.failures_hit() >= 1);
 
     let disk = disk.after_power_cut(|_| false);
-    let mut writer = folder.try_start_with(folder.config(&[]), on(&disk)).await.unwrap();
+    let mut writer = dir.try_start_with(dir.config(&[]), on(&disk)).await.unwrap();
     let kept = writer.values("a", 0).await;
     assert!(kept.len() >= acknowledged, "{acknowledged} were acknowledged, {} kept", kept.len());
     assert_eq!(kept[0], (0, "kept".to_owned()));
@@ -257,9 +251,9 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
 }
 
 /// Kills the process when the test ends, even if the test fails.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // The process may have exited already.
         self.0.kill().unwrap_or_default();
@@ -269,8 +263,8 @@ impl Drop for Running {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigterm_shuts_down_cleanly() {
-    let folder = stopped().await;
-    let mut running = Running(program(folder.path(), &[]).spawn().unwrap());
+    let dir = stopped_replica().await;
+    let mut running = KillOnDrop(program(&dir, &[]).spawn().unwrap());
     let mut out = BufReader::new(running.0.stdout.take().unwrap());
     let mut err = running.0.stderr.take().unwrap();
     let id = running.0.id().to_string();
@@ -288,9 +282,9 @@ async fn sigterm_shuts_down_cleanly() {
     assert!(ready.starts_with("ready writer=127.0.0.1:"), "{ready}");
     assert!(ready.contains(" admin=127.0.0.1:"), "{ready}");
     assert_eq!((code, printed.as_str()), (Some(0), ""));
-    let mut writer = folder.start(&PROGRAM_SEGMENTS).await;
+    let mut writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
     assert_eq!(writer.info("a").await.next_offset, 10);
-    let info = writer.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
+    let info = writer.get_info().await;
     assert_eq!(info.data_state(), DataState::Member);
     writer.stop().await;
 }
@@ -353,7 +347,7 @@ fn issue(authority: &Authority, identity: SpiffeId, usage: Usage) -> Issued {
     authority.issue(&request, &SystemClock).unwrap()
 }
 
-fn of_writer(authority: &Authority) -> Issued {
+fn writer_certificate(authority: &Authority) -> Issued {
     let identity = SpiffeId::writer("td", "a", "main").unwrap();
     issue(authority, identity, Usage::ServerAndClient)
 }
@@ -367,9 +361,9 @@ fn files<'a>(issued: &'a Issued, authority: &'a Authority) -> [(&'static str, &'
 }
 
 /// Connects with a certificate for this identity.
-fn connect(folder: &Folder, authority: &Authority, identity: SpiffeId, address: &str) -> Channel {
+fn connect(dir: &TestDir, authority: &Authority, identity: SpiffeId, address: &str) -> Channel {
     let name = identity.as_str().replace('/', "-");
-    let directory = folder.path().join(name);
+    let directory = dir.path().join(name);
     let issued = issue(authority, identity, Usage::Client);
     write_directory(&directory, &issued, authority.bundle_pem()).unwrap();
     let tls = Tls::open(&directory, Arc::new(SystemClock)).unwrap();
@@ -377,11 +371,11 @@ fn connect(folder: &Folder, authority: &Authority, identity: SpiffeId, address: 
 }
 
 impl Pod {
-    async fn start(folder: &Folder) -> Self {
+    async fn start(dir: &TestDir) -> Self {
         let life = Duration::from_secs(7200);
         let authority = Authority::generate("td", life, &SystemClock).unwrap();
-        let path = |name: &str| folder.path().join(name);
-        let tls = Secret::mount(path("tls"), &files(&of_writer(&authority), &authority));
+        let path = |name: &str| dir.path().join(name);
+        let tls = Secret::mount(path("tls"), &files(&writer_certificate(&authority), &authority));
         let keks = Secret::mount(path("keks"), &[("1", &[1; 32]), ("2", &[2; 32])]);
         let flag = |name: &str, value: &Path| format!("--{name}={}", value.display());
         let mut child = tokio::process::Command::new(env!("CARGO_BIN_EXE_pyramid-writer"))
@@ -397,7 +391,8 @@ impl Pod {
             .spawn()
             .unwrap();
         let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap()).lines();
-        let ready = timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
+        let ready =
+            timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
         let ready = ready.unwrap().expect("the Writer prints its addresses");
         let address = |key: &str| -> String {
             let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
@@ -405,10 +400,10 @@ impl Pod {
         };
         let operator = SpiffeId::operator("td").unwrap();
         let user = SpiffeId::service_account("td", "a", "user").unwrap();
-        let admin = connect(folder, &authority, operator, &address("admin="));
-        let user = connect(folder, &authority, user, &address("writer="));
+        let admin = connect(dir, &authority, operator, &address("admin="));
+        let user = connect(dir, &authority, user, &address("writer="));
         let appender = SpiffeId::service_account("td", "a", "appender").unwrap();
-        let appender = connect(folder, &authority, appender, &address("writer="));
+        let appender = connect(dir, &authority, appender, &address("writer="));
         Self {
             child,
             tls,
@@ -442,7 +437,7 @@ impl Pod {
         let rights =
             pb::StreamRights { appenders: every(), readers: every(), ..Default::default() };
         let stream = pb::PutStream {
-            object: Some(pb::ObjectRef { uid: "u".into(), generation: 1, ..Default::default() }),
+            object: Some(object_ref("u", 1)),
             name: "orders".into(),
             rights: Some(rights),
             ..Default::default()
@@ -470,8 +465,8 @@ impl Pod {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pod_waits_for_bootstrap_and_reloads_certificates() {
-    let folder = Folder::new();
-    let mut pod = Pod::start(&folder).await;
+    let dir = TestDir::new();
+    let mut pod = Pod::start(&dir).await;
     let empty = pod.info().await;
     assert_eq!((empty.data_state(), empty.cluster_id.len()), (DataState::Empty, 0));
     assert_eq!(pod.probes().await, [200, 200, 503], "the pod is alive but not ready");
@@ -487,7 +482,7 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     let mut session = Session::open(&mut pod.user).await;
     assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
 
-    let renewed = of_writer(&pod.authority);
+    let renewed = writer_certificate(&pod.authority);
     pod.tls.change(&files(&renewed, &pod.authority));
     let before = member.serving_certificate_serial;
     let renewing = async {
@@ -508,15 +503,15 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
 /// Appends until the Writer closes the session. Returns the number of acknowledged appends,
 /// including the one that the caller made before.
 async fn append_to_the_end(session: &mut Session) -> u64 {
-    let mut answered = 1;
-    let Session { requests, answers } = session;
+    let mut responded = 1;
+    let Session { requests, responses } = session;
     let appending = async { while requests.send(append("orders", &["y"])).await.is_ok() {} };
-    let answering = async {
-        while let Ok(Some(answer)) = answers.message().await {
-            match answer.answer.unwrap() {
+    let receiving = async {
+        while let Ok(Some(response)) = responses.message().await {
+            match response.answer.unwrap() {
                 Answer::Appended(appended) => {
-                    assert_eq!(appended.first_offset, Some(answered));
-                    answered += 1;
+                    assert_eq!(appended.first_offset, Some(responded));
+                    responded += 1;
                 }
                 Answer::Refused(refusal) => {
                     // Without a producer id, an append that may have been written is not retried.
@@ -527,16 +522,16 @@ async fn append_to_the_end(session: &mut Session) -> u64 {
         }
     };
     tokio::select! {
-        () = answering => {}
+        () = receiving => {}
         () = async { appending.await; std::future::pending().await } => {}
     }
-    answered
+    responded
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigterm_completes_open_calls() {
-    let folder = Folder::new();
-    let mut pod = Pod::start(&folder).await;
+    let dir = TestDir::new();
+    let mut pod = Pod::start(&dir).await;
     pod.found().await;
     let mut session = Session::open(&mut pod.appender).await;
     assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
@@ -568,26 +563,26 @@ async fn sigterm_completes_open_calls() {
     };
     let assigned = async {
         let mut refused = None;
-        while let Some(told) = attached.message().await.unwrap() {
-            if let FromWriter::Refused(refusal) = told.message.unwrap() {
+        while let Some(response) = attached.message().await.unwrap() {
+            if let FromWriter::Refused(refusal) = response.message.unwrap() {
                 refused = Some((refusal.reason(), refusal.retry));
             }
         }
         refused
     };
     let watched = async { while watch.message().await.unwrap().is_some() {} };
-    let (code, answered, followed, assigned, ()) =
+    let (code, responded, followed, assigned, ()) =
         tokio::join!(pod.terminate(), append_to_the_end(&mut session), followed, assigned, watched);
     assert_eq!([followed, assigned], [Some((Reason::Unavailable, true)); 2]);
     assert_eq!(code, Some(0));
-    crate::tell(&format!("{answered} appends were acknowledged before the shutdown"));
+    crate::print_stats(&format!("{responded} appends were acknowledged before the shutdown"));
     drop((to, stats));
 
     // Every acknowledged record must have survived.
     let keks = format!("1 = {}\n2 = {}\n", "01".repeat(32), "02".repeat(32));
-    fs::write(folder.path().join("kek"), keks).unwrap();
-    let mut writer = folder.start(&PROGRAM_SEGMENTS).await;
-    assert!(writer.info("orders").await.next_offset >= answered);
+    fs::write(dir.path().join("kek"), keks).unwrap();
+    let mut writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
+    assert!(writer.info("orders").await.next_offset >= responded);
     writer.stop().await;
 }
 
@@ -595,31 +590,13 @@ async fn sigterm_completes_open_calls() {
 
 const MARKER: &str = "the secret of this record";
 
-/// Ends the program with the test, whatever becomes of the test.
-struct Program(Child);
-
-impl Drop for Program {
-    fn drop(&mut self) {
-        // Nothing is lost by a kill, and there is nobody to tell that it has ended already.
-        self.0.kill().unwrap_or_default();
-        self.0.wait().map(|_| ()).unwrap_or_default();
-    }
-}
-
 /// Starts the binary with trace logging into a file.
-async fn start(folder: &Folder, format: &str) -> (Program, Writer) {
-    let path = |name: &str| folder.path().join(name).display().to_string();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-writer"));
-    command.args(["--data-dir", &path("data"), "--kek-file", &path("kek")]);
-    command.args(["--object-store", &format!("file:{}", path("objects"))]);
-    for port in ["--listen", "--admin-listen", "--ops-listen"] {
-        command.args([port, "127.0.0.1:0"]);
-    }
-    command.args(["--segment-bytes", "16777216", "--log", "trace", "--log-format", format]);
-    let log = File::create(folder.path().join("log")).unwrap();
+async fn start(dir: &TestDir, format: &str) -> (KillOnDrop, Writer) {
+    let mut command = dir.command(&["--log", "trace", "--log-format", format]);
+    let log = File::create(dir.path().join("log")).unwrap();
     let mut program = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
     let out = program.stdout.take().unwrap();
-    let program = Program(program);
+    let program = KillOnDrop(program);
     let ready = tokio::task::spawn_blocking(move || {
         let mut ready = String::new();
         BufReader::new(out).read_line(&mut ready).unwrap();
@@ -636,7 +613,10 @@ async fn start(folder: &Folder, format: &str) -> (Program, Writer) {
         calls: WriterClient::new(connect("writer=")),
         admin: AdminClient::new(connect("admin=")),
         ops: OpsPort::tcp(address("ops=")),
-        #[expect(clippy::disallowed_methods, reason = "a placeholder task that finishes immediately")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "a placeholder task that finishes immediately"
+        )]
         running: tokio::spawn(async { Ok(()) }),
         shutdown: CancellationToken::new(),
     };
@@ -672,8 +652,8 @@ fn secret_is_rendered_in_every_form() {
 /// Runs a Writer that bootstraps, ships, serves locations and records, and hits a store failure.
 /// Returns its log and the secrets that it handled.
 async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
-    let folder = Folder::new();
-    let (program, mut writer) = start(&folder, format).await;
+    let dir = TestDir::new();
+    let (program, mut writer) = start(&dir, format).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     writer.append("a", &[MARKER, "x"]).await;
@@ -693,19 +673,19 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     writer.session().await.append(append("missing", &[MARKER])).await.unwrap_err();
 
     // Break the store by replacing its directory with a file.
-    let objects = folder.path().join("objects");
-    fs::rename(&objects, folder.path().join("elsewhere")).unwrap();
+    let objects = dir.path().join("objects");
+    fs::rename(&objects, dir.path().join("elsewhere")).unwrap();
     fs::write(&objects, "").unwrap();
     writer.append("a", &[MARKER]).await;
     writer.seal_only("a").await;
-    let log = || fs::read_to_string(folder.path().join("log")).unwrap();
+    let log = || fs::read_to_string(dir.path().join("log")).unwrap();
     eventually("a failed upload is logged", || async {
         log().contains("chunk upload failed").then_some(())
     })
     .await;
     drop(program);
 
-    let kek = fs::read_to_string(folder.path().join("kek")).unwrap();
+    let kek = fs::read_to_string(dir.path().join("kek")).unwrap();
     let kek = kek.rsplit('=').next().unwrap().trim();
     let kek: Vec<u8> = (0..kek.len() / 2)
         .map(|place| u8::from_str_radix(&kek[2 * place..2 * place + 2], 16).unwrap())

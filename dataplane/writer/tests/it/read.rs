@@ -11,7 +11,7 @@ use pyramid_storage::chunk::{ChunkReader, Start as ChunkStart};
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use crate::harness::{DEADLINE, Folder, Writer, append, offsets, read, values};
+use crate::harness::{DEADLINE, Writer, append, new_cluster, offsets, read, values, with_stream_a};
 use crate::machine::Machine;
 
 /// Nine records in four batches.
@@ -47,7 +47,7 @@ pub(crate) fn refused(items: &[Item]) -> &Refusal {
     }
 }
 
-fn begin(items: &[Item]) -> u64 {
+fn start_offset(items: &[Item]) -> u64 {
     match items.first() {
         Some(Item::Start(start)) => start.position.unwrap().offset,
         other => panic!("no start: {other:?}"),
@@ -58,7 +58,7 @@ fn begin(items: &[Item]) -> u64 {
 async fn check_reads(writer: &mut Writer) {
     for from in 0..=9 {
         let items = writer.read(read("a", from)).await;
-        assert_eq!(begin(&items), from);
+        assert_eq!(start_offset(&items), from);
         assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(from));
         let caught_up = Item::CaughtUp(pb::CaughtUp { next_offset: 9 });
         assert_eq!(items.iter().filter(|item| **item == caught_up).count(), 1);
@@ -68,8 +68,7 @@ async fn check_reads(writer: &mut Writer) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_match_across_live_and_shipped_records() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let appended = filled(&mut writer).await;
     check_reads(&mut writer).await;
     let live = batches(&writer.read(read("a", 0)).await);
@@ -77,7 +76,7 @@ async fn reads_match_across_live_and_shipped_records() {
         live.iter().map(|batch| (batch.base_offset.get(), batch.record_count)).collect();
     assert_eq!(lens, [(0, 2), (2, 1), (3, 4), (7, 2)]);
     let times: Vec<_> = live.iter().map(|batch| batch.append_time_ms).collect();
-    assert_eq!(times, appended.iter().map(|answer| answer.append_time_ms).collect::<Vec<_>>());
+    assert_eq!(times, appended.iter().map(|response| response.append_time_ms).collect::<Vec<_>>());
 
     writer.seal("a").await;
     check_reads(&mut writer).await;
@@ -120,8 +119,7 @@ async fn check_limits(writer: &mut Writer) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_limits_return_whole_batches_and_at_least_one() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     filled(&mut writer).await;
     check_limits(&mut writer).await;
     writer.seal("a").await;
@@ -130,28 +128,27 @@ async fn read_limits_return_whole_batches_and_at_least_one() {
 }
 
 async fn check_starts(writer: &mut Writer, appended: &[pb::Appended]) {
-    for answer in appended {
-        for time_ms in answer.append_time_ms.saturating_sub(1)..=answer.append_time_ms + 1 {
-            let since = appended.iter().find(|answer| answer.append_time_ms >= time_ms);
-            let expected = since.map_or(9, |answer| answer.first_offset.unwrap());
+    for response in appended {
+        for time_ms in response.append_time_ms.saturating_sub(1)..=response.append_time_ms + 1 {
+            let since = appended.iter().find(|response| response.append_time_ms >= time_ms);
+            let expected = since.map_or(9, |response| response.first_offset.unwrap());
             let start = Some(Start::TimeMs(time_ms));
             let items = writer.read(pb::ReadRequest { start, ..read("a", 0) }).await;
-            assert_eq!(begin(&items), expected, "since {time_ms} of {appended:?}");
+            assert_eq!(start_offset(&items), expected, "since {time_ms} of {appended:?}");
             assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(expected));
         }
     }
     for (count, expected) in [(0, 9), (1, 8), (5, 4), (9, 0), (100, 0)] {
         let start = Some(Start::LastRecords(count));
         let items = writer.read(pb::ReadRequest { start, ..read("a", 0) }).await;
-        assert_eq!(begin(&items), expected);
+        assert_eq!(start_offset(&items), expected);
         assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(expected));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_starts_at_a_time_or_relative_to_the_end() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let appended = filled(&mut writer).await;
     check_starts(&mut writer, &appended).await;
     writer.seal("a").await;
@@ -161,8 +158,7 @@ async fn read_starts_at_a_time_or_relative_to_the_end() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_of_unavailable_records_reports_the_reason() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     filled(&mut writer).await;
     let id = writer.info("a").await.stream_id;
     let items = writer.read(read("a", 10)).await;
@@ -213,8 +209,7 @@ async fn next(items: &mut Streaming<pb::ReadResponse>) -> Option<Item> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn following_read_continues_until_stream_is_deleted() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     filled(&mut writer).await;
     let request = pb::ReadRequest { follow: true, ..read("a", 9) };
     let mut items = writer.calls.read(request).await.unwrap().into_inner();
@@ -239,7 +234,7 @@ async fn following_read_continues_until_stream_is_deleted() {
 #[tokio::test(start_paused = true)]
 async fn following_read_is_notified_of_shutdown() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     filled(&mut writer).await;
     let request = pb::ReadRequest { follow: true, ..read("a", 9) };
     let mut items = writer.calls.read(request).await.unwrap().into_inner();
@@ -261,14 +256,13 @@ async fn following_read_is_notified_of_shutdown() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_waits_for_min_next_offset() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     filled(&mut writer).await;
     let request = pb::ReadRequest { min_next_offset: Some(10), ..read("a", 9) };
     let mut reader = writer.calls.clone();
-    let begun = async { reader.read(request).await.unwrap().into_inner() };
+    let opened = async { reader.read(request).await.unwrap().into_inner() };
     let append = writer.append("a", &["x"]);
-    let (mut items, _) = tokio::join!(begun, append);
+    let (mut items, _) = tokio::join!(opened, append);
     match next(&mut items).await {
         Some(Item::Start(start)) => assert_eq!(start.next_offset, 10),
         other => panic!("{other:?}"),
@@ -279,9 +273,7 @@ async fn read_waits_for_min_next_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_returns_16_usable_locations_then_moved() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
-    writer.put_stream("a").await;
+    let (dir, mut writer) = with_stream_a().await;
     for offset in 0..18 {
         writer.append("a", &[&offset.to_string()]).await;
         writer.seal("a").await;
@@ -291,7 +283,7 @@ async fn read_returns_16_usable_locations_then_moved() {
     let items = writer.read(located(0)).await;
     assert_eq!(items.len(), 18);
     assert_eq!(items.last(), Some(&Item::Moved(pb::Moved { offset: 16 })));
-    let fetcher = Fetcher::new().with_directory(folder.path().join("objects"));
+    let fetcher = Fetcher::new().with_directory(dir.path().join("objects"));
     for (offset, item) in (0..16).zip(&items[1..17]) {
         let Item::Chunk(location) = item else { panic!("{item:?}") };
         assert_eq!((location.base_offset, location.next_offset), (offset, offset + 1));
@@ -312,15 +304,14 @@ async fn read_returns_16_usable_locations_then_moved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_are_contiguous_while_records_move_into_chunks() {
     const COUNT: u64 = 300;
-    let folder = Folder::new();
-    let mut writer = folder.found(&[]).await;
+    let (_dir, mut writer) = new_cluster().await;
     let settings = pb::StreamSettings { chunk_bytes: 300, chunk_age_ms: 1, ..Default::default() };
     writer.put_stream_with("a", settings).await;
     let mut session = writer.session().await;
     let appends = async {
         for number in 0..COUNT {
-            let answer = session.append(append("a", &[&number.to_string()])).await;
-            assert_eq!(offsets(answer), (number, number + 1));
+            let response = session.append(append("a", &[&number.to_string()])).await;
+            assert_eq!(offsets(response), (number, number + 1));
         }
     };
     let request = pb::ReadRequest { follow: true, ..read("a", 0) };

@@ -1,13 +1,10 @@
 //! Recovery of a Writer from its bucket.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
@@ -18,10 +15,8 @@ use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, SystemEn
 use pyramid_storage::chunk::{self, DIGEST_START, Identity};
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_names::SnapshotName;
-use pyramid_storage::object_store::{self, Condition, FaultRates, Listing, Object, Version};
-use pyramid_storage::{
-    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, StreamKey,
-};
+use pyramid_storage::object_store::{FaultRates, Listing};
+use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore, StreamKey};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::SimDisk;
 use pyramid_writer::objects::checkpoint;
@@ -35,6 +30,7 @@ use tokio::sync::{Notify, watch};
 use crate::harness::{CLUSTER, Writer, eventually, read, subscription};
 use crate::machine::Machine;
 use crate::read::refused;
+use crate::store::{HookedStore, Hooks, names};
 
 /// The chunk age also sets how soon a change triggers a snapshot.
 const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
@@ -42,12 +38,8 @@ const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
 const TAKE_OVER: Options =
     Options { take_over: true, allow_lost_keys: false, release_streams: false };
 
-fn names() -> ObjectNames {
-    ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
-}
-
 /// Returns another machine with the same key and object store, and an empty volume.
-fn next(machine: &Machine) -> Machine {
+fn replacement(machine: &Machine) -> Machine {
     let mut next = machine.copy();
     next.disk = SimDisk::new();
     next
@@ -61,7 +53,7 @@ async fn open(
     let source = Source {
         store,
         names: names(),
-        keks: Keks::load(&machine.folder.path().join("kek")).unwrap(),
+        keks: Keks::load(&machine.dir.path().join("kek")).unwrap(),
         entropy: Arc::new(SystemEntropy),
         threads: Threads::One,
     };
@@ -74,7 +66,7 @@ async fn recover_from(
     options: Options,
 ) -> Result<Report, Error> {
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
-    let wal = replica::wal_config(&machine.folder.config(&[]), &machine.disk);
+    let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
     open(machine, store, options).await?.run(&mut directory, &wal).await
 }
 
@@ -110,9 +102,17 @@ fn snapshots(store: &MemoryStore) -> Vec<(ObjectKey, SnapshotName)> {
     keys.filter_map(|key| names().parse_snapshot(&key).map(|name| (key, name))).collect()
 }
 
+fn lose_snapshots_if(store: &MemoryStore, is_lost: impl Fn(&ObjectKey, &SnapshotName) -> bool) {
+    for (key, name) in snapshots(store) {
+        if is_lost(&key, &name) {
+            store.lose(&key);
+        }
+    }
+}
+
 /// Waits for a snapshot of the current state. Something must have changed since the last snapshot.
 async fn snapshot(writer: &Writer, store: &MemoryStore) {
-    let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
+    let info = writer.get_info().await;
     let applied = (info.epoch, info.applied_index);
     eventually("a snapshot", || async {
         let newest = snapshots(store).pop().map(|(_, name)| (name.epoch, name.index));
@@ -121,21 +121,15 @@ async fn snapshot(writer: &Writer, store: &MemoryStore) {
     .await;
 }
 
-/// Appends one record and waits until the whole stream is shipped.
-async fn ship(writer: &mut Writer, stream: &str, value: &str) {
-    writer.append(stream, &[value]).await;
-    writer.seal(stream).await;
-}
-
 /// Creates a stream with three chunks, two of them newer than the snapshot, and an unshipped
 /// record.
 async fn ahead_of_its_snapshot(machine: &Machine) -> Writer {
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_stream("a").await;
-    ship(&mut writer, "a", "0").await;
+    writer.ship("a", "0").await;
     snapshot(&writer, &machine.store).await;
-    ship(&mut writer, "a", "1").await;
-    ship(&mut writer, "a", "2").await;
+    writer.ship("a", "1").await;
+    writer.ship("a", "2").await;
     writer.append("a", &["3"]).await;
     writer
 }
@@ -162,7 +156,7 @@ async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64
 #[tokio::test(start_paused = true)]
 async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     let mut machine = Machine::new();
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let rights = pb::StreamRights {
         readers: vec!["spiffe://td/ns/n/sa/s".to_owned()],
         ..pb::StreamRights::default()
@@ -173,12 +167,12 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     writer.append("a", &["0", "1"]).await;
     writer.seal("a").await;
     snapshot(&writer, &machine.store).await;
-    ship(&mut writer, "a", "2").await;
+    writer.ship("a", "2").await;
     writer.append("a", &["3"]).await;
     writer.append("idle", &["0"]).await;
     machine.kill(writer).await;
 
-    let machine = next(&machine);
+    let machine = replacement(&machine);
     let report = recover(&machine, Options::default()).await.unwrap();
     assert_eq!(ranges(&report), [("a", 0, 3, vec![]), ("idle", 0, 0, vec![])]);
     assert_eq!((report.epoch, report.is_complete(), report.snapshot.is_some()), (1, true, true));
@@ -195,7 +189,7 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     assert_eq!(writer.info("a").await.epoch, 1);
     // A bootstrap returns the existing member, whose id no earlier log has used.
     assert_ne!(writer.bootstrap(CLUSTER).await.unwrap(), 1);
-    ship(&mut writer, "a", "new").await;
+    writer.ship("a", "new").await;
     snapshot(&writer, &machine.store).await;
     writer.stop().await;
     let mut writer = machine.start(&FLAGS).await;
@@ -209,16 +203,16 @@ async fn recovered_writer_can_be_recovered_again() {
         let mut machine = Machine::new();
         let writer = ahead_of_its_snapshot(&machine).await;
         machine.kill(writer).await;
-        let mut machine = next(&machine);
+        let mut machine = replacement(&machine);
         recover(&machine, Options::default()).await.unwrap();
         let mut writer = machine.start(&FLAGS).await;
-        ship(&mut writer, "a", "other").await;
-        ship(&mut writer, "a", "others").await;
+        writer.ship("a", "other").await;
+        writer.ship("a", "others").await;
         machine.kill(writer).await;
         if lose_snapshots {
-            snapshots(&machine.store).iter().for_each(|(key, _)| machine.store.lose(key));
+            lose_snapshots_if(&machine.store, |_, _| true);
         }
-        let machine = next(&machine);
+        let machine = replacement(&machine);
         let report = recover(&machine, Options::default()).await.unwrap();
         assert_eq!((report.epoch, ranges(&report)), (2, vec![("a", 0, 5, vec![])]));
         let mut writer = machine.start(&FLAGS).await;
@@ -233,9 +227,9 @@ async fn recovered_writer_can_be_recovered_again() {
 #[tokio::test(start_paused = true)]
 async fn failed_recovery_changes_no_object() {
     let machine = Machine::new();
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_stream("a").await;
-    ship(&mut writer, "a", "0").await;
+    writer.ship("a", "0").await;
     let refusal = async |machine: &Machine, options: Options| {
         let objects = machine.store.objects();
         let refusal = recover(machine, options).await.unwrap_err();
@@ -247,9 +241,9 @@ async fn failed_recovery_changes_no_object() {
         if has_snapshot {
             snapshot(&writer, &machine.store).await;
         }
-        let stranger = next(&machine);
+        let stranger = replacement(&machine);
         let other = Keks::generate("kek-1", &SystemEntropy);
-        std::fs::write(stranger.folder.path().join("kek"), other.as_bytes()).unwrap();
+        std::fs::write(stranger.dir.path().join("kek"), other.as_bytes()).unwrap();
         let text = refusal(&stranger, TAKE_OVER).await;
         assert!(text.contains("key \"kek-1\" in the key file cannot decrypt"), "{text}");
     }
@@ -260,7 +254,7 @@ async fn failed_recovery_changes_no_object() {
     let text = refusal(&machine, TAKE_OVER).await;
     assert!(text.contains("the data directory already belongs to node 1"), "{text}");
     machine.store.lose(&names().cluster_file());
-    let next = next(&machine);
+    let next = replacement(&machine);
     let text = refusal(&next, Options::default()).await;
     assert!(text.contains("cluster.json is missing"), "{text}");
     recover(&next, TAKE_OVER).await.unwrap();
@@ -270,19 +264,19 @@ async fn failed_recovery_changes_no_object() {
 async fn running_writer_is_fenced_only_with_takeover() {
     let machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
-    let next = next(&machine);
+    let next = replacement(&machine);
     let refused = recover(&next, Options::default()).await;
     assert!(matches!(refused, Err(Error::InUse { .. })), "{refused:?}");
-    ship(&mut writer, "a", "4").await;
+    writer.ship("a", "4").await;
 
-    let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.ended());
+    let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.exited());
     let ended = ended.expect_err("the old Writer stops");
     let text = error_chain(&ended);
     assert_eq!(ended.exit_code(), 75, "{text}");
     assert!(text.contains("a recovery has assigned these objects to a new Writer"), "{text}");
     assert_eq!(ranges(&report.unwrap()), [("a", 0, 5, vec![])]);
     // The old epoch is over, so even --take-over is refused.
-    let config = machine.folder.config(&["--take-over"]);
+    let config = machine.dir.config(&["--take-over"]);
     let refused = machine.try_start(config).await.map(drop).expect_err("the old Writer is refused");
     assert_eq!(error_chain(&refused), text);
     let mut writer = next.start(&FLAGS).await;
@@ -300,8 +294,8 @@ async fn fenced_writer_commits_no_more_chunks() {
     let file = names().cluster_file();
     let found = machine.store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
     let text = String::from_utf8(found.to_vec()).unwrap().replace("\"epoch\":0", "\"epoch\":1");
-    let (before, behind) = text.split_once("\"incarnation\":\"").unwrap();
-    let other = format!("{before}\"incarnation\":\"{}{}", "7".repeat(32), &behind[32..]);
+    let (before, after) = text.split_once("\"incarnation\":\"").unwrap();
+    let other = format!("{before}\"incarnation\":\"{}{}", "7".repeat(32), &after[32..]);
     machine.store.tamper(&file, Bytes::from(other));
     writer.seal_only("a").await;
     let request = pb::GetStreamRequest { stream: "a".to_owned(), min_next_offset: None };
@@ -309,7 +303,7 @@ async fn fenced_writer_commits_no_more_chunks() {
         assert_eq!(info.into_inner().shipped_offset, shipped);
         tokio::time::sleep(crate::harness::POLL_INTERVAL).await;
     }
-    assert_eq!(writer.ended().await.unwrap_err().exit_code(), 75);
+    assert_eq!(writer.exited().await.unwrap_err().exit_code(), 75);
 }
 
 #[tokio::test(start_paused = true)]
@@ -317,7 +311,7 @@ async fn only_one_of_two_concurrent_recoveries_wins() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
-    let (first, second) = (next(&machine), next(&machine));
+    let (first, second) = (replacement(&machine), replacement(&machine));
     let recovered =
         tokio::join!(recover(&first, Options::default()), recover(&second, Options::default()));
     let winner = match recovered {
@@ -336,9 +330,9 @@ async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataStat
     let request = pb::RecoverRequest { cluster_id, release_streams: true };
     writer.admin.clone().recover(request).await.unwrap();
     eventually("the end of the recovery", || async {
-        let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
-        let is_there = info.data_state() == data;
-        info.recovery.filter(|recovery| is_there && recovery.step.is_empty())
+        let info = writer.get_info().await;
+        let has_state = info.data_state() == data;
+        info.recovery.filter(|recovery| has_state && recovery.step.is_empty())
     })
     .await
 }
@@ -348,7 +342,7 @@ async fn empty_replica_recovers_on_operator_request() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
-    let machine = next(&machine);
+    let machine = replacement(&machine);
     let mut writer = machine.start(&FLAGS).await;
     let refused = recovered_by_call(&writer, [8; 16], DataState::Empty).await;
     assert!(refused.error.starts_with("nothing was shipped below 0808"), "{}", refused.error);
@@ -388,7 +382,7 @@ async fn plan_matches_recovery_and_changes_nothing() {
         [1, 2, 3].map(Offset::new)
     );
     machine.kill(writer).await;
-    assert_eq!(recover(&next(&machine), Options::default()).await.unwrap(), planned);
+    assert_eq!(recover(&replacement(&machine), Options::default()).await.unwrap(), planned);
 }
 
 // Recovery from buckets with missing objects, and from faulty stores.
@@ -409,11 +403,11 @@ async fn recovery_works_with_older_or_no_snapshot() {
     let mut machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
     snapshot(&writer, &machine.store).await;
-    ship(&mut writer, "a", "4").await;
+    writer.ship("a", "4").await;
     machine.kill(writer).await;
     let expected = values(&["0", "1", "2", "3", "4"]);
-    let mut there = snapshots(&machine.store);
-    let (newest, older) = (there.pop().unwrap().0, there.pop().unwrap().0);
+    let mut stored = snapshots(&machine.store);
+    let (newest, older) = (stored.pop().unwrap().0, stored.pop().unwrap().0);
 
     let bytes = machine.store.objects().into_iter().find(|(key, _)| *key == newest).unwrap().1;
     // Corrupt the header, which looks like a wrong key, and then the last frame.
@@ -421,30 +415,24 @@ async fn recovery_works_with_older_or_no_snapshot() {
         let mut damaged = bytes.to_vec();
         damaged[at] ^= 1;
         machine.store.tamper(&newest, damaged.into());
-        let machine = next(&machine);
+        let machine = replacement(&machine);
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.snapshot.as_ref(), Some(&older));
         assert_eq!(report.unreadable_snapshots.len(), 1);
         assert_eq!(ranges(&report), [("a", 0, 5, vec![])]);
         // Remove the snapshot that this recovery stored.
-        snapshots(&machine.store)
-            .iter()
-            .filter(|(key, _)| ![&older, &newest].contains(&key))
-            .for_each(|(key, _)| machine.store.lose(key));
+        lose_snapshots_if(&machine.store, |key, _| ![&older, &newest].contains(&key));
     }
     for lost in [&newest, &older] {
         machine.store.lose(lost);
-        let machine = next(&machine);
+        let machine = replacement(&machine);
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.snapshot, (lost == &newest).then(|| older.clone()));
         assert_eq!(ranges(&report), [("a", 0, 5, vec![])]);
         let mut writer = machine.start(&FLAGS).await;
         assert_eq!(writer.values("a", 0).await, expected);
         writer.stop().await;
-        snapshots(&machine.store)
-            .iter()
-            .filter(|(key, _)| *key != older)
-            .for_each(|(key, _)| machine.store.lose(key));
+        lose_snapshots_if(&machine.store, |key, _| *key != older);
     }
 }
 
@@ -455,14 +443,14 @@ async fn lost_chunk_loses_only_its_own_range() {
         let mut machine = Machine::new();
         let mut writer = ahead_of_its_snapshot(&machine).await;
         writer.put_stream("b").await;
-        ship(&mut writer, "b", "0").await;
+        writer.ship("b", "0").await;
         let id = id(&mut writer, "a").await;
         machine.kill(writer).await;
         machine.store.lose(&chunks(&machine.store, id)[lost]);
         if !with_snapshot {
-            snapshots(&machine.store).iter().for_each(|(key, _)| machine.store.lose(key));
+            lose_snapshots_if(&machine.store, |_, _| true);
         }
-        let machine = next(&machine);
+        let machine = replacement(&machine);
         let report = recover(&machine, Options::default()).await.unwrap();
         let at = u64::try_from(lost).unwrap();
         assert_eq!(ranges(&report), [("a", 0, 3, vec![(at, at + 1)]), ("b", 0, 1, vec![])]);
@@ -472,7 +460,7 @@ async fn lost_chunk_loses_only_its_own_range() {
         assert_eq!(refusal.reason(), Reason::Damaged);
         assert_eq!(writer.values("a", at + 1).await, values(&["0", "1", "2"])[lost + 1..]);
         assert_eq!(writer.values("b", 0).await, values(&["0"]));
-        ship(&mut writer, "a", "new").await;
+        writer.ship("a", "new").await;
         writer.stop().await;
     }
 }
@@ -483,7 +471,7 @@ async fn lost_key_object_matters_only_without_snapshot() {
         let mut machine = Machine::new();
         let mut writer = ahead_of_its_snapshot(&machine).await;
         writer.put_stream("b").await;
-        ship(&mut writer, "b", "0").await;
+        writer.ship("b", "0").await;
         snapshot(&writer, &machine.store).await;
         let id = id(&mut writer, "b").await;
         machine.kill(writer).await;
@@ -491,9 +479,9 @@ async fn lost_key_object_matters_only_without_snapshot() {
         keys.filter(|key| names().parse_key_object(key) == Some(id))
             .for_each(|key| machine.store.lose(&key));
         if !with_snapshot {
-            snapshots(&machine.store).iter().for_each(|(key, _)| machine.store.lose(key));
+            lose_snapshots_if(&machine.store, |_, _| true);
         }
-        let machine = next(&machine);
+        let machine = replacement(&machine);
         let report = recover(&machine, Options::default()).await.unwrap();
         let lost: Vec<StreamId> = report.lost_streams.iter().map(|lost| lost.stream_id).collect();
         let names: Vec<&str> = report.streams.iter().map(|one| one.name.as_str()).collect();
@@ -509,21 +497,21 @@ async fn lost_key_object_matters_only_without_snapshot() {
 #[tokio::test(start_paused = true)]
 async fn streams_revert_to_snapshot_unless_name_was_reused() {
     let mut machine = Machine::new();
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     for stream in ["again", "deleted", "trimmed"] {
         writer.put_stream(stream).await;
-        ship(&mut writer, stream, "0").await;
-        ship(&mut writer, stream, "1").await;
+        writer.ship(stream, "0").await;
+        writer.ship(stream, "1").await;
     }
     snapshot(&writer, &machine.store).await;
     writer.trim("trimmed", 2).await.unwrap();
     writer.delete_stream("deleted").await;
     writer.delete_stream("again").await;
     writer.put_stream("again").await;
-    ship(&mut writer, "again", "new").await;
+    writer.ship("again", "new").await;
     let id = id(&mut writer, "again").await;
     machine.kill(writer).await;
-    let machine = next(&machine);
+    let machine = replacement(&machine);
     let report = recover(&machine, Options::default()).await.unwrap();
     let expected = [("again", 0, 1, vec![]), ("deleted", 0, 2, vec![]), ("trimmed", 0, 2, vec![])];
     assert_eq!(ranges(&report), expected);
@@ -544,35 +532,32 @@ async fn streams_revert_to_snapshot_unless_name_was_reused() {
 async fn newest_kek_suffices_after_rewrapping() {
     let mut machine = Machine::new();
     let mut writer = ahead_of_its_snapshot(&machine).await;
-    let path = machine.folder.path().join("kek");
+    let path = machine.dir.path().join("kek");
     let old = std::fs::read_to_string(&path).unwrap();
     let new = Keks::generate("kek-2", &SystemEntropy);
     std::fs::write(&path, format!("{old}\n{}\n", new.lines().last().unwrap())).unwrap();
     let first = snapshots(&machine.store).remove(0).0;
     let is_rewrapped = || async {
-        let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap();
-        let counts = info.into_inner().keks.iter().map(|kek| kek.stream_count).collect::<Vec<_>>();
+        let counts =
+            writer.get_info().await.keks.iter().map(|kek| kek.stream_count).collect::<Vec<_>>();
         (counts == [0, 1]).then_some(())
     };
     eventually("the new key wraps the stream", is_rewrapped).await;
     writer.append("a", &["4"]).await;
     snapshot(&writer, &machine.store).await;
-    ship(&mut writer, "a", "5").await;
+    writer.ship("a", "5").await;
     machine.kill(writer).await;
 
-    let only_new = next(&machine);
-    std::fs::write(only_new.folder.path().join("kek"), new.as_bytes()).unwrap();
+    let only_new = replacement(&machine);
+    std::fs::write(only_new.dir.path().join("kek"), new.as_bytes()).unwrap();
     assert_eq!(ranges(&recover(&only_new, TAKE_OVER).await.unwrap()), [("a", 0, 6, vec![])]);
     let mut writer = only_new.start(&FLAGS).await;
     assert_eq!(writer.values("a", 0).await.len(), 6);
     writer.stop().await;
 
     // Without the snapshots under the new key, the recovery needs the missing old key.
-    snapshots(&machine.store)
-        .iter()
-        .filter(|(key, _)| *key != first)
-        .for_each(|(key, _)| machine.store.lose(key));
-    let only_new = next(&only_new);
+    lose_snapshots_if(&machine.store, |key, _| *key != first);
+    let only_new = replacement(&only_new);
     let refused = recover(&only_new, Options::default()).await;
     assert!(matches!(refused, Err(Error::Key(_))), "{refused:?}");
     let lost_keys = Options { allow_lost_keys: true, ..TAKE_OVER };
@@ -589,7 +574,7 @@ async fn recovery_tolerates_a_third_of_requests_failing() {
         FaultRates { fail_before: 150, timeout_after: 150, delay: 100, ..FaultRates::default() };
     for seed in 0..10 {
         machine.store.fail_at_random(rates, seed);
-        let next = next(&machine);
+        let next = replacement(&machine);
         let report = recover(&next, TAKE_OVER).await.unwrap();
         assert_eq!(ranges(&report), [("a", 0, 3, vec![])], "seed {seed}");
         machine.store.clear_faults();
@@ -597,33 +582,27 @@ async fn recovery_tolerates_a_third_of_requests_failing() {
     assert!(machine.store.faults_injected() > 50);
 }
 
-/// A store as one process sees it.
-#[derive(Debug)]
-struct Seen {
-    store: Arc<MemoryStore>,
+/// Faults that one recovery encounters: a kill during a request, and stale listings.
+#[derive(Debug, Default)]
+struct Faults {
     /// The number of requests that complete before the process is killed.
     calls_left: AtomicU64,
     /// Whether the request during which the process is killed takes effect.
     is_last_done: bool,
     killed: Notify,
-    /// The number of stale listings, which omit the objects in `young`.
-    old_listings: AtomicU32,
-    young: Vec<ObjectKey>,
+    /// The number of stale listings, which omit the objects in `unlisted`.
+    stale_listings: AtomicU32,
+    unlisted: Vec<ObjectKey>,
 }
 
-impl Seen {
-    fn new(store: &Arc<MemoryStore>) -> Self {
-        Self {
-            store: Arc::clone(store),
-            calls_left: AtomicU64::new(u64::MAX),
-            is_last_done: false,
-            killed: Notify::new(),
-            old_listings: AtomicU32::new(0),
-            young: Vec::new(),
+impl Hooks for Faults {
+    fn after_list(&self, listing: &mut Listing) {
+        if self.stale_listings.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
+            listing.objects.retain(|object| !self.unlisted.contains(&object.key));
         }
     }
 
-    async fn answer<T>(&self, call: impl Future<Output = T>) -> T {
+    async fn around<T: Send>(&self, call: impl Future<Output = T> + Send) -> T {
         if self.calls_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             return call.await;
         }
@@ -635,47 +614,6 @@ impl Seen {
     }
 }
 
-#[async_trait]
-impl ObjectStore for Seen {
-    async fn put(
-        &self,
-        key: &ObjectKey,
-        bytes: Bytes,
-        condition: Condition,
-    ) -> Result<Version, object_store::Error> {
-        self.answer(self.store.put(key, bytes, condition)).await
-    }
-
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, object_store::Error> {
-        self.answer(self.store.get(key, range)).await
-    }
-
-    async fn list(
-        &self,
-        prefix: &str,
-        after: Option<&ObjectKey>,
-    ) -> Result<Listing, object_store::Error> {
-        let mut listing = self.answer(self.store.list(prefix, after)).await?;
-        if self.old_listings.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
-            listing.objects.retain(|object| !self.young.contains(&object.key));
-        }
-        Ok(listing)
-    }
-
-    async fn delete(&self, key: &ObjectKey) -> Result<(), object_store::Error> {
-        self.answer(self.store.delete(key)).await
-    }
-
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, object_store::Error> {
-        self.answer(self.store.locate(key, range, life)).await
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn recovery_killed_at_any_request_can_be_rerun() {
     let mut machine = Machine::new();
@@ -684,13 +622,14 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
     for is_last_done in [false, true] {
         let mut calls = 0;
         loop {
-            let mut machine = next(&machine);
+            let mut machine = replacement(&machine);
             let calls_left = AtomicU64::new(calls);
-            let seen = Arc::new(Seen { calls_left, is_last_done, ..Seen::new(&machine.store) });
+            let hooks = Faults { calls_left, is_last_done, ..Faults::default() };
+            let store = Arc::new(HookedStore { store: Arc::clone(&machine.store) as _, hooks });
             let is_done = tokio::select! {
                 biased;
-                () = seen.killed.notified() => false,
-                report = recover_from(&machine, Arc::clone(&seen) as _, TAKE_OVER) => report.is_ok(),
+                () = store.hooks.killed.notified() => false,
+                report = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER) => report.is_ok(),
             };
             if !is_done {
                 machine.disk = machine.disk.after_kill();
@@ -719,17 +658,16 @@ async fn stale_listing_is_repeated() {
     machine.kill(writer).await;
     let chunks = chunks(&machine.store, id);
     // A chunk that the snapshot refers to is found by name, however stale the listings are.
-    for (young, old_listings) in [(0, u32::MAX), (1, 5)] {
-        let mut seen = Seen::new(&machine.store);
-        (seen.young, seen.old_listings) = (vec![chunks[young].clone()], old_listings.into());
-        let machine = next(&machine);
-        let report = recover_from(&machine, Arc::new(seen), TAKE_OVER).await.unwrap();
+    for (unlisted, stale_listings) in [(0, u32::MAX), (1, 5)] {
+        let (unlisted, stale_listings) = (vec![chunks[unlisted].clone()], stale_listings.into());
+        let hooks =
+            Faults { calls_left: u64::MAX.into(), unlisted, stale_listings, ..Faults::default() };
+        let store = HookedStore { store: Arc::clone(&machine.store) as _, hooks };
+        let machine = replacement(&machine);
+        let report = recover_from(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
         assert_eq!(ranges(&report), [("a", 0, 3, vec![])]);
         // Make the next round start from the first snapshot again.
-        snapshots(&machine.store)
-            .iter()
-            .filter(|(_, name)| name.epoch > 0)
-            .for_each(|(key, _)| machine.store.lose(key));
+        lose_snapshots_if(&machine.store, |_, name| name.epoch > 0);
     }
 }
 
@@ -738,7 +676,7 @@ async fn recovered_directory_is_durable() {
     let mut machine = Machine::new();
     let writer = ahead_of_its_snapshot(&machine).await;
     machine.kill(writer).await;
-    let mut machine = next(&machine);
+    let mut machine = replacement(&machine);
     recover(&machine, Options::default()).await.unwrap();
     machine.disk = machine.disk.after_power_cut(|_| false);
     let mut writer = machine.start(&FLAGS).await;
@@ -783,7 +721,7 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
 #[tokio::test(start_paused = true)]
 async fn thousand_streams_are_recovered_without_snapshot() {
     let machine = Machine::new();
-    let keks = Keks::load(&machine.folder.path().join("kek")).unwrap();
+    let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     (1..=STREAMS).for_each(|number| store_stream(&machine.store, &keks, number));
     let before = machine.store.calls();
     let report = recover(&machine, TAKE_OVER).await.unwrap();

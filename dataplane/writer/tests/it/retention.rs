@@ -8,37 +8,27 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::{Entropy, Offset, Records, SeededEntropy, StreamId, SystemEntropy};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{Call, Condition, Fault};
-use pyramid_storage::snapshot_object::{self, SnapshotId};
-use pyramid_storage::{ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
+use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{CLUSTER, DEADLINE, Writer, append, eventually, offsets, read};
+use crate::harness::{CLUSTER, DEADLINE, Writer, eventually, offsets, read};
 use crate::machine::Machine;
-use crate::ops::shows;
+use crate::ops::wait_for_metric;
+use crate::store::{chunk_bases, names};
 
 /// Flags for short deletion delays, which the paused clock skips.
 const FLAGS: [&str; 4] = ["--url-life-seconds", "2", "--orphan-age-seconds", "1"];
 
-fn names() -> ObjectNames {
-    ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
-}
-
-/// Returns the base offsets of the chunks in the store.
-fn bases(store: &MemoryStore) -> Vec<u64> {
-    let names = names();
-    let chunks = store.objects().into_iter().filter_map(|(key, _)| names.parse_chunk(&key));
-    chunks.map(|chunk| chunk.base_offset.get()).collect()
-}
-
-async fn until_bases_are(store: &MemoryStore, expected: &[u64]) {
+async fn wait_for_bases(store: &MemoryStore, expected: &[u64]) {
     eventually("deleting the trimmed chunks", || async {
-        (bases(store) == expected).then_some(())
+        (chunk_bases(store) == expected).then_some(())
     })
     .await;
 }
 
-async fn until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
+async fn wait_until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
     eventually("old records are trimmed", || {
         let mut calls = writer.calls.clone();
         async move {
@@ -53,8 +43,7 @@ async fn until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
 /// Ships three chunks with one record each.
 async fn three_chunks(writer: &mut Writer) {
     for value in ["x", "y", "z"] {
-        writer.append("a", &[value]).await;
-        writer.seal("a").await;
+        writer.ship("a", value).await;
     }
 }
 
@@ -62,19 +51,19 @@ async fn three_chunks(writer: &mut Writer) {
 async fn trimmed_chunks_are_deleted_despite_store_faults() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_stream("a").await;
     three_chunks(&mut writer).await;
     assert_eq!(writer.trim("a", 2).await, Ok(2));
     let info = writer.info("a").await;
     assert_eq!((info.first_offset, info.chunk_count), (2, 1));
-    assert_eq!(bases(store), [0, 1, 2], "a reader may still use its URL");
+    assert_eq!(chunk_bases(store), [0, 1, 2], "a reader may still use its URL");
     writer.stop().await;
 
     let mut writer = machine.start(&FLAGS).await;
     store.fail_next(Call::Delete, Fault::Refuse);
     store.fail_next(Call::Delete, Fault::TimeoutAfter);
-    until_bases_are(store, &[2]).await;
+    wait_for_bases(store, &[2]).await;
     assert_eq!(writer.values("a", 2).await, [(2, "z".to_owned())]);
     writer.stop().await;
 }
@@ -83,17 +72,16 @@ async fn trimmed_chunks_are_deleted_despite_store_faults() {
 async fn retention_settings_trim_the_stream() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let settings = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
     writer.put_stream_with("a", settings).await;
     three_chunks(&mut writer).await;
-    until_bases_are(store, &[2]).await;
+    wait_for_bases(store, &[2]).await;
     assert_eq!(writer.info("a").await.first_offset, 2);
     let settings = pb::StreamSettings { retention_ms: 1, ..Default::default() };
     writer.put_stream_with("b", settings).await;
-    writer.append("b", &["x"]).await;
-    writer.seal("b").await;
-    until_trimmed(&writer, "b", 1).await;
+    writer.ship("b", "x").await;
+    wait_until_trimmed(&writer, "b", 1).await;
     writer.stop().await;
 }
 
@@ -103,11 +91,11 @@ async fn wall_clock_skew_does_not_affect_retention() {
     const HOUR: Duration = Duration::from_secs(3_600);
     for ahead in [8 * HOUR, 72 * HOUR] {
         let machine = Machine::new();
-        let mut writer = machine.found(&FLAGS).await;
+        let mut writer = machine.bootstrap(&FLAGS).await;
         let retention_ms = u64::try_from(AGE.as_millis()).unwrap();
         let settings = pb::StreamSettings { retention_ms, ..Default::default() };
         writer.put_stream_with("a", settings).await;
-        let began = Instant::now();
+        let started = Instant::now();
         three_chunks(&mut writer).await;
         for (clock_is_ahead, next_offset) in [(ahead, 4), (Duration::ZERO, 5)] {
             writer.stop().await;
@@ -119,8 +107,8 @@ async fn wall_clock_skew_does_not_affect_retention() {
             let info = writer.info("a").await;
             assert_eq!((info.first_offset, info.chunk_count), (0, 3), "{ahead:?} ahead");
         }
-        until_trimmed(&writer, "a", 3).await;
-        assert!(began.elapsed() >= AGE, "{:?}", began.elapsed());
+        wait_until_trimmed(&writer, "a", 3).await;
+        assert!(started.elapsed() >= AGE, "{:?}", started.elapsed());
         writer.stop().await;
     }
 }
@@ -128,7 +116,7 @@ async fn wall_clock_skew_does_not_affect_retention() {
 #[tokio::test(start_paused = true)]
 async fn idle_running_time_survives_a_restart() {
     let machine = Machine::new();
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let settings = pb::StreamSettings { retention_ms: 100_000, ..Default::default() };
     writer.put_stream_with("a", settings).await;
     three_chunks(&mut writer).await;
@@ -136,7 +124,7 @@ async fn idle_running_time_survives_a_restart() {
     sleep(Duration::from_secs(90)).await;
     writer.stop().await;
     let writer = machine.start(&FLAGS).await;
-    until_trimmed(&writer, "a", 3).await;
+    wait_until_trimmed(&writer, "a", 3).await;
     assert!(sealed.elapsed() < Duration::from_secs(110), "{:?}", sealed.elapsed());
     writer.stop().await;
 }
@@ -145,21 +133,22 @@ async fn idle_running_time_survives_a_restart() {
 async fn closed_stream_is_exempt_from_retention() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let keeps_one = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
     for name in ["a", "b"] {
         writer.put_stream(name).await;
         for value in ["x", "y"] {
-            writer.append(name, &[value]).await;
-            writer.seal(name).await;
+            writer.ship(name, value).await;
         }
     }
     writer.set_closed("a", true).await;
     writer.put_stream_with("a", keeps_one).await;
     writer.put_stream_with("b", keeps_one).await;
     // One round covers all streams, so once b is trimmed, a has been checked too.
-    eventually("the open one is trimmed", || async { (bases(store).len() == 3).then_some(()) })
-        .await;
+    eventually("the open one is trimmed", || async {
+        (chunk_bases(store).len() == 3).then_some(())
+    })
+    .await;
     assert_eq!((writer.info("a").await.first_offset, writer.info("b").await.first_offset), (0, 1));
     writer.stop().await;
 }
@@ -179,7 +168,7 @@ async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
     let machine = Machine::new();
     let store = &machine.store;
     let flags = [&FLAGS[..], &["--chunk-bytes", "67108864"]].concat();
-    let mut writer = machine.found(&flags).await;
+    let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
     let request = pb::AppendRequest { records: noise(), ..append("a", &["x"]) };
     let mut session = writer.session().await;
@@ -187,13 +176,13 @@ async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
         assert_eq!(offsets(session.append(request.clone()).await), (number, number + 1));
     }
     writer.seal("a").await;
-    assert_eq!(bases(store), [0]);
-    let mut answers = writer.calls.read(read("a", 0)).await.unwrap().into_inner();
-    assert!(matches!(answers.message().await.unwrap().unwrap().item, Some(Item::Start(_))));
+    assert_eq!(chunk_bases(store), [0]);
+    let mut responses = writer.calls.read(read("a", 0)).await.unwrap().into_inner();
+    assert!(matches!(responses.message().await.unwrap().unwrap().item, Some(Item::Start(_))));
     assert_eq!(writer.trim("a", RECORDS).await, Ok(RECORDS));
-    until_bases_are(store, &[]).await;
+    wait_for_bases(store, &[]).await;
     let refusal = loop {
-        match answers.message().await.unwrap().unwrap().item {
+        match responses.message().await.unwrap().unwrap().item {
             Some(Item::Batches(_)) => {}
             Some(Item::Refused(refusal)) => break refusal,
             other => panic!("{other:?}"),
@@ -207,7 +196,7 @@ async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
 async fn orphaned_objects_are_deleted() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
     three_chunks(&mut writer).await;
     let dead = StreamId::new(writer.put_stream("b").await.stream_id).unwrap();
@@ -220,14 +209,15 @@ async fn orphaned_objects_are_deleted() {
         [chunk(a, 1), names().key_object(a, 9), names().key_object(dead, 9), chunk(dead, 1)];
     // These must be kept: a chunk newer than every snapshot, and objects of an unknown stream.
     let others = [chunk(a, u64::MAX), chunk(never, 1), names().key_object(never, 9)];
-    let is_there = |key: &ObjectKey| store.objects().iter().any(|(there, _)| there == key);
+    let exists = |key: &ObjectKey| store.objects().iter().any(|(stored, _)| stored == key);
     for key in orphans.iter().chain(&others) {
         store.put(key, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
     }
     // A trim triggers a snapshot, because its deletion has to wait for one.
     assert_eq!(writer.trim("a", 1).await, Ok(1));
-    eventually("deleting the orphans", || async { (!orphans.iter().any(is_there)).then_some(()) }).await;
-    assert!(others.iter().all(is_there));
+    eventually("deleting the orphans", || async { (!orphans.iter().any(exists)).then_some(()) })
+        .await;
+    assert!(others.iter().all(exists));
     let values = writer.values("a", 1).await;
     assert_eq!(values, [(1, "y".to_owned()), (2, "z".to_owned())]);
     writer.stop().await;
@@ -237,13 +227,12 @@ async fn orphaned_objects_are_deleted() {
 async fn undeletable_object_does_not_block_others() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
     writer.put_stream("b").await;
     for stream in ["a", "b"] {
         for value in ["x", "y"] {
-            writer.append(stream, &[value]).await;
-            writer.seal(stream).await;
+            writer.ship(stream, value).await;
         }
     }
     let is_first_of_a = |key: &ObjectKey| {
@@ -259,11 +248,11 @@ async fn undeletable_object_does_not_block_others() {
     }
     eventually("deleting all but the locked object", || async {
         let has_orphan = store.objects().iter().any(|(key, _)| *key == orphan);
-        (bases(store).len() == 3 && !has_orphan).then_some(())
+        (chunk_bases(store).len() == 3 && !has_orphan).then_some(())
     })
     .await;
-    store.clear_faults();
-    until_bases_are(store, &[1, 1]).await;
+    store.mend();
+    wait_for_bases(store, &[1, 1]).await;
     writer.stop().await;
 }
 
@@ -272,7 +261,7 @@ async fn locked_chunk_does_not_keep_others_marked() {
     let machine = Machine::new();
     let store = &machine.store;
     // Keep the default orphan age, so that no sweep deletes anything.
-    let mut writer = machine.found(&FLAGS[..2]).await;
+    let mut writer = machine.bootstrap(&FLAGS[..2]).await;
     writer.put_stream("a").await;
     three_chunks(&mut writer).await;
     let is_first = |key: &ObjectKey| {
@@ -281,7 +270,7 @@ async fn locked_chunk_does_not_keep_others_marked() {
     let mut keys = store.objects().into_iter().map(|(key, _)| key);
     store.lock(&keys.find(is_first).expect("the chunk is stored"));
     assert_eq!(writer.trim("a", 2).await, Ok(2));
-    until_bases_are(store, &[0, 2]).await;
+    wait_for_bases(store, &[0, 2]).await;
     sleep(Duration::from_secs(60)).await;
     let changes = store.changes();
     sleep(Duration::from_secs(180)).await;
@@ -294,10 +283,9 @@ async fn unavailable_store_gets_few_delete_requests() {
     const ORPHANS: u64 = 1_000;
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
-    writer.append("a", &["x"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "x").await;
     let objects = store.objects().len();
     for r in 0..ORPHANS {
         store.tamper(&names().key_object(a, r), Bytes::from_static(b"orphan"));
@@ -308,8 +296,10 @@ async fn unavailable_store_gets_few_delete_requests() {
     let calls = store.faults_injected() - met;
     assert!((1..200).contains(&calls), "{calls} calls");
     store.mend();
-    eventually("deleting all orphans", || async { (store.objects().len() == objects).then_some(()) })
-        .await;
+    eventually("deleting all orphans", || async {
+        (store.objects().len() == objects).then_some(())
+    })
+    .await;
     writer.stop().await;
 }
 
@@ -317,7 +307,7 @@ async fn unavailable_store_gets_few_delete_requests() {
 async fn lost_chunk_is_reported_until_restored() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&FLAGS).await;
+    let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_stream("a").await;
     three_chunks(&mut writer).await;
     let is_second = |key: &ObjectKey| {
@@ -326,10 +316,10 @@ async fn lost_chunk_is_reported_until_restored() {
     let found = store.objects().into_iter().find(|(key, _)| is_second(key));
     let (key, bytes) = found.expect("the chunk is stored");
     store.lose(&key);
-    shows(&writer, "chunks_lost", 1.0).await;
+    wait_for_metric(&writer, "chunks_lost", 1.0).await;
     assert_eq!(writer.append("a", &["more"]).await.next_offset, Some(4));
     store.tamper(&key, bytes);
-    shows(&writer, "chunks_lost", 0.0).await;
+    wait_for_metric(&writer, "chunks_lost", 0.0).await;
     writer.stop().await;
 }
 
@@ -359,23 +349,22 @@ fn objects_of(store: &MemoryStore, stream_id: u64) -> Vec<ObjectKey> {
 async fn shipped(writer: &mut Writer, name: &str) -> u64 {
     let stream_id = writer.put_stream(name).await.stream_id;
     for value in ["x", "y"] {
-        writer.append(name, &[value]).await;
-        writer.seal(name).await;
+        writer.ship(name, value).await;
     }
     stream_id
 }
 
 /// Sends the idempotent `DeleteStream` request, and returns the number of remaining objects.
-async fn left(writer: &mut Writer, name: &str, stream_id: u64) -> u64 {
+async fn objects_left(writer: &mut Writer, name: &str, stream_id: u64) -> u64 {
     let cluster_id = CLUSTER.to_vec().into();
     let request = pb::DeleteStreamRequest { cluster_id, name: name.into(), stream_id };
     writer.admin.delete_stream(request).await.unwrap().into_inner().objects_left
 }
 
 /// Repeats `DeleteStream` until no objects remain.
-async fn gone(writer: &mut Writer, name: &str, stream_id: u64) {
+async fn wait_until_deleted(writer: &mut Writer, name: &str, stream_id: u64) {
     let none_left = async {
-        while left(writer, name, stream_id).await > 0 {
+        while objects_left(writer, name, stream_id).await > 0 {
             sleep(Duration::from_millis(100)).await;
         }
     };
@@ -386,7 +375,7 @@ async fn gone(writer: &mut Writer, name: &str, stream_id: u64) {
 async fn deleted_stream_objects_are_removed_after_urls_expire() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&DELETION_FLAGS).await;
+    let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
     let of_b = objects_of(store, b);
     assert_eq!((objects_of(store, a).len(), of_b.len()), (3, 3));
@@ -397,18 +386,21 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
     }
 
     let deleted = Instant::now();
-    assert_eq!(left(&mut writer, "a", a).await, 3, "only objects known to the log are counted");
+    assert_eq!(
+        objects_left(&mut writer, "a", a).await,
+        3,
+        "only objects known to the log are counted"
+    );
     assert_eq!(objects_of(store, a).len(), 5, "a reader may still use its URL");
-    let anew = writer.put_stream("a").await.stream_id;
-    writer.append("a", &["anew"]).await;
-    writer.seal("a").await;
-    gone(&mut writer, "a", a).await;
+    let recreated = writer.put_stream("a").await.stream_id;
+    writer.ship("a", "recreated").await;
+    wait_until_deleted(&mut writer, "a", a).await;
     assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
 
-    assert_eq!(left(&mut writer, "a", a).await, 0, "the request is idempotent");
-    assert_eq!((objects_of(store, anew).len(), objects_of(store, b)), (2, of_b));
-    assert_eq!(writer.values("a", 0).await, [(0, "anew".to_owned())]);
+    assert_eq!(objects_left(&mut writer, "a", a).await, 0, "the request is idempotent");
+    assert_eq!((objects_of(store, recreated).len(), objects_of(store, b)), (2, of_b));
+    assert_eq!(writer.values("a", 0).await, [(0, "recreated".to_owned())]);
     assert_eq!(writer.values("b", 0).await, [(0, "x".to_owned()), (1, "y".to_owned())]);
     writer.stop().await;
 }
@@ -417,11 +409,11 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
 async fn deletion_survives_restart_and_store_faults() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&DELETION_FLAGS).await;
+    let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let a = shipped(&mut writer, "a").await;
     shipped(&mut writer, "b").await;
     let deleted = Instant::now();
-    assert_eq!(left(&mut writer, "a", a).await, 3);
+    assert_eq!(objects_left(&mut writer, "a", a).await, 3);
     writer.stop().await;
     assert_eq!(objects_of(store, a).len(), 3);
     // Simulate the wrong bucket, then a store that refuses requests or is unavailable.
@@ -431,15 +423,15 @@ async fn deletion_survives_restart_and_store_faults() {
     store.fail_next(Call::List, Fault::FailBefore);
     store.fail_next(Call::Delete, Fault::Refuse);
     store.fail_next(Call::Delete, Fault::TimeoutAfter);
-    assert!(left(&mut writer, "a", a).await > 0);
-    gone(&mut writer, "a", a).await;
-    assert_eq!(store.faults_injected() - met, 4);
+    assert!(objects_left(&mut writer, "a", a).await > 0);
+    wait_until_deleted(&mut writer, "a", a).await;
+    assert_eq!(store.faults_met() - met, 4);
     assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
     writer.stop().await;
 
     let mut writer = machine.start(&DELETION_FLAGS).await;
-    assert_eq!(left(&mut writer, "a", a).await, 0, "the log knows that all are gone");
+    assert_eq!(objects_left(&mut writer, "a", a).await, 0, "the log knows that all are gone");
     assert_eq!(writer.values("b", 0).await.len(), 2);
     writer.stop().await;
 }
@@ -447,16 +439,16 @@ async fn deletion_survives_restart_and_store_faults() {
 #[tokio::test(start_paused = true)]
 async fn stream_without_objects_is_deleted_immediately() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     writer.append("a", &["x"]).await;
-    assert_eq!(left(&mut writer, "a", a).await, 0);
+    assert_eq!(objects_left(&mut writer, "a", a).await, 0);
     // A stream with a pending upload may have an object that the log does not know.
     machine.store.fail_next(Call::Put, Fault::Busy(DEADLINE));
     let b = writer.put_stream("b").await.stream_id;
     writer.append("b", &["x"]).await;
     writer.seal_only("b").await;
-    assert_eq!(left(&mut writer, "b", b).await, 1);
+    assert_eq!(objects_left(&mut writer, "b", b).await, 1);
     writer.stop().await;
 }
 
@@ -465,11 +457,11 @@ async fn stream_without_objects_is_deleted_immediately() {
 async fn no_remaining_object_decrypts_a_deleted_stream() {
     let machine = Machine::new();
     let store = &machine.store;
-    let mut writer = machine.found(&DELETION_FLAGS).await;
+    let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
-    gone(&mut writer, "a", a).await;
+    wait_until_deleted(&mut writer, "a", a).await;
     writer.stop().await;
-    let keks = Keks::load(&machine.folder.path().join("kek")).unwrap();
+    let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     let mut snapshots = 0;
     for (key, bytes) in store.objects() {
         assert_ne!(names().parse_key_object(&key), Some(id(a)));
@@ -490,27 +482,26 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     let machine = Machine::new();
     let store = &machine.store;
     // The deletion delay is longer than the key file reload interval.
-    let mut writer = machine.found(&DELETION_FLAGS).await;
+    let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
     // Add a key object of `b` from an upload whose response was lost.
-    let left_behind = names().key_object(id(b), 9);
-    store.put(&left_behind, Bytes::from_static(b"left"), Condition::Absent).await.unwrap();
-    assert!(left(&mut writer, "a", a).await > 0);
-    let path = machine.folder.path().join("kek");
+    let leftover = names().key_object(id(b), 9);
+    store.put(&leftover, Bytes::from_static(b"left"), Condition::Absent).await.unwrap();
+    assert!(objects_left(&mut writer, "a", a).await > 0);
+    let path = machine.dir.path().join("kek");
     let keys = std::fs::read_to_string(&path).unwrap();
     let second = Keks::generate("second", &SystemEntropy);
     std::fs::write(&path, format!("{keys}{}\n", second.lines().last().unwrap())).unwrap();
 
     sleep(WAIT).await;
     eventually("the first key is unused", || async {
-        let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap();
-        let keks = info.into_inner().keks;
+        let keks = writer.get_info().await.keks;
         (keks.len() == 2 && keks[0].unused).then_some(())
     })
     .await;
     assert_eq!(objects_of(store, a), []);
-    assert!(!objects_of(store, b).contains(&left_behind));
-    shows(&writer, "keys_needed", 1.0).await;
+    assert!(!objects_of(store, b).contains(&leftover));
+    wait_for_metric(&writer, "keys_needed", 1.0).await;
     assert_eq!(writer.values("b", 0).await.len(), 2);
     writer.stop().await;
 }

@@ -17,13 +17,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::harness::{
-    CLUSTER, DEADLINE, Folder, OPERATOR, Session, Tenant, Tenants, Writer, append, offsets, read,
-    refusal, subscription, values, verdict,
+    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, Tenants, TestDir, Writer, append, object_ref,
+    offsets, read, refusal, refusal_kind, subscription, values,
 };
 use crate::machine::Machine;
 
 pub(crate) const A: &str = "spiffe://td/ns/a/sa/app";
-pub(crate) const B: &str = "spiffe://td/ns/b/sa/app";
+const B: &str = "spiffe://td/ns/b/sa/app";
 
 pub(crate) fn rights(appenders: &[&str], readers: &[&str], managers: &[&str]) -> pb::StreamRights {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
@@ -35,18 +35,14 @@ pub(crate) fn rights(appenders: &[&str], readers: &[&str], managers: &[&str]) ->
 }
 
 /// Returns a subscription that these accounts may attach to.
-pub(crate) fn subscription_of(
-    name: &str,
-    streams: &[&str],
-    accounts: &[&str],
-) -> pb::PutSubscription {
+fn subscription_of(name: &str, streams: &[&str], accounts: &[&str]) -> pb::PutSubscription {
     let service_accounts = accounts.iter().map(|account| (*account).to_owned()).collect();
     pb::PutSubscription { service_accounts, ..subscription(name, 1, streams) }
 }
 
 /// Starts a replica with a stream and a subscription named `a` that A may use.
-async fn with_a(folder: &Folder) -> (Writer, Tenants) {
-    let (mut writer, tenants) = folder.found_for_many().await;
+async fn with_a(dir: &TestDir) -> (Writer, Tenants) {
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     writer.put_rights("a", rights(&[A], &[], &[])).await;
     writer.put_subscription(subscription_of("a", &["a"], &[A])).await.unwrap();
     (writer, tenants)
@@ -56,8 +52,8 @@ async fn with_a(folder: &Folder) -> (Writer, Tenants) {
 /// same as before it existed. The responses differ for B, and for A once it is authorized.
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_stream_looks_nonexistent() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = with_a(&folder).await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = with_a(&dir).await;
     let (a, b) = (tenants.tenant(A), tenants.tenant(B));
     let of_b = || rights(&[B], &[B], &[B]);
     let old_id = writer.put_rights("b", of_b()).await.stream_id;
@@ -69,10 +65,10 @@ async fn unauthorized_stream_looks_nonexistent() {
     let mut before = Vec::new();
     for name in names {
         for stream_id in [None, Some(old_id), Some(0)] {
-            before.push((name, stream_id, answers(&a, name, stream_id).await));
+            before.push((name, stream_id, responses(&a, name, stream_id).await));
         }
     }
-    let bs_before = answers(&b, "b", None).await;
+    let of_owner_before = responses(&b, "b", None).await;
 
     let new_id = writer.put_rights("b", of_b()).await.stream_id;
     writer.put_rights("bb", of_b()).await;
@@ -82,26 +78,26 @@ async fn unauthorized_stream_looks_nonexistent() {
     }
     writer.seal("b").await;
     for (name, stream_id, before) in &before {
-        let after = answers(&a, name, *stream_id).await;
+        let after = responses(&a, name, *stream_id).await;
         assert_eq!(differing(before, &after), [""; 0], "{name:?} {stream_id:?}");
     }
-    let with_right_id = answers(&a, "b", Some(new_id)).await;
+    let with_right_id = responses(&a, "b", Some(new_id)).await;
     assert_eq!(differing(&before[0].2, &with_right_id), [""; 0], "knowing the id reveals nothing");
-    let operator = answers(&tenants.tenant(OPERATOR), "b", None).await;
-    let nobodys = answers(&tenants.tenant(OPERATOR), "b", Some(old_id)).await;
-    assert_eq!(differing(&operator, &nobodys), [""; 0], "the operator has no implicit access");
+    let operator = responses(&tenants.tenant(OPERATOR), "b", None).await;
+    let with_old_id = responses(&tenants.tenant(OPERATOR), "b", Some(old_id)).await;
+    assert_eq!(differing(&operator, &with_old_id), [""; 0], "the operator has no implicit access");
 
     // As a control, change only the caller, and then only the permission.
-    let bs = answers(&b, "b", None).await;
-    let (differ, all) = (differing(&bs_before, &bs).len(), bs.len());
-    crate::tell(&format!(
+    let of_owner = responses(&b, "b", None).await;
+    let (differ, all) = (differing(&of_owner_before, &of_owner).len(), of_owner.len());
+    crate::print_stats(&format!(
         "{} calls per name, {} names; {differ} of {all} responses differ for B",
         all,
         names.len()
     ));
-    assert_eq!(differ, all, "{:?}", differing(&bs_before, &bs));
+    assert_eq!(differ, all, "{:?}", differing(&of_owner_before, &of_owner));
     writer.put_rights("b", rights(&[B], &[B, A], &[B])).await;
-    let allowed = answers(&a, "b", None).await;
+    let allowed = responses(&a, "b", None).await;
     assert!(
         differing(&before[0].2, &allowed).len() + 2 >= all,
         "{:?}",
@@ -121,8 +117,8 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_name_is_hidden_from_previous_owner() {
     for (new, expected) in [(B, Reason::NotFound), (A, Reason::StreamRecreated)] {
-        let folder = Folder::new();
-        let (mut writer, tenants) = folder.found_for_many().await;
+        let dir = TestDir::new();
+        let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
         let mut a = tenants.tenant(A);
         let id = writer.put_rights("x", rights(&[A], &[A], &[A])).await.stream_id;
         let mut session = Session::open(&mut a.calls).await;
@@ -132,7 +128,7 @@ async fn reused_name_is_hidden_from_previous_owner() {
         items.message().await.unwrap();
         writer.delete_stream("x").await;
         writer.put_rights("x", rights(&[new], &[new], &[new])).await;
-        assert_eq!(verdict(session.append(append("x", &["2"])).await).0, expected);
+        assert_eq!(refusal_kind(session.append(append("x", &["2"])).await).0, expected);
         let last = loop {
             let item = items.message().await.unwrap().unwrap().item.unwrap();
             if let Item::Refused(refusal) = item {
@@ -147,8 +143,8 @@ async fn reused_name_is_hidden_from_previous_owner() {
     }
 }
 
-fn code<T>(answer: Result<T, Status>) -> Code {
-    answer.map_or_else(|status| status.code(), |_| Code::Ok)
+fn code<T>(response: Result<T, Status>) -> Code {
+    response.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
 /// Returns the status codes of all Admin calls.
@@ -193,8 +189,8 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
 /// that.
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_service_is_restricted_to_the_operator() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = with_a(&folder).await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = with_a(&dir).await;
     for stranger in [A, B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
         assert_eq!(codes, [Code::PermissionDenied; 14], "{stranger}");
@@ -221,8 +217,8 @@ async fn init(tenant: &mut Tenant, stream: &str) -> Result<pb::InitProducerRespo
 /// Row A9: a refusal names the missing permission, and granting it makes the call succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_may_not_append_or_manage() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     writer.put_rights("a", rights(&[], &[], &[])).await;
     writer.put_subscription(subscription_of("s", &["a"], &[A])).await.unwrap();
     let mut a = tenants.tenant(A);
@@ -256,8 +252,8 @@ async fn reader_may_not_append_or_manage() {
 /// Row A9: a producer's name and id belong to the identity that created it.
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_are_scoped_by_identity() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     writer.put_rights("a", rights(&[A, B], &[], &[])).await;
     let (mut a, mut b) = (tenants.tenant(A), tenants.tenant(B));
     let of_a = init(&mut a, "a").await.unwrap();
@@ -290,9 +286,8 @@ async fn names(tenant: &mut Tenant, after: &str, prefix: &str, limit: u32) -> (S
 #[tokio::test(start_paused = true)]
 async fn listing_shows_only_the_callers_streams() {
     let machine = Machine::new();
-    let (mut writer, tenants) = machine.found_for_many(machine.folder.config(&[])).await;
-    let object =
-        |name: &str| Some(pb::ObjectRef { uid: name.into(), generation: 1, ..Default::default() });
+    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    let object = |name: &str| Some(object_ref(name, 1));
     let streams = (0..2_100).map(|number| {
         let name = format!("{number:04}");
         let is_as = [0, 999, 1_000, 2_099].contains(&number);
@@ -315,14 +310,14 @@ async fn listing_shows_only_the_callers_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_grantees_are_refused() {
-    let folder = Folder::new();
-    let (mut writer, _tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, _tenants) = dir.bootstrap_with_tenants().await;
     let odd = "spiffe://td/ns/*/sa/app";
     for list in 0..3 {
         let lists: Vec<Vec<&str>> =
             (0..3).map(|n| if n == list { vec![A, odd] } else { vec![A] }).collect();
         let put = pb::PutStream {
-            object: Some(pb::ObjectRef { uid: "u".into(), generation: 1, ..Default::default() }),
+            object: Some(object_ref("u", 1)),
             name: "a".into(),
             rights: Some(rights(&lists[0], &lists[1], &lists[2])),
             ..Default::default()
@@ -351,20 +346,20 @@ async fn invalid_grantees_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_closes_after_refusals_for_256_streams() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     writer.put_rights("a", rights(&[A], &[], &[])).await;
     let mut a = tenants.tenant(A);
     for refused in [255, 256] {
         let mut session = Session::open(&mut a.calls).await;
         for number in 0..refused {
-            let answer = session.append(append(&format!("unknown {number}"), &["x"])).await;
-            assert_eq!(verdict(answer).0, Reason::NotFound);
+            let response = session.append(append(&format!("unknown {number}"), &["x"])).await;
+            assert_eq!(refusal_kind(response).0, Reason::NotFound);
         }
         if refused == 255 {
             assert!(session.append(append("a", &["x"])).await.is_ok());
         } else {
-            let end = timeout(DEADLINE, session.answers.message()).await.unwrap();
+            let end = timeout(DEADLINE, session.responses.message()).await.unwrap();
             assert_eq!(refusal(end.unwrap_err()).effect(), Effect::NoEffect);
         }
     }
@@ -374,7 +369,7 @@ async fn session_closes_after_refusals_for_256_streams() {
 // Helpers that capture every response of the Writer service about one name, byte for byte.
 
 /// Pairs of a call description and its response: the first message, or the status with its refusal.
-pub(crate) type Answers = Vec<(String, Vec<u8>)>;
+type Answers = Vec<(String, Vec<u8>)>;
 
 fn status(status: &Status) -> Vec<u8> {
     let carried = status.metadata().get_bin(TRAILER).map(|value| value.to_bytes().unwrap());
@@ -384,17 +379,18 @@ fn status(status: &Status) -> Vec<u8> {
     format!("{:?} {:?} {details:?} {carried:?} {names:?}", status.code(), status.message()).into()
 }
 
-fn unary(answer: Result<Response<impl Message>, Status>) -> Vec<u8> {
-    answer.map_or_else(|refused| status(&refused), |answer| answer.into_inner().encode_to_vec())
+fn unary(response: Result<Response<impl Message>, Status>) -> Vec<u8> {
+    response
+        .map_or_else(|refused| status(&refused), |response| response.into_inner().encode_to_vec())
 }
 
-async fn first(answer: Result<Response<Streaming<impl Message>>, Status>) -> Vec<u8> {
-    let mut answers = match answer {
-        Ok(answers) => answers.into_inner(),
+async fn first(response: Result<Response<Streaming<impl Message>>, Status>) -> Vec<u8> {
+    let mut responses = match response {
+        Ok(responses) => responses.into_inner(),
         Err(refused) => return status(&refused),
     };
-    match timeout(DEADLINE, answers.message()).await.expect("a response arrives") {
-        Ok(Some(answer)) => answer.encode_to_vec(),
+    match timeout(DEADLINE, responses.message()).await.expect("a response arrives") {
+        Ok(Some(response)) => response.encode_to_vec(),
         Ok(None) => b"the end".to_vec(),
         Err(refused) => status(&refused),
     }
@@ -413,7 +409,7 @@ fn one<T: Send + 'static>(
 }
 
 /// Sends every kind of request about the stream or subscription with this name.
-pub(crate) async fn answers(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Answers {
+async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Answers {
     let mut calls = tenant.calls.clone();
     let stream = || name.to_owned();
     let mut all = Answers::new();
@@ -481,7 +477,7 @@ pub(crate) async fn answers(tenant: &Tenant, name: &str, stream_id: Option<u64>)
 }
 
 /// Returns the calls whose responses differ.
-pub(crate) fn differing(left: &Answers, right: &Answers) -> Vec<String> {
+fn differing(left: &Answers, right: &Answers) -> Vec<String> {
     assert_eq!(left.len(), right.len());
     let differ = left.iter().zip(right).filter(|(left, right)| left != right);
     differ.map(|((what, _), _)| what.clone()).collect()
@@ -504,7 +500,7 @@ impl Follower {
     }
 
     /// Reads until this value arrives.
-    async fn reads(&mut self, expected: &str) {
+    async fn read_until(&mut self, expected: &str) {
         loop {
             let item = self.item().await.expect("the read stays open");
             assert!(!matches!(item, Item::Refused(_)), "{item:?}");
@@ -539,10 +535,11 @@ impl Watcher {
         Self(tenant.calls.watch(pb::WatchRequest { streams }).await.unwrap().into_inner())
     }
 
-    async fn hears(&mut self) -> Vec<(String, Option<u64>)> {
-        let told = timeout(DEADLINE, self.0.message()).await.expect("an update arrives").unwrap().unwrap();
+    async fn receive(&mut self) -> Vec<(String, Option<u64>)> {
+        let update =
+            timeout(DEADLINE, self.0.message()).await.expect("an update arrives").unwrap().unwrap();
         let next = |one: pb::WatchedStream| (one.stream, one.next.map(|next| next.offset));
-        told.streams.into_iter().map(next).collect()
+        update.streams.into_iter().map(next).collect()
     }
 }
 
@@ -563,19 +560,22 @@ impl Attached {
 
     /// Returns the ids of the assigned streams. `None` means that the pusher cannot see the stream.
     async fn stream_ids(&mut self) -> Vec<Option<u64>> {
-        let told = timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
-        let Some(FromWriter::Assignment(told)) = told.expect("the call stays open").message else {
+        let update =
+            timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
+        let Some(FromWriter::Assignment(update)) = update.expect("the call stays open").message
+        else {
             panic!("the pusher was refused")
         };
-        told.streams.into_iter().map(|stream| stream.stream_id).collect()
+        update.streams.into_iter().map(|stream| stream.stream_id).collect()
     }
 
     /// Returns the names of the assigned streams, or the refusal.
-    async fn hears(&mut self) -> Result<Vec<String>, Refusal> {
-        let told = timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
-        match told.expect("the call stays open").message.unwrap() {
-            FromWriter::Assignment(told) => {
-                Ok(told.streams.into_iter().map(|stream| stream.stream).collect())
+    async fn receive(&mut self) -> Result<Vec<String>, Refusal> {
+        let update =
+            timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
+        match update.expect("the call stays open").message.unwrap() {
+            FromWriter::Assignment(update) => {
+                Ok(update.streams.into_iter().map(|stream| stream.stream).collect())
             }
             FromWriter::Refused(refusal) => {
                 assert_eq!(self.from.message().await.unwrap(), None);
@@ -593,8 +593,8 @@ fn reasons(reason: Reason) -> (Reason, Effect, bool) {
 /// other.
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_only_the_affected_calls() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     let mut a = tenants.tenant(A);
     for name in ["gone", "kept"] {
         writer.put_rights(name, rights(&[A], &[A], &[])).await;
@@ -607,35 +607,39 @@ async fn revocation_ends_only_the_affected_calls() {
     }
     let (mut gone, mut kept) =
         (Follower::open(&mut a, "gone").await, Follower::open(&mut a, "kept").await);
-    gone.reads("first").await;
+    gone.read_until("first").await;
     gone.caught_up().await;
-    kept.reads("first").await;
+    kept.read_until("first").await;
     let mut watch = Watcher::open(&mut a, &["gone", "kept"]).await;
-    assert_eq!(watch.hears().await, [("gone".into(), Some(1)), ("kept".into(), Some(1))]);
+    assert_eq!(watch.receive().await, [("gone".into(), Some(1)), ("kept".into(), Some(1))]);
     let mut attached_gone = Attached::open(&mut a, "gone").await;
     let mut attached_kept = Attached::open(&mut a, "kept").await;
-    assert_eq!(attached_gone.hears().await, Ok(vec!["gone".into()]));
-    assert_eq!(attached_kept.hears().await, Ok(vec!["kept".into()]));
+    assert_eq!(attached_gone.receive().await, Ok(vec!["gone".into()]));
+    assert_eq!(attached_kept.receive().await, Ok(vec!["kept".into()]));
 
     writer.delete_subscription("gone").await;
-    let refused = attached_gone.hears().await.unwrap_err();
-    assert_eq!((refused.reason(), refused.retry), (Reason::NotFound, true), "the subscription may be recreated");
+    let refused = attached_gone.receive().await.unwrap_err();
+    assert_eq!(
+        (refused.reason(), refused.retry),
+        (Reason::NotFound, true),
+        "the subscription may be recreated"
+    );
     writer.append("gone", &["still read"]).await;
-    gone.reads("still read").await;
-    assert_eq!(watch.hears().await, [("gone".into(), Some(2))]);
+    gone.read_until("still read").await;
+    assert_eq!(watch.receive().await, [("gone".into(), Some(2))]);
 
     writer.put_rights("gone", rights(&[], &[], &[])).await;
     writer.append("gone", &["secret"]).await;
     assert_eq!(gone.refused().await.reason(), Reason::NotFound);
-    assert_eq!(watch.hears().await, [("gone".into(), None)]);
+    assert_eq!(watch.receive().await, [("gone".into(), None)]);
     let append_to = |name: &str| append(name, &["second"]);
-    assert_eq!(verdict(session.append(append_to("gone")).await), reasons(Reason::NotFound));
+    assert_eq!(refusal_kind(session.append(append_to("gone")).await), reasons(Reason::NotFound));
     let broken = (Reason::SessionBroken, Effect::NoEffect, true);
-    assert_eq!(verdict(session.append(append_to("gone")).await), broken);
+    assert_eq!(refusal_kind(session.append(append_to("gone")).await), broken);
 
     assert_eq!(offsets(session.append(append_to("kept")).await), (1, 2));
-    kept.reads("second").await;
-    assert_eq!(watch.hears().await, [("kept".into(), Some(2))]);
+    kept.read_until("second").await;
+    assert_eq!(watch.receive().await, [("kept".into(), Some(2))]);
     writer
         .put_subscription(pb::PutSubscription {
             paused: true,
@@ -643,7 +647,7 @@ async fn revocation_ends_only_the_affected_calls() {
         })
         .await
         .unwrap();
-    assert_eq!(attached_kept.hears().await, Ok(vec!["kept".into()]));
+    assert_eq!(attached_kept.receive().await, Ok(vec!["kept".into()]));
     assert_eq!(writer.info("gone").await.next_offset, 3, "A wrote nothing after the revocation");
     writer.stop().await;
 }
@@ -652,8 +656,8 @@ async fn revocation_ends_only_the_affected_calls() {
 /// deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_subscription_ends_dependent_reads() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     let mut a = tenants.tenant(A);
     for name in ["r", "s", "t"] {
         writer.put_rights(name, rights(&[], &[], &[])).await;
@@ -664,7 +668,7 @@ async fn deleted_subscription_ends_dependent_reads() {
     let mut reads = Vec::new();
     for name in ["r", "s", "t"] {
         let mut follower = Follower::open(&mut a, name).await;
-        follower.reads("first").await;
+        follower.read_until("first").await;
         reads.push(follower);
     }
     writer.delete_subscription("whole").await;
@@ -672,15 +676,15 @@ async fn deleted_subscription_ends_dependent_reads() {
     assert_eq!(reads[0].refused().await.reason(), Reason::NotFound);
     assert_eq!(reads[1].refused().await.reason(), Reason::NotFound);
     writer.append("t", &["second"]).await;
-    reads[2].reads("second").await;
+    reads[2].read_until("second").await;
     writer.stop().await;
 }
 
 /// Row A11: the subscription is unchanged, and the stream in another namespace revokes access.
 #[tokio::test(flavor = "multi_thread")]
 async fn cross_namespace_subscription_needs_stream_grant() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     let mut a = tenants.tenant(A);
     let listed = rights(&[], &["spiffe://td/ns/a/sa/*"], &[]);
     let id = writer.put_rights("bank/orders", listed).await.stream_id;
@@ -689,7 +693,7 @@ async fn cross_namespace_subscription_needs_stream_grant() {
     let mut attached = Attached::open(&mut a, "a/s").await;
     assert_eq!(attached.stream_ids().await, [Some(id)]);
     let mut follower = Follower::open(&mut a, "bank/orders").await;
-    follower.reads("first").await;
+    follower.read_until("first").await;
 
     writer.put_rights("bank/orders", rights(&[], &[], &[])).await;
     writer.append("bank/orders", &["secret"]).await;
@@ -701,44 +705,44 @@ async fn cross_namespace_subscription_needs_stream_grant() {
 /// Row A11: a caller that keeps another permission learns which one was revoked.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_revocation_names_the_missing_permission() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     let mut a = tenants.tenant(A);
     writer.put_rights("x", rights(&[A], &[A], &[A])).await;
     let mut session = Session::open(&mut a.calls).await;
     session.append(append("x", &["first"])).await.unwrap();
     let mut follower = Follower::open(&mut a, "x").await;
-    follower.reads("first").await;
+    follower.read_until("first").await;
     let mut watch = Watcher::open(&mut a, &["x"]).await;
-    assert_eq!(watch.hears().await, [("x".into(), Some(1))]);
+    assert_eq!(watch.receive().await, [("x".into(), Some(1))]);
     writer.put_rights("x", rights(&[], &[], &[A])).await;
     let refused = follower.refused().await;
     assert_eq!(refused.reason(), Reason::Denied);
-    assert!(refused.message.contains("lacks the read permission"), "{}", refused.message);
-    assert_eq!(verdict(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
+    assert!(refused.message.contains("has not the right to read"), "{}", refused.message);
+    assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
     writer.append("x", &["second"]).await;
-    assert_eq!(watch.hears().await, [("x".into(), Some(2))], "any permission allows watching");
+    assert_eq!(watch.receive().await, [("x".into(), Some(2))], "any permission allows watching");
     writer.stop().await;
 }
 
-/// Pipelines appends, and returns the number written and the reasons for the refusals. With `take`,
+/// Pipelines appends, and returns the number written and the reasons for the refusals. With `revoke`,
 /// revokes the permission midway and keeps sending until an append is refused.
-async fn pipelined(writer: &mut Writer, a: &mut Tenant, take: bool) -> (u64, Vec<Reason>) {
+async fn pipelined(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, Vec<Reason>) {
     const APPENDS: u64 = 1_000;
-    let Session { requests, mut answers } = Session::open(&mut a.calls).await;
+    let Session { requests, mut responses } = Session::open(&mut a.calls).await;
     let refusing = AtomicBool::new(false);
     let sending = async {
         let mut sent = 0;
-        while (take || sent < APPENDS) && !refusing.load(Ordering::Relaxed) {
+        while (revoke || sent < APPENDS) && !refusing.load(Ordering::Relaxed) {
             requests.send(append("x", &[&sent.to_string()])).await.unwrap();
             sent += 1;
         }
         drop(requests);
         sent
     };
-    let answering = async {
+    let receiving = async {
         let (mut written, mut refused) = (0, Vec::new());
-        while let Some(response) = answers.message().await.unwrap() {
+        while let Some(response) = responses.message().await.unwrap() {
             match response.answer.unwrap() {
                 Answer::Appended(appended) => {
                     assert_eq!(refused, [], "no append after a refused one");
@@ -751,35 +755,42 @@ async fn pipelined(writer: &mut Writer, a: &mut Tenant, take: bool) -> (u64, Vec
                     refusing.store(true, Ordering::Relaxed);
                 }
             }
-            if written == 100 && refused.is_empty() && take {
+            if written == 100 && refused.is_empty() && revoke {
                 writer.put_rights("x", rights(&[], &[A], &[])).await;
             }
         }
         (written, refused)
     };
     let (sent, (written, refused)) =
-        timeout(DEADLINE, async { tokio::join!(sending, answering) }).await.expect("in time");
-    assert_eq!(sent, written + u64::try_from(refused.len()).unwrap(), "each append gets one response");
+        timeout(DEADLINE, async { tokio::join!(sending, receiving) }).await.expect("in time");
+    assert_eq!(
+        sent,
+        written + u64::try_from(refused.len()).unwrap(),
+        "each append gets one response"
+    );
     (written, refused)
 }
 
 /// Row A11: every append in flight during a revocation gets an accurate response, in order.
 #[tokio::test(flavor = "multi_thread")]
 async fn in_flight_appends_get_accurate_responses_on_revocation() {
-    for take in [false, true] {
-        let folder = Folder::new();
-        let (mut writer, tenants) = folder.found_for_many().await;
+    for revoke in [false, true] {
+        let dir = TestDir::new();
+        let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
         let mut a = tenants.tenant(A);
         writer.put_rights("x", rights(&[A], &[], &[])).await;
-        let (written, refused) = pipelined(&mut writer, &mut a, take).await;
-        crate::tell(&format!("revoked: {take}; {written} written, {} refused", refused.len()));
+        let (written, refused) = pipelined(&mut writer, &mut a, revoke).await;
+        crate::print_stats(&format!(
+            "revoked: {revoke}; {written} written, {} refused",
+            refused.len()
+        ));
         assert_eq!(writer.info("x").await.next_offset, written);
         let numbers: Vec<_> = (0..written).map(|number| (number, number.to_string())).collect();
         assert_eq!(writer.values("x", 0).await, numbers);
         match refused.split_first() {
-            None => assert!(!take),
+            None => assert!(!revoke),
             Some((first, rest)) => {
-                assert!(take);
+                assert!(revoke);
                 assert_eq!(*first, Reason::Denied);
                 assert!(rest.iter().all(|reason| *reason == Reason::SessionBroken));
             }
@@ -790,27 +801,27 @@ async fn in_flight_appends_get_accurate_responses_on_revocation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_takes_effect_without_reconnecting() {
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     let mut a = tenants.tenant(A);
     writer.put_rights("x", rights(&[], &[], &[])).await;
     writer.append("x", &["first"]).await;
     let mut watch = Watcher::open(&mut a, &["x"]).await;
-    assert_eq!(watch.hears().await, [("x".into(), None)]);
+    assert_eq!(watch.receive().await, [("x".into(), None)]);
     let mut session = Session::open(&mut a.calls).await;
-    assert_eq!(verdict(session.append(append("x", &["no"])).await), reasons(Reason::NotFound));
+    assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::NotFound));
     assert_eq!(Follower::open(&mut a, "x").await.refused().await.reason(), Reason::NotFound);
     let mut attached = Attached::open(&mut a, "s").await;
-    assert_eq!(attached.hears().await.unwrap_err().reason(), Reason::NotFound);
+    assert_eq!(attached.receive().await.unwrap_err().reason(), Reason::NotFound);
 
     writer.put_rights("x", rights(&[A], &[], &[])).await;
-    assert_eq!(watch.hears().await, [("x".into(), Some(1))]);
+    assert_eq!(watch.receive().await, [("x".into(), Some(1))]);
     let mut session = Session::open(&mut a.calls).await;
     assert_eq!(offsets(session.append(append("x", &["second"])).await), (1, 2));
     assert_eq!(Follower::open(&mut a, "x").await.refused().await.reason(), Reason::Denied);
     writer.put_subscription(subscription_of("s", &["x"], &[A])).await.unwrap();
-    Follower::open(&mut a, "x").await.reads("second").await;
-    assert_eq!(Attached::open(&mut a, "s").await.hears().await, Ok(vec!["x".into()]));
+    Follower::open(&mut a, "x").await.read_until("second").await;
+    assert_eq!(Attached::open(&mut a, "s").await.receive().await, Ok(vec!["x".into()]));
     writer.stop().await;
 }
 
@@ -818,32 +829,32 @@ async fn grant_takes_effect_without_reconnecting() {
 #[tokio::test(flavor = "multi_thread")]
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const EVERY: &str = "spiffe://td/ns/a/sa/*";
-    let folder = Folder::new();
-    let (mut writer, tenants) = folder.found_for_many().await;
+    let dir = TestDir::new();
+    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
     let (mut a, mut stranger) = (tenants.tenant(A), tenants.tenant(B));
     writer.put_rights("x", rights(&[EVERY], &[], &[])).await;
     writer.put_subscription(subscription_of("s", &["x"], &[EVERY])).await.unwrap();
     let mut session = Session::open(&mut a.calls).await;
     assert_eq!(offsets(session.append(append("x", &["first"])).await), (0, 1));
     let mut follower = Follower::open(&mut a, "x").await;
-    follower.reads("first").await;
+    follower.read_until("first").await;
     let mut attached = Attached::open(&mut a, "s").await;
-    assert_eq!(attached.hears().await, Ok(vec!["x".into()]));
+    assert_eq!(attached.receive().await, Ok(vec!["x".into()]));
     let mut other = Session::open(&mut stranger.calls).await;
-    assert_eq!(verdict(other.append(append("x", &["no"])).await), reasons(Reason::NotFound));
-    let refused = Attached::open(&mut stranger, "s").await.hears().await.unwrap_err();
+    assert_eq!(refusal_kind(other.append(append("x", &["no"])).await), reasons(Reason::NotFound));
+    let refused = Attached::open(&mut stranger, "s").await.receive().await.unwrap_err();
     assert_eq!(refused.reason(), Reason::NotFound);
 
     writer.put_rights("x", rights(&["spiffe://td/ns/b/sa/*"], &[], &[])).await;
-    assert_eq!(verdict(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
+    assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
     writer
         .put_subscription(subscription_of("s", &["x"], &["spiffe://td/ns/b/sa/*"]))
         .await
         .unwrap();
-    assert_eq!(attached.hears().await.unwrap_err().reason(), Reason::NotFound);
+    assert_eq!(attached.receive().await.unwrap_err().reason(), Reason::NotFound);
     assert_eq!(follower.refused().await.reason(), Reason::NotFound);
     let mut other = Session::open(&mut stranger.calls).await;
     assert_eq!(offsets(other.append(append("x", &["second"])).await), (1, 2));
-    assert_eq!(Attached::open(&mut stranger, "s").await.hears().await, Ok(vec!["x".into()]));
+    assert_eq!(Attached::open(&mut stranger, "s").await.receive().await, Ok(vec!["x".into()]));
     writer.stop().await;
 }

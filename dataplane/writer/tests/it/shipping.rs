@@ -1,21 +1,17 @@
 //! Shipping: sealing and uploading chunks, key files and key objects, checkpoints and snapshots.
 
 use std::fs;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{StreamId, SystemEntropy};
 use pyramid_storage::key_object::KeyObject;
-use pyramid_storage::object_store::{
-    Call, Condition, Error, Fault, FaultRates, Listing, Object, Version,
-};
-use pyramid_storage::snapshot_object::{self, SnapshotId};
+use pyramid_storage::object_store::{Call, Error, Fault, FaultRates};
+use pyramid_storage::snapshot_object::{self, SnapshotPlace};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
 };
@@ -29,30 +25,19 @@ use pyramid_writer::state::State;
 use pyramid_writer::state::view::Image;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{CLUSTER, DEADLINE, Folder, Writer, append, eventually, offsets};
+use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets};
 use crate::machine::Machine;
-use crate::ops::shows;
-
-fn names() -> ObjectNames {
-    ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
-}
+use crate::ops::wait_for_metric;
+use crate::store::{HookedStore, Hooks, chunk_bases, names};
 
 async fn open_seals(writer: &Writer) -> u64 {
-    let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await;
-    info.unwrap().into_inner().open_seals
-}
-
-/// Returns the base offsets of the chunks in the store, in ascending order.
-fn stored_bases(store: &MemoryStore) -> Vec<u64> {
-    let chunks = store.objects().into_iter().filter_map(|(key, _)| names().parse_chunk(&key));
-    chunks.map(|chunk| chunk.base_offset.get()).collect()
+    writer.get_info().await.open_seals
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_chunk_is_sealed_and_rest_stays_live() {
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &[]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &[]).await;
     let settings = pb::StreamSettings { chunk_bytes: 1_000, chunk_age_ms: 0, ..Default::default() };
     writer.put_stream_with("a", settings).await;
     let large = "x".repeat(450);
@@ -61,7 +46,7 @@ async fn full_chunk_is_sealed_and_rest_stays_live() {
         session.send(append("a", &[&large])).await;
     }
     for number in 0..5 {
-        assert_eq!(offsets(session.answer().await), (number, number + 1));
+        assert_eq!(offsets(session.response().await), (number, number + 1));
     }
     let info = eventually("sealing by size", || async {
         let request = pb::GetStreamRequest { stream: "a".into(), min_next_offset: None };
@@ -70,14 +55,14 @@ async fn full_chunk_is_sealed_and_rest_stays_live() {
     })
     .await;
     assert_eq!((info.next_offset, info.chunk_count), (5, 2));
-    assert_eq!(stored_bases(&store), [0, 2]);
+    assert_eq!(chunk_bases(&store), [0, 2]);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_record_is_sealed_into_a_small_chunk() {
-    let folder = Folder::new();
-    let mut writer = folder.found(&["--chunk-age-ms", "1"]).await;
+    let dir = TestDir::new();
+    let mut writer = dir.bootstrap(&["--chunk-age-ms", "1"]).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
     let info = writer.shipped("a").await;
@@ -85,50 +70,25 @@ async fn old_record_is_sealed_into_a_small_chunk() {
     writer.stop().await;
 }
 
-/// Writes down what is put, in its order.
+/// Records the keys of all puts, in order.
 #[derive(Debug, Default)]
-struct Recorder {
-    store: MemoryStore,
-    puts: Mutex<Vec<String>>,
-}
+struct Recorder(Mutex<Vec<String>>);
 
-#[async_trait]
-impl ObjectStore for Recorder {
-    async fn put(&self, key: &ObjectKey, bytes: Bytes, on: Condition) -> Result<Version, Error> {
-        let put = self.store.put(key, bytes, on).await;
-        self.puts.lock().unwrap().push(key.to_string());
-        put
-    }
-
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        self.store.get(key, range).await
-    }
-
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.store.list(prefix, after).await
-    }
-
-    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.store.delete(key).await
-    }
-
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, Error> {
-        self.store.locate(key, range, life).await
+impl Hooks for Recorder {
+    fn before_put(&self, key: &ObjectKey) -> Result<(), Error> {
+        self.0.lock().unwrap().push(key.to_string());
+        Ok(())
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_file_then_key_object_then_chunks_are_stored() {
-    let folder = Folder::new();
-    let store = Arc::new(Recorder::default());
+    let dir = TestDir::new();
+    let store =
+        Arc::new(HookedStore { store: Arc::new(MemoryStore::new()), hooks: Recorder::default() });
     let of_replica = Arc::clone(&store);
-    let config = folder.config(&["--object-prefix", "some/where"]);
-    let started = folder.try_start_with(config, |parts| parts.store = of_replica).await;
+    let config = dir.config(&["--object-prefix", "some/where"]);
+    let started = dir.try_start_with(config, |parts| parts.store = of_replica).await;
     let mut writer = started.unwrap();
     writer.bootstrap(CLUSTER).await.unwrap();
     let stream_id = writer.put_stream("a").await.stream_id;
@@ -137,7 +97,7 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
         assert_eq!(writer.seal("a").await.live_bytes, 0);
     }
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
-    let puts = store.puts.lock().unwrap().clone();
+    let puts = store.hooks.0.lock().unwrap().clone();
     assert_eq!(puts.len(), 5, "{puts:?}");
     assert_eq!(puts[0], names.cluster_file().to_string());
     let id = StreamId::new(stream_id).unwrap();
@@ -148,7 +108,7 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
         .map(|chunk| (chunk.stream_id, chunk.base_offset.get()))
         .collect();
     assert_eq!(chunks, [(id, 0), (id, 2), (id, 4)]);
-    let file = cluster_file::read(&store.store, &names).await.unwrap();
+    let file = cluster_file::read(&*store.store, &names).await.unwrap();
     assert_eq!(file.0.cluster_id, names.cluster_id());
     writer.stop().await;
 }
@@ -156,9 +116,8 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn store_faults_only_delay_shipping() {
     const COUNT: u64 = 60;
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &[]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &[]).await;
     for stream in ["a", "b", "c"] {
         let settings =
             pb::StreamSettings { chunk_bytes: 400, chunk_age_ms: 1, ..Default::default() };
@@ -198,23 +157,23 @@ async fn store_faults_only_delay_shipping() {
 #[tokio::test(start_paused = true)]
 async fn retry_delay_requested_by_store_is_honored() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["0"]).await;
     // This is ten times the shipper's own initial backoff.
     let wait = Duration::from_secs(1);
     machine.store.fail_next(Call::Put, Fault::Busy(wait));
-    let began = Instant::now();
+    let started = Instant::now();
     writer.seal("a").await;
-    assert_eq!(machine.store.faults_injected(), 1);
-    assert!(began.elapsed() >= wait, "{:?}", began.elapsed());
+    assert_eq!(machine.store.faults_met(), 1);
+    assert!(started.elapsed() >= wait, "{:?}", started.elapsed());
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn uploads_are_serialized_on_a_slow_link() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     // This exceeds the maximum backoff, so plain retries would always overlap.
     machine.store.slow_down_puts(".pyc", Duration::from_secs(11));
     let streams = ["a", "b", "c", "d"];
@@ -235,10 +194,9 @@ async fn uploads_are_serialized_on_a_slow_link() {
 #[tokio::test(start_paused = true)]
 async fn stalled_log_does_not_cause_a_second_upload() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
-    writer.append("a", &["0"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
     machine.store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(1)));
     writer.seal_only("a").await;
@@ -249,50 +207,48 @@ async fn stalled_log_does_not_cause_a_second_upload() {
     sleep(Duration::from_secs(400)).await;
     machine.disk.set_stalled(false);
     assert_eq!(writer.shipped("a").await.chunk_count, 2);
-    assert_eq!(stored_bases(&machine.store), [0, 1]);
+    assert_eq!(chunk_bases(&machine.store), [0, 1]);
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn next_chunks_are_built_during_an_upload() {
     let machine = Machine::new();
-    let mut writer = machine.found(&["--chunk-age-ms", "3600000"]).await;
+    let mut writer = machine.bootstrap(&["--chunk-age-ms", "3600000"]).await;
     machine.store.slow_down_puts(".pyc", Duration::from_secs(10));
     writer.put_stream("a").await;
     for value in ["0", "1", "2"] {
         writer.append("a", &[value]).await;
         writer.seal_only("a").await;
     }
-    shows(&writer, "uploads_total", 3.0).await;
-    assert_eq!(stored_bases(&machine.store), [0; 0], "the first upload is still running");
+    wait_for_metric(&writer, "uploads_total", 3.0).await;
+    assert_eq!(chunk_bases(&machine.store), [0; 0], "the first upload is still running");
 
     assert_eq!(writer.shipped("a").await.chunk_count, 3);
-    assert_eq!(stored_bases(&machine.store), [0, 1, 2]);
-    assert_eq!(machine.store.faults_injected(), 0, "a stream has one upload at a time");
+    assert_eq!(chunk_bases(&machine.store), [0, 1, 2]);
+    assert_eq!(machine.store.faults_met(), 0, "a stream has one upload at a time");
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_interrupted_by_shutdown_is_resumed() {
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &[]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &[]).await;
     writer.put_stream("a").await;
-    writer.append("a", &["0"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "0").await;
     store.fail_next(Call::Put, Fault::Hang);
     writer.append("a", &["1", "2"]).await;
     assert_eq!(writer.seal_only("a").await, 3);
     writer.append("a", &["3"]).await;
     assert_eq!(writer.seal_only("a").await, 4);
-    eventually("the hanging put", || async { (store.faults_injected() == 1).then_some(()) }).await;
-    assert_eq!((open_seals(&writer).await, stored_bases(&store)), (2, vec![0]));
+    eventually("the hanging put", || async { (store.faults_met() == 1).then_some(()) }).await;
+    assert_eq!((open_seals(&writer).await, chunk_bases(&store)), (2, vec![0]));
     assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends are still accepted");
     writer.stop().await;
 
-    let mut writer = folder.start_on(&store, &[]).await;
+    let mut writer = dir.start_on(&store, &[]).await;
     eventually("the uploads", || async { (open_seals(&writer).await == 0).then_some(()) }).await;
-    assert_eq!(stored_bases(&store), [0, 1, 3]);
+    assert_eq!(chunk_bases(&store), [0, 1, 3]);
     let expected: Vec<_> = (0..5).map(|n: u64| (n, n.to_string())).collect();
     assert_eq!(writer.values("a", 0).await, expected);
     assert_eq!(writer.info("a").await.shipped_offset, 4);
@@ -301,9 +257,8 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletion_does_not_wait_for_an_upload() {
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &[]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["0"]).await;
     store.fail_next(Call::Put, Fault::FailBefore);
@@ -311,17 +266,15 @@ async fn deletion_does_not_wait_for_an_upload() {
     writer.delete_stream("a").await;
     assert_eq!(open_seals(&writer).await, 0);
     writer.put_stream("a").await;
-    writer.append("a", &["anew"]).await;
-    writer.seal("a").await;
-    assert_eq!(writer.values("a", 0).await, [(0, "anew".to_owned())]);
+    writer.ship("a", "recreated").await;
+    assert_eq!(writer.values("a", 0).await, [(0, "recreated".to_owned())]);
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_chunk_is_reported_and_returns_no_records() {
-    let folder = Folder::new();
-    let store = Arc::new(MemoryStore::new());
-    let mut writer = folder.found_on(&store, &[]).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = dir.bootstrap_on(&store, &[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["0", "1"]).await;
     writer.seal("a").await;
@@ -352,17 +305,16 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 #[tokio::test(start_paused = true)]
 async fn missing_kek_is_reported_and_does_not_stop_reads() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
-    writer.append("a", &["x"]).await;
-    writer.seal("a").await;
-    let path = machine.folder.path().join("kek");
+    writer.ship("a", "x").await;
+    let path = machine.dir.path().join("kek");
     let key = fs::read(&path).unwrap();
     let other = Keks::generate("other", &SystemEntropy);
     for (content, refused) in [(other.as_bytes(), 1.0), (&key, 0.0)] {
         fs::write(&path, content).unwrap();
         sleep(READ_EVERY).await;
-        shows(&writer, "key_file_refused", refused).await;
+        wait_for_metric(&writer, "key_file_refused", refused).await;
         assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
     }
     writer.stop().await;
@@ -371,15 +323,15 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
 #[tokio::test(start_paused = true)]
 async fn active_kek_cannot_be_removed_even_if_unused() {
     let machine = Machine::new();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     // Wait until the active KEK is recorded in the log.
     sleep(READ_EVERY).await;
     writer.delete_stream("a").await;
     let other = Keks::generate("other", &SystemEntropy);
-    fs::write(machine.folder.path().join("kek"), other.as_bytes()).unwrap();
+    fs::write(machine.dir.path().join("kek"), other.as_bytes()).unwrap();
     sleep(READ_EVERY).await;
-    shows(&writer, "key_file_refused", 1.0).await;
+    wait_for_metric(&writer, "key_file_refused", 1.0).await;
     writer.put_stream("b").await;
     assert_eq!(wrapped(&writer).await, [1]);
     writer.stop().await;
@@ -387,18 +339,17 @@ async fn active_kek_cannot_be_removed_even_if_unused() {
 
 /// Returns the number of streams that each KEK wraps.
 async fn wrapped(writer: &Writer) -> Vec<u64> {
-    let info = writer.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap();
-    info.into_inner().keks.iter().map(|kek| kek.stream_count).collect()
+    writer.get_info().await.keks.iter().map(|kek| kek.stream_count).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn added_kek_rewraps_all_streams() {
     let machine = Machine::new();
-    let directory = machine.folder.path().join("kek");
+    let directory = machine.dir.path().join("kek");
     fs::remove_file(&directory).unwrap();
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("1"), [1; 32]).unwrap();
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     assert_eq!(wrapped(&writer).await, [1]);
 
@@ -424,8 +375,7 @@ fn has_key_object(store: &MemoryStore, key: &ObjectKey) -> bool {
 /// Creates a stream with one chunk, and returns its id.
 async fn with_a_chunk(writer: &mut Writer) -> StreamId {
     let stream_id = writer.put_stream("a").await.stream_id;
-    writer.append("a", &["x"]).await;
-    writer.seal("a").await;
+    writer.ship("a", "x").await;
     StreamId::new(stream_id).unwrap()
 }
 
@@ -433,11 +383,11 @@ async fn with_a_chunk(writer: &mut Writer) -> StreamId {
 async fn lost_key_object_is_restored() {
     let machine = Machine::new();
     // The store is swept 24 times per orphan age, so every 10 s.
-    let mut writer = machine.found(&["--orphan-age-seconds", "240"]).await;
+    let mut writer = machine.bootstrap(&["--orphan-age-seconds", "240"]).await;
     with_a_chunk(&mut writer).await;
     let (key, _) = key_objects(&machine.store).remove(0);
     machine.store.lose(&key);
-    shows(&writer, "key_objects_restored_total", 1.0).await;
+    wait_for_metric(&writer, "key_objects_restored_total", 1.0).await;
     assert!(has_key_object(&machine.store, &key));
     writer.stop().await;
 }
@@ -446,13 +396,13 @@ async fn lost_key_object_is_restored() {
 async fn lost_key_object_is_restored_soon_after_startup() {
     let machine = Machine::new();
     // By default there is an hour between two sweeps.
-    let mut writer = machine.found(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     with_a_chunk(&mut writer).await;
     writer.stop().await;
     let (key, _) = key_objects(&machine.store).remove(0);
     machine.store.lose(&key);
     let writer = machine.start(&[]).await;
-    shows(&writer, "key_objects_restored_total", 1.0).await;
+    wait_for_metric(&writer, "key_objects_restored_total", 1.0).await;
     assert!(has_key_object(&machine.store, &key));
     writer.stop().await;
 }
@@ -462,7 +412,7 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
     let machine = Machine::new();
     let store = &*machine.store;
     // An orphan is old enough at the second sweep that lists it.
-    let mut writer = machine.found(&["--orphan-age-seconds", "1"]).await;
+    let mut writer = machine.bootstrap(&["--orphan-age-seconds", "1"]).await;
     let stream_id = with_a_chunk(&mut writer).await;
     let (current, bytes) = key_objects(store).remove(0);
     let orphan = names().key_object(stream_id, 9);
@@ -489,11 +439,11 @@ async fn last_readable_key_object_is_never_deleted() {
     for is_lost in [true, false] {
         let machine = Machine::new();
         let store = &*machine.store;
-        let directory = machine.folder.path().join("kek");
+        let directory = machine.dir.path().join("kek");
         fs::remove_file(&directory).unwrap();
         fs::create_dir(&directory).unwrap();
         fs::write(directory.join("1"), [1; 32]).unwrap();
-        let mut writer = machine.found(&[]).await;
+        let mut writer = machine.bootstrap(&[]).await;
         let stream_id = with_a_chunk(&mut writer).await;
         let (first, _) = key_objects(store).remove(0);
 
@@ -533,28 +483,28 @@ async fn last_readable_key_object_is_never_deleted() {
 const VALUE_BYTES: usize = 250_000;
 
 /// Returns a configuration that seals immediately and writes checkpoints frequently.
-fn config(folder: &Folder) -> Config {
-    let mut config = folder.config(&["--chunk-age-ms", "1"]);
+fn config(dir: &TestDir) -> Config {
+    let mut config = dir.config(&["--chunk-age-ms", "1"]);
     config.checkpoint_bytes = 256 << 10;
     config
 }
 
-async fn start(folder: &Folder, store: &Arc<MemoryStore>) -> Writer {
+async fn start(dir: &TestDir, store: &Arc<MemoryStore>) -> Writer {
     let store = Arc::clone(store);
-    let started = folder.try_start_with(config(folder), |parts| parts.store = store).await;
+    let started = dir.try_start_with(config(dir), |parts| parts.store = store).await;
     started.expect("the replica starts")
 }
 
-fn files(folder: &Folder, dir: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder.path().join("data").join(dir)).unwrap();
+fn files(dir: &TestDir, name: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir.path().join("data").join(name)).unwrap();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     files.sort();
     files
 }
 
 /// Returns the oldest WAL segment.
-fn oldest_segment(folder: &Folder) -> PathBuf {
-    let segments = files(folder, "wal").into_iter();
+fn oldest_segment(dir: &TestDir) -> PathBuf {
+    let segments = files(dir, "wal").into_iter();
     segments.filter(|path| !name(path).starts_with("spare")).min().unwrap()
 }
 
@@ -568,7 +518,7 @@ async fn fill(writer: &mut Writer, stream: &str, from: u64, count: u64) {
     for number in from..from + count {
         let value = format!("{number} {}", "x".repeat(VALUE_BYTES));
         session.send(append(stream, &[&value])).await;
-        assert_eq!(offsets(session.answer().await), (number, number + 1));
+        assert_eq!(offsets(session.response().await), (number, number + 1));
     }
 }
 
@@ -591,19 +541,19 @@ async fn numbers(writer: &mut Writer, stream: &str) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_is_purged_and_restart_loses_nothing() {
-    let (folder, store) = (Folder::new(), Arc::new(MemoryStore::new()));
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
     let mut disk = None;
-    let started = folder.try_start_with(config(&folder), |parts| {
+    let started = dir.try_start_with(config(&dir), |parts| {
         parts.store = Arc::clone(&store) as Arc<dyn ObjectStore>;
         disk = Some(Arc::downgrade(&parts.disk));
     });
     let mut writer = started.await.expect("the replica starts");
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
-    let (mut written, first) = (10, oldest_segment(&folder));
+    let (mut written, first) = (10, oldest_segment(&dir));
     fill(&mut writer, "a", 0, written).await;
     let purging = async {
-        while oldest_segment(&folder) == first {
+        while oldest_segment(&dir) == first {
             fill(&mut writer, "a", written, 1).await;
             written += 1;
             // Wait for shipping, so the amount written before the first purge is not a race.
@@ -611,31 +561,31 @@ async fn log_is_purged_and_restart_loses_nothing() {
         }
     };
     timeout(DEADLINE, purging).await.expect("the log is purged");
-    assert!(files(&folder, "checkpoint").len() <= 4, "two, the candidate, and one being written");
+    assert!(files(&dir, "checkpoint").len() <= 4, "two, the candidate, and one being written");
     // Restart once after a crash, and then after clean shutdowns.
     kill(writer, &disk.unwrap()).await;
     for damages in [false, true] {
-        let mut writer = start(&folder, &store).await;
+        let mut writer = start(&dir, &store).await;
         assert_eq!(numbers(&mut writer, "a").await, (0..written).collect::<Vec<_>>());
         fill(&mut writer, "a", written, 1).await;
         written += 1;
         writer.stop().await;
         if damages {
-            let newest = files(&folder, "checkpoint").pop().unwrap();
+            let newest = files(&dir, "checkpoint").pop().unwrap();
             let mut bytes = fs::read(&newest).unwrap();
             bytes[200] ^= 1;
             fs::write(&newest, bytes).unwrap();
         }
     }
-    let mut writer = start(&folder, &store).await;
+    let mut writer = start(&dir, &store).await;
     assert_eq!(numbers(&mut writer, "a").await, (0..written).collect::<Vec<_>>());
     writer.stop().await;
 }
 
 /// Builds the directory of a new replica from the newest snapshot and the log after it.
-async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotDescriptor {
-    let open = |folder: &Folder| {
-        DataDir::open(Arc::new(RealDisk::open(folder.path().join("data")).unwrap())).unwrap()
+async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> SnapshotDescriptor {
+    let open = |dir: &TestDir| {
+        DataDir::open(Arc::new(RealDisk::open(dir.path().join("data")).unwrap())).unwrap()
     };
     let source = open(from);
     let config = replica::wal_config(&config(from), &**source.disk());
@@ -645,7 +595,7 @@ async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotD
     let base = Some(&held.base);
     let (log, opened) = Wal::open(source.disk().clone(), config, &identity, base).unwrap();
 
-    let names = ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap();
+    let names = names();
     let SnapshotDescriptor { epoch, index, term, r, size, .. } = *snapshot;
     let key = names.snapshot(epoch, index, term, r);
     let object = store.get(&key, 0..size).await.unwrap();
@@ -679,8 +629,8 @@ async fn replicate(from: &Folder, to: &Folder, store: &MemoryStore) -> SnapshotD
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_replica_starts_from_snapshot_and_later_log() {
-    let (folder, store) = (Folder::new(), Arc::new(MemoryStore::new()));
-    let mut writer = start(&folder, &store).await;
+    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
+    let mut writer = start(&dir, &store).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
@@ -695,8 +645,8 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
     let expected = (writer.info("a").await, writer.info("b").await);
     writer.stop().await;
 
-    let other = Folder::new();
-    let snapshot = replicate(&folder, &other, &store).await;
+    let other = TestDir::new();
+    let snapshot = replicate(&dir, &other, &store).await;
     assert!(snapshot.index <= snapshot.complete_at);
     let mut writer = start(&other, &store).await;
     assert_eq!(numbers(&mut writer, "a").await, [0, 1, 2, 3, 4]);
@@ -710,7 +660,7 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
 
 /// Returns the keys of all snapshots in the store, oldest first.
 fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
-    let names = ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap();
+    let names = names();
     let keys = store.objects().into_iter().map(|(key, _)| key);
     keys.filter(|key| names.parse_snapshot(key).is_some()).collect()
 }
@@ -719,10 +669,10 @@ fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
 async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
     let machine = Machine::new();
     let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
-    let mut writer = machine.found(&flags).await;
+    let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
-    let names = ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap();
+    let names = names();
     let late = names.snapshot(0, 1_000_000, 1, 7);
     machine.store.tamper(&late, Bytes::from_static(b"a snapshot"));
     eventually("deleting the late snapshot", || async {
@@ -739,7 +689,7 @@ async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
 async fn idle_writer_replaces_a_lost_snapshot() {
     let machine = Machine::new();
     let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
-    let mut writer = machine.found(&flags).await;
+    let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
     // The clock is paused, so all work caused by the append is done after this sleep.

@@ -153,16 +153,16 @@ fn acknowledged_comparison_survives_power_cut() {
     let (wal, opened, mut driver) = open(&disk).unwrap();
     assert_eq!(opened.opened_at, Some(2));
     append(&wal, &mut driver, 3..=4);
-    let told = Arc::new(AtomicBool::new(false));
-    let tell = Arc::clone(&told);
+    let is_flushed = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_flushed);
     let on_flushed = Box::new(move |result: std::io::Result<()>| {
-        tell.store(result.is_ok(), Ordering::Relaxed);
+        flag.store(result.is_ok(), Ordering::Relaxed);
     });
     wal.compared(on_flushed).unwrap();
-    assert!(!told.load(Ordering::Relaxed));
+    assert!(!is_flushed.load(Ordering::Relaxed));
     assert_eq!(opened_at(&disk.after_power_cut(|_| false)), Some(2));
     driver.turn(Duration::ZERO);
-    assert!(told.load(Ordering::Relaxed));
+    assert!(is_flushed.load(Ordering::Relaxed));
     assert_eq!(opened_at(&disk.after_power_cut(|_| false)), Some(4));
 
     // A repeated comparison changes nothing, so nothing is written.
@@ -185,13 +185,13 @@ async fn task_flushes_then_writes_one_idle_block() {
     let mut tasks = JoinSet::new();
     tasks.spawn(driver.run(Duration::ZERO));
     let mut flushed = wal.flushed();
-    let (told, was_told) = oneshot::channel();
-    let began = Instant::now();
-    wal.append(vec![small_entry(1)], Box::new(move |result| told.send(result.is_ok()).unwrap()))
+    let (notify, flush_result) = oneshot::channel();
+    let started = Instant::now();
+    wal.append(vec![small_entry(1)], Box::new(move |result| notify.send(result.is_ok()).unwrap()))
         .unwrap();
-    assert!(was_told.await.unwrap());
+    assert!(flush_result.await.unwrap());
     flushed.wait_for(|last| *last == Some(small_entry(1).id)).await.unwrap();
-    assert_eq!(began.elapsed(), Duration::ZERO, "no timer delays a flush");
+    assert_eq!(started.elapsed(), Duration::ZERO, "no timer delays a flush");
 
     let writes = || {
         let trace = disk.trace().into_iter();
@@ -218,11 +218,11 @@ async fn failed_sync_is_reported_to_all_waiters() {
     tasks.spawn(driver.run(Duration::ZERO));
     tokio::task::yield_now().await;
     disk.fail_at(disk.operations() + 1, std::io::ErrorKind::Other);
-    let (told, was_told) = oneshot::channel();
-    wal.append(vec![small_entry(1)], Box::new(move |result| told.send(result.is_err()).unwrap()))
+    let (notify, flush_result) = oneshot::channel();
+    wal.append(vec![small_entry(1)], Box::new(move |result| notify.send(result.is_err()).unwrap()))
         .unwrap();
     let fatal = wal.fatal().await;
-    assert!(was_told.await.unwrap());
+    assert!(flush_result.await.unwrap());
     assert!(matches!(&fatal, Fatal::Io { action: "sync", .. }), "{fatal}");
     assert_eq!(*wal.flushed().borrow(), None);
     let refused = wal.append(vec![small_entry(2)], Box::new(|_| ()));
@@ -262,14 +262,14 @@ fn flushed_entries_survive_restart() {
     let (wal, opened) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
     assert_eq!((opened.last, opened.vote), (None, None));
 
-    let (told, flushes) = mpsc::channel();
+    let (notify, flushes) = mpsc::channel();
     let vote = Vote { term: 9, node_id: 1, committed: true };
     wal.save_vote(vote, Box::new(|result| result.unwrap())).unwrap();
     for index in 1..=ENTRIES {
-        let told = told.clone();
+        let notify = notify.clone();
         let on_flushed = Box::new(move |result: std::io::Result<()>| {
             result.unwrap();
-            told.send(index).unwrap();
+            notify.send(index).unwrap();
         });
         // Alternate between the two append methods.
         if index % 3 == 0 {
@@ -325,19 +325,18 @@ fn inline_append_completes_before_returning() {
     let identity = dir.found([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
     let (wal, _) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
     // The log's own thread may be busy writing, so allow several attempts.
-    let is_told_at_once = (1..=100).any(|index| {
-        let (told, flushed) = mpsc::channel();
-        wal.append_on(
-            wal::WriteOn::Caller,
+    let is_inline = (1..=100).any(|index| {
+        let (notify, flushed) = mpsc::channel();
+        wal.append_here(
             vec![varied_entry(index)],
-            Box::new(move |done| told.send(done).unwrap()),
+            Box::new(move |done| notify.send(done).unwrap()),
         )
         .unwrap();
         let done = flushed.try_recv().ok();
-        let at_once = done.is_some();
+        let is_done = done.is_some();
         done.unwrap_or_else(|| flushed.recv().unwrap()).unwrap();
-        at_once
+        is_done
     });
-    assert!(is_told_at_once);
+    assert!(is_inline);
     wal.close().unwrap();
 }

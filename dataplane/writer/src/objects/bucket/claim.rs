@@ -103,8 +103,12 @@ impl ClaimState {
         if holder.place != place && !take_over {
             match (challenge, file.challenger) {
                 // A clean shutdown leaves the challenge in place, so this is a response.
-                (Some((open, _)), found) if found != Some(open) => return Err(Conflict::HolderResponded),
-                (Some((open, waited)), _) if waited < CHALLENGE_TIMEOUT => return Ok(Step::Wait(open)),
+                (Some((open, _)), found) if found != Some(open) => {
+                    return Err(Conflict::HolderResponded);
+                }
+                (Some((open, waited)), _) if waited < CHALLENGE_TIMEOUT => {
+                    return Ok(Step::Wait(open));
+                }
                 // The holder is dead, or it stopped before the challenge.
                 (Some(_), _) => {}
                 (None, _) if !holder.running => {}
@@ -267,6 +271,10 @@ mod tests {
             let other = held_elsewhere(7);
             assert_eq!(generated.next_step(Some(&other)), Err(Conflict::InUse));
         }
-        assert_eq!(copy.next_step(Some(&held_elsewhere(1))), generate(Some(1)), "no challenge is needed");
+        assert_eq!(
+            copy.next_step(Some(&held_elsewhere(1))),
+            generate(Some(1)),
+            "no challenge is needed"
+        );
     }
 }

@@ -5,23 +5,22 @@
 //! producers. The epoch rises, and each stream records where it was cut, so that a reader that is
 //! ahead can detect the loss.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
 
-use std::collections::{BTreeMap};
-use std::collections::btree_map::{Entry};
-use std::ops::{Range};
-
+use pyramid_protocol::pb::RECOVERED_UID;
+use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Entropy, Offset, StreamId};
-use pyramid_protocol::pb::{RECOVERED_UID};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_storage::{Keks, ObjectKey, chunk};
 use pyramid_storage::verify::{Expected, Head, WriterView};
+use pyramid_storage::{Keks, ObjectKey, chunk};
 use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
-use crate::log::data_dir::{Identity};
-use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
-use crate::state::entry::{LogId};
 use super::chain::{self, End, Link};
 use super::scan::{FoundKey, Objects};
+use crate::log::data_dir::Identity;
+use crate::state::entry::LogId;
+use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
 
 /// How far the new log starts after the highest index in the bucket. The old log had more entries.
 const INDEX_GAP: u64 = 1 << 32;

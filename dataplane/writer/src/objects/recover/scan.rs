@@ -4,24 +4,23 @@
 //! [`GETS_MAX`] objects are read concurrently, so a recovery needs no more memory than a Writer
 //! needs for its chunk references.
 
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Bytes};
+use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, StreamId};
-use pyramid_protocol::pb::v1::{StreamSettings};
-use pyramid_storage::{ObjectKey, StreamKey};
 use pyramid_storage::chunk::{self, Chunk};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, Listed, Object};
 use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::{ObjectKey, StreamKey};
 
-use crate::objects::retry::{Pages};
-use crate::state::{State, Stream};
+use super::chain::Link;
 use super::{Error, Phase, Recovery, UnreadableSnapshot};
-use super::chain::{Link};
+use crate::objects::retry::Pages;
+use crate::state::{State, Stream};
 
 /// The maximum number of concurrent reads.
 pub(super) const GETS_MAX: usize = 64;
@@ -246,7 +245,8 @@ impl Recovery {
         let unread = streams.iter().map(|(id, objects)| objects.unread(known(*id)).len()).sum();
         self.set_phase(Phase::Reading, unread);
         let reads = std::mem::take(streams).into_iter();
-        let reads = reads.map(|(id, objects)| self.read_stream(id, known(id), verified_kek, objects));
+        let reads =
+            reads.map(|(id, objects)| self.read_stream(id, known(id), verified_kek, objects));
         let read = stream::iter(reads).buffer_unordered(GETS_MAX);
         *streams = read.try_collect::<BTreeMap<_, _>>().await?;
         Ok(())

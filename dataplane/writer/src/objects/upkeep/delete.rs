@@ -11,35 +11,33 @@
 //! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
 //! need the objects.
 
-
-use std::pin::{pin};
-use std::sync::{Arc};
-use std::time::{Duration};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use parking_lot::{Mutex};
+use parking_lot::Mutex;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Entropy, StreamId};
-use pyramid_protocol::pb::stored::{v1 as stored};
-use pyramid_protocol::pb::stored::v1::command::{Command};
-use pyramid_protocol::text::{error_chain};
 use pyramid_storage::{Keks, ObjectKey, StreamKey, object_store};
-use tokio::sync::{Semaphore};
-use tokio::time::{sleep};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
-use crate::log::appender::{AppenderHandle};
-use crate::metrics::{Metrics};
-use crate::objects::bucket::{Bucket};
-use crate::objects::chunks::{Chunks};
+use crate::log::appender::AppenderHandle;
+use crate::metrics::Metrics;
+use crate::objects::bucket::Bucket;
+use crate::objects::chunks::Chunks;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::{RemainingObjects, ShipperHandle};
-use crate::objects::{key_objects};
+use crate::objects::key_objects;
 use crate::objects::retry::{LogLimiter, Pages, retry_delay};
+use crate::state::view::View;
 use crate::state::{Deleting, Stream};
-use crate::state::view::{View};
 
 /// The backoff between attempts to delete a stream's objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
-
 
 /// The number of streams deleted concurrently, and of concurrent requests for each.
 const CONCURRENT_STREAMS: usize = 4;
@@ -52,14 +50,6 @@ const DELETE_RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::fr
 /// How often one attempt lists and deletes a stream's objects. Objects that still exist after that
 /// are left to a later attempt.
 const PASSES_MAX: usize = 3;
-
-
-
-
-
-
-
-
 
 /// Deletes and restores objects, after verifying that this Writer owns the bucket.
 pub(crate) struct Deleter {
@@ -75,8 +65,20 @@ pub(crate) struct Deleter {
 }
 
 impl Deleter {
-    pub(crate) fn new(handle: &ShipperHandle, chunks: Chunks, bucket: &Arc<Bucket>, entropy: &Arc<dyn Entropy>, metrics: &Arc<Metrics>) -> Self {
-        Self { view: Arc::clone(&handle.view), appender: handle.appender.clone(), chunks, bucket: Arc::clone(bucket), entropy: Arc::clone(entropy), metrics: Arc::clone(metrics),
+    pub(crate) fn new(
+        handle: &ShipperHandle,
+        chunks: Chunks,
+        bucket: &Arc<Bucket>,
+        entropy: &Arc<dyn Entropy>,
+        metrics: &Arc<Metrics>,
+    ) -> Self {
+        Self {
+            view: Arc::clone(&handle.view),
+            appender: handle.appender.clone(),
+            chunks,
+            bucket: Arc::clone(bucket),
+            entropy: Arc::clone(entropy),
+            metrics: Arc::clone(metrics),
             remaining: handle.remaining.clone(),
             slots: Semaphore::new(CONCURRENT_STREAMS),
             log_limiter: Mutex::new(LogLimiter::new()),
@@ -104,7 +106,6 @@ impl Deleter {
     fn is_leader(&self) -> bool {
         self.appender.log_time_ms().is_some()
     }
-
 
     async fn attempt(&self, stream_id: StreamId) -> Result<(), Error> {
         // The semaphore is never closed.
@@ -143,7 +144,6 @@ impl Deleter {
         tracing::info!(stream = %stream_id, "deleted all objects of a deleted stream");
         Ok(())
     }
-
 
     /// Stores a stream key in a new key object. Returns the random part `r` of its name.
     pub(super) async fn put_key_object(
@@ -250,12 +250,11 @@ impl Deleter {
             });
             deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
             if deletions.done == done_before || !self.is_leader() {
- break;
- }
- }
- Ok(())
+                break;
+            }
+        }
+        Ok(())
     }
-
 }
 
 /// The result of a series of deletions.

@@ -1,12 +1,11 @@
 //! The limits on uploads: [`ChunkMemory`] for memory, and [`UploadSlots`] for concurrency.
 
+use std::sync::Arc;
 
-use std::sync::{Arc};
-
-use parking_lot::{Mutex};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use crate::objects::plan::{CHUNK_MEMORY};
+use crate::objects::plan::CHUNK_MEMORY;
 
 /// The minimum memory needed to build a chunk, because of the compression tables.
 const BUILD_BYTES_MIN: u64 = 2 << 20;
@@ -85,7 +84,6 @@ impl ChunkPermit {
         drop(self.0.split(unused));
     }
 }
-
 
 /// What the result of an upload indicates about the available bandwidth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::cases;
 use super::workload::{
-    Expected, IDENTITY, Step, World, config, generate, generate_purging, new_disk, open,
+    Expected, Harness, IDENTITY, Step, config, generate, generate_purging, new_disk, open,
 };
-use crate::tell;
+use crate::print_stats;
 
 const STEPS: usize = 16;
 
@@ -40,7 +40,7 @@ fn crash_at_any_point_loses_no_acknowledged_entry() {
     let mut counts = Counts::default();
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
-        let mut whole = World::new(new_disk(), seed);
+        let mut whole = Harness::new(new_disk(), seed);
         whole.run(&steps);
         assert!(!whole.fatal);
         counts.acknowledged += whole.model.acknowledged();
@@ -52,7 +52,7 @@ fn crash_at_any_point_loses_no_acknowledged_entry() {
             crash_at(at, seed, &steps, &mut counts);
         }
     }
-    tell(&format!("crash points of the log in {workloads} workloads: {counts:?}"));
+    print_stats(&format!("crash points of the log in {workloads} workloads: {counts:?}"));
     let workloads = usize::try_from(workloads).unwrap();
     assert!(counts.crash_points > 10 * workloads, "too little coverage: {counts:?}");
     assert!(counts.states > 50 * workloads, "too little coverage: {counts:?}");
@@ -80,7 +80,7 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
     let workloads = usize::try_from(cases(2, 6)).unwrap();
     let recycling = (0..).filter_map(|seed| {
         let steps = generate_purging(seed, 25);
-        let mut whole = World::new(new_disk(), seed);
+        let mut whole = Harness::new(new_disk(), seed);
         whole.run(&steps);
         assert!(!whole.fatal);
         (recycled(&whole.disk) > 0).then_some((seed, steps, whole))
@@ -92,7 +92,7 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
             crash_at(at, seed, &steps, &mut counts);
         }
     }
-    tell(&format!("crash points during recycling in {workloads} workloads: {counts:?}"));
+    print_stats(&format!("crash points during recycling in {workloads} workloads: {counts:?}"));
     assert!(counts.states > 100 * workloads, "too little coverage: {counts:?}");
 }
 
@@ -102,21 +102,21 @@ fn start_from_checkpoint_matches_full_scan() {
     let seeds = cases(60, 300);
     let (mut skipped, mut compared) = (0, 0);
     for seed in 0..seeds {
-        let mut world = World::new(new_disk(), seed);
-        world.run(&generate_purging(seed, 40));
-        let Some(covers) = world.model.now.committed else { continue };
-        let base = world.wal().base(covers);
+        let mut harness = Harness::new(new_disk(), seed);
+        harness.run(&generate_purging(seed, 40));
+        let Some(covers) = harness.model.now.committed else { continue };
+        let base = harness.wal().base(covers);
         for more in [0, 10] {
             let steps = generate_purging(seed + 1000, more);
             steps
                 .iter()
                 .filter(|step| !matches!(step, Step::Purge))
-                .for_each(|one| world.step(one));
-            world.turn();
-            let disk = world.disk.after_kill();
+                .for_each(|one| harness.step(one));
+            harness.turn();
+            let disk = harness.disk.after_kill();
             let (wal, opened, _driver) = open(&disk).unwrap();
             let whole = (opened.report.blocks, Expected::read(&wal, &opened));
-            let disk = Arc::new(world.disk.after_kill());
+            let disk = Arc::new(harness.disk.after_kill());
             let opening = Wal::open_driven(disk, config(), &IDENTITY, Some(&base));
             let (wal, opened, _driver) = opening.unwrap();
             assert_eq!(Expected::read(&wal, &opened), whole.1, "seed {seed}");
@@ -124,27 +124,30 @@ fn start_from_checkpoint_matches_full_scan() {
             compared += 1;
         }
     }
-    assert!(compared > seeds && skipped > seeds / 10, "too little coverage: {skipped} of {compared}");
+    assert!(
+        compared > seeds && skipped > seeds / 10,
+        "too little coverage: {skipped} of {compared}"
+    );
 }
 
 fn crash_at(at: usize, seed: u64, steps: &[Step], counts: &mut Counts) {
     let disk = new_disk();
     disk.crash_at(at);
-    let mut world = World::new(disk, seed);
-    world.run(steps);
-    assert!(world.disk.crashed(), "workload {seed}, operation {at}");
-    world.running = None;
+    let mut harness = Harness::new(disk, seed);
+    harness.run(steps);
+    assert!(harness.disk.crashed(), "workload {seed}, operation {at}");
+    harness.running = None;
     counts.crash_points += 1;
     let context = format!("workload {seed}, crash at operation {at}");
 
-    check(&world, &world.disk.after_kill(), &context, counts);
+    check(&harness, &harness.disk.after_kill(), &context, counts);
     let mut random = StdRng::seed_from_u64(seed << 32 | at as u64);
-    for subset in subsets(world.disk.pending(), &mut random) {
-        let disk = world.disk.after_power_cut(|piece| subset[piece]);
+    for subset in subsets(harness.disk.pending(), &mut random) {
+        let disk = harness.disk.after_power_cut(|piece| subset[piece]);
         if counts.states.is_multiple_of(REOPEN_EVERY) {
-            crash_while_opening(&world, &disk, &mut random, counts);
+            crash_while_opening(&harness, &disk, &mut random, counts);
         }
-        check(&world, &disk, &context, counts);
+        check(&harness, &disk, &context, counts);
     }
 }
 
@@ -163,20 +166,20 @@ fn subsets(pending: usize, random: &mut StdRng) -> Vec<Vec<bool>> {
 }
 
 /// Opens the log and compares it with the model. In some cases it then appends more and reopens.
-fn check(world: &World, disk: &SimDisk, context: &str, counts: &mut Counts) {
+fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut Counts) {
     let (wal, opened, driver) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     let found = Expected::read(&wal, &opened);
-    let held = world.model.check(&found, context);
+    let held = harness.model.check(&found, context);
     counts.states += 1;
     counts.states_with_a_torn_tail += usize::from(opened.report.torn.is_some());
-    counts.states_that_lost_something += usize::from(held < world.model.atoms.len());
+    counts.states_that_lost_something += usize::from(held < harness.model.atoms.len());
     assert_eq!(disk.pending(), 0, "{context}: the recovered log must be durable");
     if !counts.states.is_multiple_of(4) {
         return;
     }
     drop((wal, driver));
-    let mut next = World::new(disk.clone(), 0);
-    next.model = world.model.clone();
+    let mut next = Harness::new(disk.clone(), 0);
+    next.model = harness.model.clone();
     next.start();
     next.run_on();
     let disk = next.disk.after_power_cut(|_| false);
@@ -184,7 +187,7 @@ fn check(world: &World, disk: &SimDisk, context: &str, counts: &mut Counts) {
     assert_eq!(Expected::read(&wal, &opened), next.model.now, "{context}, after more appends");
 }
 
-impl World {
+impl Harness {
     /// Writes and flushes a vote and a few entries.
     fn run_on(&mut self) {
         self.vote();
@@ -195,7 +198,12 @@ impl World {
     }
 }
 
-fn crash_while_opening(world: &World, disk: &SimDisk, random: &mut StdRng, counts: &mut Counts) {
+fn crash_while_opening(
+    harness: &Harness,
+    disk: &SimDisk,
+    random: &mut StdRng,
+    counts: &mut Counts,
+) {
     let whole = disk.after_kill();
     drop(open(&whole).unwrap());
     for at in 0..whole.operations() {
@@ -205,7 +213,7 @@ fn crash_while_opening(world: &World, disk: &SimDisk, random: &mut StdRng, count
         let context = format!("crash at operation {at} while opening");
         for _ in 0..4 {
             let disk = disk.after_power_cut(|_| random.random());
-            check(world, &disk, &context, counts);
+            check(harness, &disk, &context, counts);
             counts.crashes_while_opening += 1;
         }
     }
@@ -218,7 +226,7 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
     let mut failed = 0;
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
-        let whole = &mut World::new(new_disk(), seed);
+        let whole = &mut Harness::new(new_disk(), seed);
         whole.run(&steps);
         let syncs = whole.disk.trace().into_iter().enumerate().filter(|(_, operation)| {
             matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDir)
@@ -226,21 +234,21 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
         for (at, operation) in syncs {
             let disk = new_disk();
             disk.fail_at(at, std::io::ErrorKind::Other);
-            let mut world = World::new(disk, seed);
-            world.run(&steps);
-            assert!(world.fatal, "workload {seed}, {operation:?}");
-            assert_eq!(world.disk.failures_hit(), 1);
+            let mut harness = Harness::new(disk, seed);
+            harness.run(&steps);
+            assert!(harness.fatal, "workload {seed}, {operation:?}");
+            assert_eq!(harness.disk.failures_hit(), 1);
             failed += 1;
-            world.running = None;
+            harness.running = None;
             let context = format!("workload {seed}, failed {operation:?}");
-            check(&world, &world.disk.after_power_cut(|_| true), &context, &mut counts);
-            check(&world, &world.disk.after_kill(), &context, &mut counts);
+            check(&harness, &harness.disk.after_power_cut(|_| true), &context, &mut counts);
+            check(&harness, &harness.disk.after_kill(), &context, &mut counts);
             // After a failed sync, the page cache holds unwritten data and marks it clean.
-            assert_recovered_log_is_durable(&world.disk.after_kill(), &context);
-            fail_while_opening(&world, &world.disk, &context);
+            assert_recovered_log_is_durable(&harness.disk.after_kill(), &context);
+            fail_while_opening(&harness, &harness.disk, &context);
         }
     }
-    tell(&format!("failing syncs of the log: {failed} failed syncs, {counts:?}"));
+    print_stats(&format!("failing syncs of the log: {failed} failed syncs, {counts:?}"));
     assert!(failed > 4 * workloads, "too little coverage: {failed}");
 }
 
@@ -253,7 +261,7 @@ fn assert_recovered_log_is_durable(disk: &SimDisk, context: &str) {
 }
 
 /// Fails each operation of an open once, and checks that the next open recovers.
-fn fail_while_opening(world: &World, disk: &SimDisk, context: &str) {
+fn fail_while_opening(harness: &Harness, disk: &SimDisk, context: &str) {
     let whole = disk.after_kill();
     drop(open(&whole).unwrap());
     for at in 0..whole.operations() {
@@ -262,7 +270,7 @@ fn fail_while_opening(world: &World, disk: &SimDisk, context: &str) {
         open(&disk).unwrap_err();
         let disk = disk.after_kill();
         assert_recovered_log_is_durable(&disk, context);
-        check(world, &disk, context, &mut Counts::default());
+        check(harness, &disk, context, &mut Counts::default());
     }
 }
 
@@ -272,7 +280,7 @@ fn failed_write_or_rename_stops_the_log() {
     let mut failed = 0;
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
-        let whole = &mut World::new(new_disk(), seed);
+        let whole = &mut Harness::new(new_disk(), seed);
         whole.run(&steps);
         for (at, operation) in whole.disk.trace().into_iter().enumerate() {
             if !matches!(operation.kind, OperationKind::Write | OperationKind::Rename) {
@@ -280,14 +288,14 @@ fn failed_write_or_rename_stops_the_log() {
             }
             let disk = new_disk();
             disk.fail_at(at, std::io::ErrorKind::Other);
-            let mut world = World::new(disk, seed);
-            world.run(&steps);
-            assert!(world.fatal, "workload {seed}, {operation:?}");
+            let mut harness = Harness::new(disk, seed);
+            harness.run(&steps);
+            assert!(harness.fatal, "workload {seed}, {operation:?}");
             failed += 1;
             let context = format!("workload {seed}, failed {operation:?}");
-            check(&world, &world.disk.after_kill(), &context, &mut Counts::default());
+            check(&harness, &harness.disk.after_kill(), &context, &mut Counts::default());
         }
     }
-    tell(&format!("failing calls of the log: {failed} failed writes and renames"));
+    print_stats(&format!("failing calls of the log: {failed} failed writes and renames"));
     assert!(failed > 3 * workloads, "too little coverage: {failed}");
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use Verdict::{Cuts, Quarantines, RefusesForeign, RefusesNewer, ServesAll};
+use Verdict::{Quarantines, RefusesForeign, RefusesNewer, ServesAll, Truncates};
 use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
 use pyramid_writer::log::disk::{Disk as _, SimDisk};
@@ -12,7 +12,7 @@ use pyramid_writer::log::wal::{self, LogEntry, LogId, OpenError, Vote, Wal};
 
 use super::cases;
 use super::workload::{IDENTITY, config, new_disk, open};
-use crate::tell;
+use crate::print_stats;
 
 /// The result of opening a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ enum Verdict {
     /// Every entry is present, and nothing was truncated.
     ServesAll,
     /// This many entries are truncated at this LSN.
-    Cuts { at_lsn: u64, entries: usize },
+    Truncates { at_lsn: u64, entries: usize },
     /// Acknowledged data is damaged at this LSN. Nothing was written.
     Quarantines(u64),
     /// The log belongs to another replica. Nothing was written.
@@ -40,7 +40,7 @@ fn entry(index: u64) -> LogEntry {
 }
 
 /// ```text
-///     0  founding      head 64..232
+///     0  bootstrap     head 64..232
 ///  4096  A             head 4160, vote 4328, entry 1 at 4384, entry 2 at 4520..4760
 ///  8192  B             entry 3, two pages
 /// 16384  the gap: C does not fit
@@ -83,7 +83,7 @@ fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
             assert_eq!(found, all[..kept], "the entries read must equal those written");
             let entries = all.len() - kept;
             match opened.report.torn {
-                Some(torn) => Cuts { at_lsn: torn.at_lsn, entries },
+                Some(torn) => Truncates { at_lsn: torn.at_lsn, entries },
                 None => {
                     assert_eq!(entries, 0, "entries were lost silently");
                     ServesAll
@@ -100,7 +100,7 @@ fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
 #[test]
 fn every_flipped_bit_gets_its_verdict() {
     let disk = whole_log();
-    let idle_is_cut = Cuts { at_lsn: 40960, entries: 0 };
+    let idle_is_cut = Truncates { at_lsn: 40960, entries: 0 };
     let table: &[(&str, &str, Range<usize>, Verdict)] = &[
         ("bootstrap: header", FIRST, 0..64, Quarantines(0)),
         ("bootstrap: frame header", FIRST, 64..96, Quarantines(0)),
@@ -132,8 +132,8 @@ fn every_flipped_bit_gets_its_verdict() {
         ("idle: header", SECOND, 16384..16448, idle_is_cut),
         ("idle: frame", SECOND, 16448..16480, idle_is_cut),
         ("idle: zeros", SECOND, 16480..16500, ServesAll),
-        ("free: first page", SECOND, 20480..20544, Cuts { at_lsn: 45056, entries: 0 }),
-        ("free: last byte", SECOND, 24575..24576, Cuts { at_lsn: 45056, entries: 0 }),
+        ("free: first page", SECOND, 20480..20544, Truncates { at_lsn: 45056, entries: 0 }),
+        ("free: last byte", SECOND, 24575..24576, Truncates { at_lsn: 45056, entries: 0 }),
         ("a spare", "wal/spare-1.wal", 0..64, ServesAll),
     ];
     assert_eq!(verdict(&disk), ServesAll);
@@ -150,7 +150,7 @@ fn every_flipped_bit_gets_its_verdict() {
             }
         }
     }
-    tell(&format!("damage to the log: {flips} flipped bits in {} classes", table.len()));
+    print_stats(&format!("damage to the log: {flips} flipped bits in {} classes", table.len()));
     assert!(flips > 1_250 * bits_per_byte, "too little coverage: {flips}");
 }
 
@@ -178,7 +178,7 @@ fn damaged_unacknowledged_block_is_truncated() {
     for byte in (20480..20544).chain(20544 + 168..20544 + 168 + 72) {
         let disk = disk.after_kill();
         disk.damage(SECOND, |bytes| bytes[byte] ^= 1).unwrap();
-        let expected = Cuts { at_lsn: 45056, entries: 2 };
+        let expected = Truncates { at_lsn: 45056, entries: 2 };
         assert_eq!(verdict_for(&disk, &IDENTITY, 7), expected, "byte {byte}");
         let after = disk.after_kill();
         drop(open(&after).unwrap());
@@ -233,7 +233,7 @@ fn misplaced_blocks_are_never_accepted() {
     assert_eq!(copy(d, FIRST, 8192), Quarantines(8192), "D where B was");
     assert_eq!(copy(d, SECOND, 0), Quarantines(16384), "D where C was");
     assert_eq!(copy(a, FIRST, 16384), ServesAll, "A in the gap");
-    let cut = Cuts { at_lsn: 45056, entries: 0 };
+    let cut = Truncates { at_lsn: 45056, entries: 0 };
     assert_eq!(copy(d, SECOND, 20480), cut, "D again after the end");
 }
 
@@ -300,11 +300,11 @@ fn segment_size_mismatch_is_distinguished_from_damage() {
     let whole = config().segment_bytes;
     assert!(opens(whole_log(), whole).is_ok());
     let error = opens(whole_log(), 2 * whole).unwrap_err();
-    let is_told = matches!(
+    let is_reported = matches!(
         error,
         OpenError::SegmentBytes { found, asked } if found == whole && asked == 2 * whole
     );
-    assert!(is_told, "{error}");
+    assert!(is_reported, "{error}");
 
     let cut = whole_log();
     cut.damage(SECOND, |bytes| bytes.truncate(bytes.len() / 2)).unwrap();

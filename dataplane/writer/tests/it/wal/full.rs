@@ -35,11 +35,11 @@ impl Log {
 
     fn append(&mut self) {
         let (flushed, failed) = (Arc::clone(&self.flushed), Arc::clone(&self.failed));
-        let told = move |result: io::Result<()>| {
+        let notify = move |result: io::Result<()>| {
             let count = if result.is_ok() { &flushed } else { &failed };
             count.fetch_add(1, Ordering::Relaxed);
         };
-        self.wal.append(half(self.next), Box::new(told)).unwrap();
+        self.wal.append(half(self.next), Box::new(notify)).unwrap();
         self.next += 1;
     }
 

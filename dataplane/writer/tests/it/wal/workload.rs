@@ -98,7 +98,7 @@ fn len(random: &mut StdRng) -> usize {
 }
 
 /// A log on a simulated disk, with the model of what it must contain.
-pub(crate) struct World {
+pub(crate) struct Harness {
     pub(crate) disk: SimDisk,
     pub(crate) model: Model,
     pub(crate) running: Option<(Wal, Driver)>,
@@ -119,7 +119,7 @@ pub(crate) fn new_disk() -> SimDisk {
     disk.after_kill()
 }
 
-impl World {
+impl Harness {
     pub(crate) fn new(disk: SimDisk, seed: u64) -> Self {
         Self {
             disk,
@@ -147,7 +147,10 @@ impl World {
     /// Opens the log, unless the disk has crashed, and compares it with the model.
     pub(crate) fn start(&mut self) {
         let Ok((wal, opened, driver)) = open(&self.disk) else {
-            assert!(self.disk.crashed() || self.disk.failures_hit() > 0, "failed on a healthy disk");
+            assert!(
+                self.disk.crashed() || self.disk.failures_hit() > 0,
+                "failed on a healthy disk"
+            );
             self.fatal = true;
             return;
         };
@@ -261,7 +264,10 @@ impl World {
     pub(crate) fn turn(&mut self) {
         let Some((wal, driver)) = &mut self.running else { return };
         if driver.turn(self.now) == Turn::Stopped {
-            assert!(self.disk.crashed() || self.disk.failures_hit() > 0, "failed on a healthy disk");
+            assert!(
+                self.disk.crashed() || self.disk.failures_hit() > 0,
+                "failed on a healthy disk"
+            );
             let refused = wal.append(Vec::new(), Box::new(|_| ()));
             assert!(matches!(refused, Err(wal::Error::Stopped)), "{refused:?}");
             self.fatal = true;
@@ -269,9 +275,10 @@ impl World {
             return;
         }
         let issued = self.model.atoms.len();
-        let rides = self.model.atoms.iter().rev().take_while(|a| matches!(a, Atom::Committed(_)));
+        let deferred =
+            self.model.atoms.iter().rev().take_while(|a| matches!(a, Atom::Committed(_)));
         let acknowledged = self.model.acknowledged();
-        assert!(acknowledged >= issued - rides.count(), "{acknowledged} of {issued} flushed");
+        assert!(acknowledged >= issued - deferred.count(), "{acknowledged} of {issued} flushed");
         let found = wal.entries(0..u64::MAX, None).unwrap();
         assert!(
             found.iter().eq(self.model.now.entries.values()),
