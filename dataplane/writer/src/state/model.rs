@@ -1,7 +1,7 @@
-//! A naive model of State: it keeps the whole history and looks everything up by walking over it.
+//! A reference model of State. It keeps the whole history and answers every query by scanning it.
 //!
-//! It shares the words of commands and outcomes with State, and no code. `random` runs both side
-//! by side.
+//! It shares the command and outcome types with State, but no code. `random` runs both side by
+//! side.
 
 mod random;
 
@@ -14,54 +14,55 @@ use crate::state::{
     Appended, ControlOutcome, ControlRefused, Deleting, Outcome, ProducerReady, Refused,
 };
 
-/// Everything that ever happened.
+/// The complete history of a log.
 #[derive(Clone, Default)]
 pub(super) struct Model {
     pub(super) founded: bool,
     pub(super) epoch: u32,
     pub(super) level: u32,
-    /// Stamps of entries that were taken, with the time that each led to.
+    /// The stamps of the accepted entries, each with the resulting log time.
     pub(super) taken: Vec<(Stamp, u64)>,
-    /// Dead ones too.
-    pub(super) streams: Vec<MStream>,
+    /// All streams, including deleted ones.
+    pub(super) streams: Vec<ModelStream>,
     pub(super) subscriptions: Vec<stored::Subscription>,
-    /// Epoch and index of the newest snapshot.
+    /// The epoch and index of the newest snapshot.
     pub(super) snapshot: Option<(u32, u64)>,
-    /// Those that were taken.
+    /// The accepted `SetIncarnation` commands.
     pub(super) incarnations: Vec<stored::SetIncarnation>,
     pub(super) kek_id: String,
     pub(super) keys_changed_index: u64,
 }
 
 #[derive(Clone)]
-pub(super) struct MStream {
+pub(super) struct ModelStream {
     pub(super) id: u64,
     pub(super) name: String,
     pub(super) alive: bool,
     pub(super) object: stored::ObjectRef,
-    /// How often it was closed or opened; odd: closed.
-    pub(super) turns: u32,
+    /// How often the stream was closed or reopened. An odd number means that it is closed.
+    pub(super) toggles: u32,
     pub(super) first: u64,
-    pub(super) batches: Vec<MBatch>,
-    pub(super) seals: Vec<MSeal>,
-    /// Of all its key objects, the newest last, with whether it was deleted.
+    pub(super) batches: Vec<ModelBatch>,
+    pub(super) seals: Vec<ModelSeal>,
+    /// The `r` of each key object, newest last, and whether it was deleted.
     pub(super) key_objects: Vec<(u64, bool)>,
-    /// KEKs of its key and of its key object.
+    /// The KEKs of the stream key and of the key object.
     pub(super) keks: (String, String),
-    pub(super) producers: Vec<MProducer>,
-    /// Producers ever made, so that a batch knows its own although an id is used again.
-    pub(super) producers_made: usize,
-    /// (epoch, safe offset).
+    pub(super) producers: Vec<ModelProducer>,
+    /// The number of producers ever created. It identifies a batch's producer even if ids are
+    /// reused.
+    pub(super) producers_created: usize,
+    /// The safe offsets, as (epoch, offset).
     pub(super) safe: Vec<(u32, u64)>,
     pub(super) last_time_ms: u64,
-    /// Kept for so long, and so many bytes; 0: for ever, all.
+    /// The retention time and size, where 0 means unlimited.
     pub(super) retention: (u64, u64),
-    /// (index, running time) of its deletion, until its objects are deleted too.
+    /// The index and running time of the deletion, until the objects are deleted too.
     pub(super) deleting: Option<(u64, u64)>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct MBatch {
+pub(super) struct ModelBatch {
     pub(super) base: u64,
     pub(super) count: u64,
     pub(super) time_ms: u64,
@@ -69,29 +70,29 @@ pub(super) struct MBatch {
     pub(super) op: u32,
     pub(super) len: u32,
     pub(super) crc32c: u32,
-    /// (number of the producer, its epoch, first sequence).
+    /// The producer's number, its epoch, and the first sequence.
     pub(super) producer: Option<(usize, u32, u64)>,
 }
 
 #[derive(Clone)]
-pub(super) struct MSeal {
+pub(super) struct ModelSeal {
     pub(super) base: u64,
     pub(super) next: u64,
     pub(super) intent: u64,
-    /// Running time when it was sealed.
+    /// The running time of the seal.
     pub(super) sealed_ms: u64,
-    /// The digest after it, once committed.
+    /// The digest after the chunk, once it is committed.
     pub(super) committed: Option<Vec<u8>>,
-    /// Length of the chunk, once committed.
+    /// The length of the chunk, once it is committed.
     pub(super) len: u64,
-    /// (index, running time) of the entry that marked it.
+    /// The index and running time of the entry that marked the chunk.
     pub(super) marked: Option<(u64, u64)>,
-    /// It has left the object store.
+    /// Whether the chunk was deleted from the object store.
     pub(super) is_deleted: bool,
 }
 
 #[derive(Clone)]
-pub(super) struct MProducer {
+pub(super) struct ModelProducer {
     pub(super) id: u64,
     pub(super) number: usize,
     pub(super) who: (String, String),
@@ -99,9 +100,9 @@ pub(super) struct MProducer {
     pub(super) used_ms: u64,
 }
 
-/// What the model says of an entry.
+/// The model's result for one entry.
 #[derive(Debug, PartialEq)]
-pub(super) enum Answer {
+pub(super) enum EntryResult {
     Appends(Vec<Outcome>),
     Control(ControlOutcome),
     Nothing,
@@ -116,31 +117,34 @@ impl Model {
         self.taken.iter().map(|(stamp, _)| stamp.running_ms).max().unwrap_or(0)
     }
 
-    pub(super) fn apply(&mut self, at: LogId, entry: &Entry) -> Answer {
+    pub(super) fn apply(&mut self, at: LogId, entry: &Entry) -> EntryResult {
         match entry {
             Entry::Batch { stamp, ops, .. } => {
-                if !self.takes(at, *stamp) {
-                    return Answer::Appends(vec![Outcome::Refused(Refused::Voided); ops.len()]);
+                if !self.accepts(at, *stamp) {
+                    return EntryResult::Appends(vec![
+                        Outcome::Refused(Refused::Voided);
+                        ops.len()
+                    ]);
                 }
                 let mut outcomes = Vec::new();
                 for (place, op) in ops.iter().enumerate() {
                     outcomes.push(self.append(at.index, place, op));
                 }
-                Answer::Appends(outcomes)
+                EntryResult::Appends(outcomes)
             }
             Entry::Control { stamp, command } => {
-                let outcome = if self.takes(at, *stamp) {
+                let outcome = if self.accepts(at, *stamp) {
                     self.command(at.index, command)
                 } else {
                     Err(ControlRefused::Voided)
                 };
-                Answer::Control(outcome.unwrap_or_else(ControlOutcome::Refused))
+                EntryResult::Control(outcome.unwrap_or_else(ControlOutcome::Refused))
             }
-            Entry::Blank | Entry::Membership(_) => Answer::Nothing,
+            Entry::Blank | Entry::Membership(_) => EntryResult::Nothing,
         }
     }
 
-    fn takes(&mut self, at: LogId, stamp: Stamp) -> bool {
+    fn accepts(&mut self, at: LogId, stamp: Stamp) -> bool {
         let of_term = self.taken.iter().filter(|(taken, _)| taken.term == at.term).count() as u64;
         let right = stamp.term == at.term && stamp.number == of_term + 1;
         if right {
@@ -152,7 +156,7 @@ impl Model {
 
     fn append(&mut self, index: u64, place: usize, op: &Op) -> Outcome {
         let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms(), self.running_ms());
-        let alive = |stream: &&mut MStream| stream.alive && stream.id == op.stream_id.get();
+        let alive = |stream: &&mut ModelStream| stream.alive && stream.id == op.stream_id.get();
         let Some(stream) = self.streams.iter_mut().find(alive) else {
             return Outcome::Refused(Refused::NoStream);
         };
@@ -170,7 +174,7 @@ impl Model {
             producer = Some((held.number, by.epoch(), by.first_sequence()));
         }
         let (count, op_number) = (u64::from(op.record_count), u32::try_from(place).unwrap());
-        let batch = MBatch {
+        let batch = ModelBatch {
             base,
             count,
             time_ms,
@@ -187,7 +191,7 @@ impl Model {
     }
 }
 
-impl MBatch {
+impl ModelBatch {
     fn appended(&self, epoch: u32) -> Appended {
         Appended {
             first: Offset::new(self.base),
@@ -198,7 +202,7 @@ impl MBatch {
     }
 }
 
-impl MStream {
+impl ModelStream {
     pub(super) fn next(&self) -> u64 {
         self.batches.iter().map(|batch| batch.count).sum()
     }
@@ -218,7 +222,7 @@ impl MStream {
         digests.max_by_key(|(next, _)| *next).map_or(vec![0; 32], |(_, digest)| digest)
     }
 
-    /// What is left of it, with its id.
+    /// Returns the id and the pending object deletion of a deleted stream.
     pub(super) fn deleting(&self) -> Option<(u64, Deleting)> {
         let (index, deleted_ms) = self.deleting?;
         let committed =
@@ -232,13 +236,13 @@ impl MStream {
         self.key_objects.last().map(|(r, _)| *r)
     }
 
-    /// The key object before the present one, if it is not deleted.
+    /// Returns the previous key object, unless it is deleted.
     pub(super) fn replaced_key_r(&self) -> Option<u64> {
         let before = self.key_objects.iter().rev().nth(1);
         before.filter(|(_, is_deleted)| !is_deleted).map(|(r, _)| *r)
     }
 
-    /// Moves the first offset, and marks what lies below it as a whole.
+    /// Advances the first offset, and marks the chunks that are entirely below it.
     pub(super) fn trim(&mut self, first: u64, index: u64, running_ms: u64) {
         self.first = self.first.max(first);
         for seal in &mut self.seals {
@@ -248,12 +252,12 @@ impl MStream {
         }
     }
 
-    /// Where the stream begins when all is gone that it keeps no longer.
+    /// Returns the first offset after applying the retention settings.
     pub(super) fn retained_from(&self, running_ms: u64) -> u64 {
         if self.closed() {
             return self.first;
         }
-        let kept: Vec<&MSeal> = self
+        let kept: Vec<&ModelSeal> = self
             .seals
             .iter()
             .filter(|seal| seal.committed.is_some() && seal.marked.is_none())
@@ -269,16 +273,17 @@ impl MStream {
     }
 
     pub(super) fn closed(&self) -> bool {
-        self.turns % 2 == 1
+        self.toggles % 2 == 1
     }
 
-    /// All that a producer ever wrote, oldest first.
-    pub(super) fn written_by(&self, producer: &MProducer) -> Vec<&MBatch> {
-        let its = |batch: &&MBatch| batch.producer.is_some_and(|(by, ..)| by == producer.number);
+    /// Returns all batches that a producer has written, oldest first.
+    pub(super) fn written_by(&self, producer: &ModelProducer) -> Vec<&ModelBatch> {
+        let its =
+            |batch: &&ModelBatch| batch.producer.is_some_and(|(by, ..)| by == producer.number);
         self.batches.iter().filter(its).collect()
     }
 
-    pub(super) fn next_sequence(&self, producer: &MProducer) -> u64 {
+    pub(super) fn next_sequence(&self, producer: &ModelProducer) -> u64 {
         self.written_by(producer).iter().map(|batch| batch.count).sum()
     }
 
@@ -303,8 +308,8 @@ impl MStream {
     }
 
     fn refusal(&self, op: &Op, epoch: u32) -> Option<Refused> {
-        if op.stream_revision != 1 + self.turns {
-            return Some(Refused::StaleRevision { revision: 1 + self.turns });
+        if op.stream_revision != 1 + self.toggles {
+            return Some(Refused::StaleRevision { revision: 1 + self.toggles });
         }
         if self.closed() {
             return Some(Refused::Closed);
@@ -341,7 +346,7 @@ impl MStream {
         if expectation.epoch() > epoch {
             return Some(Refused::EpochAhead { epoch });
         }
-        // Epoch by epoch, what was expected must have survived.
+        // The expected offset must have survived every recovery since its epoch.
         let since = expectation.epoch() + 1..=epoch;
         let safe = since.filter_map(|epoch| {
             self.safe.iter().find(|(began, _)| *began == epoch).map(|(_, safe)| *safe)
@@ -354,14 +359,12 @@ impl MStream {
     }
 }
 
-// The naive model of commands.
-
 const DAY_MS: u64 = 86_400_000;
 
 type Result = std::result::Result<ControlOutcome, ControlRefused>;
 
 impl Model {
-    fn existing(&mut self, id: u64) -> std::result::Result<&mut MStream, ControlRefused> {
+    fn existing(&mut self, id: u64) -> std::result::Result<&mut ModelStream, ControlRefused> {
         let found = self.streams.iter_mut().find(|stream| stream.alive && stream.id == id);
         found.ok_or(ControlRefused::NotFound)
     }
@@ -390,7 +393,7 @@ impl Model {
                 }
                 older(&stream.object, &put_object)?;
                 let is_another = stream.object.uid != put_object.uid;
-                stream.turns += u32::from(put.opens_for_another && is_another && stream.closed());
+                stream.toggles += u32::from(put.opens_for_another && is_another && stream.closed());
                 stream.object = put_object;
                 let settings = put.settings.unwrap_or_default();
                 stream.retention = (settings.retention_ms, settings.retention_bytes);
@@ -410,8 +413,8 @@ impl Model {
             }
             Command::SetClosed(set) => {
                 let stream = self.existing(set.stream_id)?;
-                stream.turns += u32::from(stream.closed() != set.closed);
-                Ok(ControlOutcome::ClosedSet { revision: 1 + stream.turns })
+                stream.toggles += u32::from(stream.closed() != set.closed);
+                Ok(ControlOutcome::ClosedSet { revision: 1 + stream.toggles })
             }
             Command::Trim(trim) => {
                 let stream = self.existing(trim.stream_id)?;
@@ -458,7 +461,7 @@ impl Model {
             Command::SnapshotPublished(published) => {
                 let snapshot = published.snapshot.as_ref().unwrap();
                 if snapshot.complete_at >= index {
-                    let what = "a snapshot of what was not applied";
+                    let what = "snapshot is ahead of the applied state";
                     return Err(ControlRefused::Invalid { what });
                 }
                 let place = (snapshot.epoch, snapshot.index);
@@ -531,19 +534,19 @@ impl Model {
         if ![key.kek_id.as_str(), ""].contains(&self.kek_id.as_str()) {
             return Err(ControlRefused::OtherKek);
         }
-        self.streams.push(MStream {
+        self.streams.push(ModelStream {
             id: create.stream_id,
             name: create.name.clone(),
             alive: true,
             object: create.object.clone().unwrap(),
-            turns: 0,
+            toggles: 0,
             first: 0,
             batches: vec![],
             seals: vec![],
             key_objects: vec![],
             keks: (key.kek_id.clone(), String::new()),
             producers: vec![],
-            producers_made: 0,
+            producers_created: 0,
             safe: vec![],
             last_time_ms: 0,
             retention: (0, 0),
@@ -566,7 +569,7 @@ impl Model {
             return Err(ControlRefused::BeyondNext { next: Offset::new(stream.next()) });
         }
         let (base, next) = (seal.base_offset, seal.next_offset);
-        stream.seals.push(MSeal {
+        stream.seals.push(ModelSeal {
             base,
             next,
             intent: index,
@@ -648,9 +651,9 @@ impl Model {
             }
             stream.producers.remove(0);
         }
-        let (number, id) = (stream.producers_made, init.new_id);
-        stream.producers_made += 1;
-        stream.producers.push(MProducer { id, number, who, epoch: 1, used_ms: running_ms });
+        let (number, id) = (stream.producers_created, init.new_id);
+        stream.producers_created += 1;
+        stream.producers.push(ModelProducer { id, number, who, epoch: 1, used_ms: running_ms });
         let ready =
             ProducerReady { id, epoch: 1, next_sequence: 0, known: false, written_crc32c: Some(0) };
         Ok(ControlOutcome::ProducerReady(ready))

@@ -1,4 +1,4 @@
-//! Each rule of State, with the nearest thing that is refused.
+//! Tests for each rule of State, each with the closest case that is refused.
 
 mod append;
 mod control;

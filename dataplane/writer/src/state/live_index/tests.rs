@@ -26,7 +26,7 @@ fn written(stream: u64, op: u32, base: u64, record_count: u32, len_bytes: u32) -
     Written { stream_id, op, base, record_count, len_bytes, time_ms: 1000 + base.get() }
 }
 
-/// One batch of two records and 20 bytes an entry, from entry 1 on.
+/// Returns an index with one batch of two records and 20 bytes per entry, starting at entry 1.
 fn index_of(batches: u64) -> LiveIndex {
     let mut live = LiveIndex::default();
     for number in 0..batches {
@@ -44,8 +44,8 @@ fn shipped(next: u64) -> Option<Change> {
 }
 
 #[test]
-fn a_record_is_found_in_its_batch() {
-    // Around the edges of a block of 128 batches.
+fn record_is_found_in_its_batch() {
+    // Test around the boundaries of a block of 128 batches.
     for batches in [1, 2, 127, 128, 129, 257] {
         let live = index_of(batches);
         for offset in 0..batches * 2 {
@@ -71,12 +71,12 @@ fn a_record_is_found_in_its_batch() {
 }
 
 #[test]
-fn a_range_to_seal_has_about_a_million_batches_and_no_more() {
+fn seal_range_is_limited_to_about_a_million_batches() {
     let most = u64::try_from(SEAL_BLOCKS_MAX).unwrap() * 128;
     let live = index_of(most + 200);
     let first = live.seal_range(id(1), u64::MAX).unwrap();
     assert_eq!((first.base.get(), first.len_bytes * 2), (0, first.next.get() * 20));
-    // The block in which the bound falls is looked at as a whole.
+    // The limit applies with the granularity of a block.
     assert!((most - 128..=most).contains(&(first.next.get() / 2)), "{first:?}");
     let fits = index_of(most - 128);
     let all = SealRange {
@@ -88,7 +88,7 @@ fn a_range_to_seal_has_about_a_million_batches_and_no_more() {
 }
 
 #[test]
-fn a_range_to_seal_has_whole_batches_and_at_least_one() {
+fn seal_range_has_whole_batches_and_at_least_one() {
     let mut live = index_of(300);
     let range = |base, next, len_bytes| {
         Some(SealRange { base: Offset::new(base), next: Offset::new(next), len_bytes })
@@ -107,20 +107,20 @@ fn a_range_to_seal_has_whole_batches_and_at_least_one() {
     live.apply(&applied(302, vec![], sealed(600)));
     assert_eq!((live.seal_range(id(1), 1000), live.unsealed(id(1))), (None, None));
     assert_eq!(live.all_unsealed().count(), 0);
-    // Sealed is still live.
+    // Sealed batches are still live.
     assert_eq!((live.live_bytes(id(1)), live.len_bytes()), (6000, 6000));
     live.apply(&applied(303, vec![written(1, 0, 600, 1, 5)], None));
     assert_eq!(live.seal_range(id(1), 0), range(600, 601, 5));
 }
 
 #[test]
-fn what_is_shipped_or_deleted_is_forgotten() {
+fn shipped_and_deleted_batches_are_dropped() {
     let mut live = index_of(300);
     live.apply(&applied(301, vec![written(2, 0, 0, 1, 7)], None));
     assert_eq!(live.oldest_index(), Some(1));
     live.apply(&applied(302, vec![], sealed(600)));
     let mut memory = live.memory_bytes();
-    // Blocks of 128 batches, so of 256 records, go as soon as nothing in them is live.
+    // A block of 128 batches, or 256 records, is dropped once none of them is live.
     for (next, left, blocks) in
         [(2, 299, 3), (254, 173, 3), (256, 172, 2), (258, 171, 2), (512, 44, 1), (598, 1, 1)]
     {
@@ -146,9 +146,9 @@ fn what_is_shipped_or_deleted_is_forgotten() {
     assert_eq!(live, LiveIndex::default());
 }
 
-/// One busy stream, in entries of many appends; and many slow streams, one append an entry.
+/// Covers one busy stream with many appends per entry, and many slow streams with one per entry.
 #[test]
-fn an_append_takes_about_six_bytes() {
+fn append_uses_about_six_bytes_of_index() {
     let mut live = LiveIndex::default();
     let mut base = 0;
     for index in 0..400 {
@@ -172,15 +172,15 @@ fn an_append_takes_about_six_bytes() {
     assert!(per_append <= 9, "{per_append} bytes for each append of slow streams");
 }
 
-/// All that a naive index needs: the batches that are live, as they are.
+/// A reference index that stores the live batches uncompressed.
 #[derive(Default)]
-struct Naive {
+struct ReferenceIndex {
     batches: Vec<(u64, LiveBatch)>,
     sealed: BTreeMap<u64, u64>,
     ends: BTreeMap<u64, u64>,
 }
 
-impl Naive {
+impl ReferenceIndex {
     fn end(&self, stream: u64) -> u64 {
         self.ends.get(&stream).copied().unwrap_or(0)
     }
@@ -189,7 +189,7 @@ impl Naive {
         self.sealed.get(&stream).copied().unwrap_or(0)
     }
 
-    /// A random Seal that ends between two batches.
+    /// Seals up to a random batch boundary.
     fn seal(&mut self, stream: u64, random: u64) -> Option<Change> {
         let mut open = self.of(stream);
         open.retain(|batch| batch.base.get() >= self.sealed(stream));
@@ -198,7 +198,7 @@ impl Naive {
         Some(Change::Sealed { stream_id: id(stream), intent: 0, next })
     }
 
-    /// The commit of all that is sealed.
+    /// Commits everything that is sealed.
     fn ship(&mut self, stream: u64) -> Change {
         let next = Offset::new(self.sealed(stream));
         self.batches.retain(|(id, batch)| *id != stream || batch.base >= next);
@@ -233,10 +233,10 @@ impl Naive {
             assert_eq!(live.live_bytes(id(stream)), bytes);
             assert_eq!(live.live_from(id(stream)), batches.first().map(|batch| batch.base));
             let offset = Offset::new(entropy.u64() % (self.end(stream) + 2));
-            let told: Vec<_> = live.batches(id(stream), offset).collect();
+            let found: Vec<_> = live.batches(id(stream), offset).collect();
             let expected: Vec<_> =
                 batches.iter().copied().filter(|batch| batch.next() > offset).collect();
-            assert_eq!(told, expected, "from {offset}");
+            assert_eq!(found, expected, "from {offset}");
             let time_ms = entropy.u64() % 5000;
             let since = batches.iter().find(|batch| batch.time_ms >= time_ms);
             assert_eq!(live.batch_since(id(stream), time_ms).as_ref(), since);
@@ -270,20 +270,20 @@ impl Naive {
             assert_eq!(live.range_bytes(id(stream), base..next), len_bytes);
             let batches = unsealed.iter().filter(|batch| batch.base < next).count() as u64;
             let batches_max = live.range_batches_max(id(stream), base..next);
-            // The first block and the last one may hold others as well.
+            // The first and the last block may also hold batches outside the range.
             assert!((batches..batches + 256).contains(&batches_max), "{batches_max}: {batches}");
         }
     }
 }
 
 #[test]
-fn the_index_tells_what_a_naive_one_tells() {
+fn index_matches_the_reference_index() {
     let (mut ships, mut deletes, mut longest) = (0, 0, 0);
     for seed in 0..60 {
         let entropy = SeededEntropy::new(seed);
         let below = |end: u64| entropy.u64() % end;
         let small = |end: u64| u32::try_from(below(end)).unwrap();
-        let (mut live, mut naive) = (LiveIndex::default(), Naive::default());
+        let (mut live, mut reference) = (LiveIndex::default(), ReferenceIndex::default());
         let (mut index, mut time_ms) = (0, 0);
         let largest = 1 + below(40);
         for _ in 0..150 {
@@ -293,29 +293,29 @@ fn the_index_tells_what_a_naive_one_tells() {
             let mut change = None;
             let stream = 1 + below(STREAMS);
             match below(10) {
-                0 => change = naive.seal(stream, below(1000)),
+                0 => change = reference.seal(stream, below(1000)),
                 1 => {
-                    change = Some(naive.ship(stream));
+                    change = Some(reference.ship(stream));
                     ships += 1;
                 }
                 2 if below(20) == 0 => {
-                    change = Some(naive.delete(stream));
+                    change = Some(reference.delete(stream));
                     deletes += 1;
                 }
                 _ => {
                     for op in (0..small(largest)).filter(|_| below(4) > 0) {
                         let stream = 1 + below(STREAMS);
-                        let base = Offset::new(naive.end(stream));
+                        let base = Offset::new(reference.end(stream));
                         let record_count = 1 + small(300);
                         let len_bytes = small(700);
                         let batch = LiveBatch { base, record_count, index, op, time_ms, len_bytes };
-                        batches.push(naive.write(stream, batch));
+                        batches.push(reference.write(stream, batch));
                     }
                 }
             }
             live.apply(&applied(index, batches, change));
-            naive.compare(&live, &entropy);
-            longest = longest.max(naive.of(stream).len());
+            reference.compare(&live, &entropy);
+            longest = longest.max(reference.of(stream).len());
         }
         let memory_bytes: usize = live.streams.values().map(|one| one.memory_bytes()).sum();
         assert_eq!(live.memory_bytes(), memory_bytes);

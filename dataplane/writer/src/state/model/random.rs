@@ -1,4 +1,4 @@
-//! Random logs, applied by State and by the model side by side.
+//! Applies random logs to State and to the model, and compares the results.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -9,19 +9,19 @@ use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Entropy, Offset, SeededEntropy, StreamId};
 use stored::command::Command;
 
-use super::{Answer, MStream, Model};
+use super::{EntryResult, Model, ModelStream};
 use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
 use crate::state::live_index::LiveIndex;
 use crate::state::{Applied, Incarnation, State};
 
-/// Histories of a usual run; `PYRAMID_HISTORIES` sets another number.
+/// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
 const ENTRIES_PER_CASE: u64 = 60;
-/// Once in so many histories a stream has as many producers as it may have, and the commands of
+/// In one of this many histories, a stream reaches the producer limit and the commands of
 /// [`Generator::rare`] follow.
 const CROWDED_EVERY: u64 = 100;
 
-/// Every outcome that must have come up in the run, or the run was too quiet.
+/// The outcomes that a run must cover.
 const KINDS: [&str; 62] = [
     "Appended",
     "Duplicate(None",
@@ -37,7 +37,7 @@ const KINDS: [&str; 62] = [
     "Refused(EpochAhead",
     "Refused(EpochChanged",
     "Refused(WrongOffset",
-    "control Founded",
+    "control Bootstrapped",
     "control Created",
     "control StreamPut",
     "control Deleted",
@@ -59,14 +59,14 @@ const KINDS: [&str; 62] = [
     "control TimeSet",
     "control Refused(Voided",
     "control Refused(Invalid",
-    "control Refused(NotFounded",
-    "control Refused(Foreign",
+    "control Refused(NotBootstrapped",
+    "control Refused(OtherCluster",
     "control Refused(NotFound",
     "control Refused(NameTaken",
     "control Refused(IdUsed",
     "control Refused(OtherKek",
     "control Refused(OlderGeneration",
-    "control Refused(DeclaredSince",
+    "control Refused(DeclarationChanged",
     "control Refused(BeyondNext",
     "control Refused(NotContiguous",
     "control Refused(KeyNotStored",
@@ -93,7 +93,7 @@ struct Case {
     model: Model,
     state: State,
     live: LiveIndex,
-    /// Applies the same entries and is never restored from an image.
+    /// A second State that applies the same entries but is never restored from an image.
     second: State,
     at: LogId,
     counts: BTreeMap<String, u64>,
@@ -106,7 +106,7 @@ fn histories() -> u64 {
 }
 
 #[test]
-fn state_decides_as_the_model_does() {
+fn state_matches_the_model() {
     let histories = histories();
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     for seed in 0..histories {
@@ -117,12 +117,12 @@ fn state_decides_as_the_model_does() {
             *counts.entry(kind).or_default() += count;
         }
     }
-    // The counts are printed also when the test passes; standard error may be closed.
+    // Print the counts even if the test passes. Standard error may be closed.
     drop(writeln!(std::io::stderr(), "State and its model, {histories} histories: {counts:?}"));
     for kind in KINDS {
-        assert!(counts.contains_key(kind), "too quiet: {kind} never came up");
+        assert!(counts.contains_key(kind), "too little coverage: {kind} never occurred");
     }
-    // "Used up" needs counters at their largest values; the unit tests have that.
+    // `Overflow` needs counters at their maximum, which the unit tests cover.
     let unknown: Vec<_> = counts.keys().filter(|kind| !KINDS.contains(&kind.as_str())).collect();
     assert_eq!(unknown, Vec::<&String>::new(), "outcomes that KINDS does not name");
 }
@@ -195,19 +195,19 @@ impl Case {
         self.at.index += 1;
         let decoded = Entry::decode(&entry.encode()).unwrap();
         let applied = self.state.apply(self.at, &decoded);
-        let answer = match (applied.control.clone(), entry) {
-            (Some(outcome), _) => Answer::Control(outcome),
-            (None, Entry::Batch { .. }) => Answer::Appends(applied.outcomes.clone()),
-            (None, _) => Answer::Nothing,
+        let result = match (applied.control.clone(), entry) {
+            (Some(outcome), _) => EntryResult::Control(outcome),
+            (None, Entry::Batch { .. }) => EntryResult::Appends(applied.outcomes.clone()),
+            (None, _) => EntryResult::Nothing,
         };
-        assert_eq!(answer, self.model.apply(self.at, entry), "{:?}: {entry:?}", self.at);
+        assert_eq!(result, self.model.apply(self.at, entry), "{:?}: {entry:?}", self.at);
         assert_eq!(self.second.apply(self.at, entry), applied);
         self.live.apply(&applied);
         self.count_outcomes(&applied);
     }
 
-    /// A recovery from the bucket: each stream ends with its last chunk, producers and open seals
-    /// are forgotten, and a new log begins far behind the old one.
+    /// Simulates a recovery from the bucket: each stream ends with its last chunk, producers and
+    /// open seals are dropped, and the new log starts far after the old one.
     fn recover(&mut self) {
         self.count("step recovery");
         self.at = LogId { term: self.at.term + 2, index: self.at.index + (1 << 32) };
@@ -252,7 +252,7 @@ impl Case {
         }
     }
 
-    /// Compares all that State and live index tell with what follows from the model's history.
+    /// Compares every query on State and the live index with the model.
     fn compare(&self) {
         let (state, model) = (&self.state, &self.model);
         assert_eq!(*state, self.second);
@@ -283,7 +283,7 @@ impl Case {
         }
         let mut deleting: Vec<_> = state.all_deleting().map(|(id, one)| (id.get(), *one)).collect();
         deleting.sort_by_key(|(id, _)| *id);
-        let mut expected: Vec<_> = model.streams.iter().filter_map(MStream::deleting).collect();
+        let mut expected: Vec<_> = model.streams.iter().filter_map(ModelStream::deleting).collect();
         expected.sort_by_key(|(id, _)| *id);
         assert_eq!(deleting, expected);
         let live = model.streams.iter().filter(|stream| stream.alive);
@@ -296,7 +296,7 @@ impl Case {
         assert_eq!(self.live.oldest_index(), live.map(|batch| batch.index).min());
     }
 
-    fn compare_stream(&self, model: &MStream) {
+    fn compare_stream(&self, model: &ModelStream) {
         let id = StreamId::new(model.id).unwrap();
         assert!(self.state.is_id_used(id));
         let Some(stream) = self.state.stream(id) else {
@@ -308,7 +308,7 @@ impl Case {
         let offset = Offset::new;
         assert_eq!(stream.name.as_str(), model.name);
         assert_eq!(stream.object, model.object);
-        assert_eq!((stream.closed, stream.revision), (model.closed(), 1 + model.turns));
+        assert_eq!((stream.closed, stream.revision), (model.closed(), 1 + model.toggles));
         assert_eq!((stream.first, stream.next), (offset(model.first), offset(model.next())));
         assert_eq!(stream.shipped, offset(model.shipped()));
         assert_eq!(stream.sealed(), offset(model.sealed()));
@@ -345,7 +345,7 @@ impl Case {
         self.compare_live(id, model);
     }
 
-    fn compare_live(&self, id: StreamId, model: &MStream) {
+    fn compare_live(&self, id: StreamId, model: &ModelStream) {
         let live: Vec<_> =
             model.batches.iter().filter(|batch| batch.base >= model.shipped()).collect();
         let told: Vec<_> = self.live.batches(id, Offset::START).collect();
@@ -369,7 +369,7 @@ impl Case {
     }
 }
 
-/// The name of an outcome, and of the refusal or option in it.
+/// Returns the variant name of an outcome, including its nested refusal or option.
 fn kind(shown: &str) -> String {
     let nested = shown.starts_with("Refused(") || shown.starts_with("Duplicate(");
     let mut parts = shown.split(['(', ' ', ')']);
@@ -377,8 +377,8 @@ fn kind(shown: &str) -> String {
     if nested { format!("{first}({}", parts.next().unwrap()) } else { first.into() }
 }
 
-// Random entries: mostly such as a correct appender and shipper would make, and all kinds of near
-// misses.
+// The entry generator. It mostly produces what a correct appender and shipper would, plus all kinds
+// of near misses.
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const DAY_MS: u64 = 86_400_000;
@@ -387,7 +387,7 @@ pub(super) struct Generator {
     entropy: SeededEntropy,
     pub(super) time_ms: u64,
     pub(super) running_ms: u64,
-    /// Nothing is deleted, closed or lost, so that streams and producers grow old.
+    /// If set, nothing is deleted, closed or lost, so that streams and producers grow old.
     pub(super) is_calm: bool,
 }
 
@@ -396,7 +396,7 @@ impl Generator {
         Self { entropy, time_ms: 1_700_000_000_000, running_ms: 0, is_calm }
     }
 
-    /// Commands that found the cluster and make a stream that can be shipped, with a producer.
+    /// Returns commands that bootstrap the cluster and create a shippable stream with a producer.
     pub(super) fn start() -> impl Iterator<Item = Command> {
         let found = Command::Bootstrap(stored::Bootstrap { cluster_id: vec![7; 16].into() });
         let key = Command::StreamKeyStored(stored::StreamKeyStored {
@@ -407,28 +407,28 @@ impl Generator {
         [found, create("a", 1, 1), key, init(1, "p0".into(), 1, None)].into_iter()
     }
 
-    /// The same, with 1,023 more producers: all that there may be.
+    /// Returns the same commands, plus 1,023 more producers to reach the limit.
     pub(super) fn crowd() -> impl Iterator<Item = Command> {
         Self::start().chain((1000..2023).map(|id| init(1, format!("crowd{id}"), id, None)))
     }
 
-    /// Commands that follow [`Self::crowd`]. Random commands have their outcomes so seldom that a
-    /// short run could miss them.
+    /// Returns the commands that follow [`Self::crowd`]. Random commands produce their outcomes so
+    /// rarely that a short run could miss them.
     pub(super) fn rare() -> impl Iterator<Item = Command> {
         [
-            // One producer more than there may be.
+            // Exceed the producer limit.
             init(1, "one more".into(), 3000, None),
-            // A snapshot, then an older one.
+            // Publish a snapshot, then an older one.
             snapshot(6, 6, 0),
             snapshot(5, 5, 0),
-            // An incarnation, then one that takes the place of another.
+            // Set an incarnation, then one that does not follow it.
             incarnation(1, None, false),
             incarnation(2, Some(3), false),
-            // An upload of a stream that was deleted since.
+            // Upload for a stream that has since been deleted.
             create("b", 2, 1),
             Command::DeleteStream(stored::DeleteStream { stream_id: 2 }),
             Command::SealAbandoned(stored::SealAbandoned { stream_id: 2, intent: 1 }),
-            // A stream whose key an older KEK has wrapped.
+            // Create a stream whose key is wrapped by an older KEK.
             Command::UseKek(stored::UseKek { kek_id: "k0".into() }),
             create("c", 3, 1),
         ]
@@ -452,7 +452,7 @@ impl Generator {
         (len > 0).then(|| &list[usize::try_from(self.below(len)).unwrap()])
     }
 
-    /// `number`, or something near it.
+    /// Returns `number` or a value near it.
     fn near(&self, number: u64) -> u64 {
         match self.below(4) {
             0 => number.saturating_sub(1 + self.below(3)),
@@ -461,7 +461,7 @@ impl Generator {
         }
     }
 
-    /// The stamp of the next entry: the right one, or one that some entries are missing before.
+    /// Returns the stamp of the next entry: the correct one, or one that follows dropped entries.
     pub(super) fn stamp(&mut self, right: Stamp) -> Stamp {
         let passed_ms = match self.below(40) {
             0 => DAY_MS + 3_600_000,
@@ -501,7 +501,7 @@ impl Generator {
         }
     }
 
-    fn stream<'a>(&self, model: &'a Model) -> Option<&'a MStream> {
+    fn stream<'a>(&self, model: &'a Model) -> Option<&'a ModelStream> {
         let alive: Vec<_> = model.streams.iter().filter(|stream| stream.alive).collect();
         if self.one_in(15) { self.pick(&model.streams) } else { self.pick(&alive).copied() }
     }
@@ -521,7 +521,7 @@ impl Generator {
         let Some(stream) = self.stream(model) else { return op };
         op.stream_id = StreamId::new(stream.id).unwrap();
         let stale = u32::from(self.one_in(15));
-        op.stream_revision = (1 + stream.turns).saturating_sub(stale);
+        op.stream_revision = (1 + stream.toggles).saturating_sub(stale);
         if self.one_in(3) {
             let epoch = self.below(u64::from(model.epoch) + 1) + u64::from(self.one_in(8));
             let offset = Offset::new(self.near(stream.next()));
@@ -533,8 +533,8 @@ impl Generator {
         op
     }
 
-    /// The op, from one of the stream's producers.
-    fn produced(&self, mut op: Op, stream: &MStream) -> Op {
+    /// Assigns the op to one of the stream's producers.
+    fn produced(&self, mut op: Op, stream: &ModelStream) -> Op {
         let Some(producer) = self.pick(&stream.producers) else {
             op.producer = Producer::new(1 + self.below(5), 1, self.below(3));
             return op;
@@ -543,7 +543,7 @@ impl Generator {
         let next = stream.next_sequence(producer);
         let (mut epoch, mut sequence) = (producer.epoch, next);
         match self.below(10) {
-            // Sent again, as it was or in the present epoch.
+            // Resend an earlier append, in its original epoch or in the current one.
             again @ (0 | 1) => {
                 if let Some(batch) = self.pick(&written) {
                     let (_, epoch_then, sequence_then) = batch.producer.unwrap();
@@ -552,13 +552,13 @@ impl Generator {
                     }
                     sequence = sequence_then;
                     op.record_count = u32::try_from(batch.count).unwrap();
-                    // Mostly with the same records.
+                    // Usually resend the same records.
                     if !op.records_crc32c.is_multiple_of(4) {
                         op.records_crc32c = batch.crc32c;
                     }
                 }
             }
-            // The oldest again, perhaps long forgotten.
+            // Resend the oldest append, which may be forgotten by now.
             2 => sequence = 0,
             3 => sequence = self.near(next),
             4 => epoch = u32::try_from(self.near(epoch.into())).unwrap(),
@@ -639,8 +639,8 @@ impl Generator {
         format!("k{}", self.below(3))
     }
 
-    /// What a rotation does to one stream, or to all.
-    fn key_command(&self, stream: &MStream, stream_id: u64) -> Command {
+    /// Returns a KEK rotation command for one stream or for the cluster.
+    fn key_command(&self, stream: &ModelStream, stream_id: u64) -> Command {
         match self.below(4) {
             0 => Command::UseKek(stored::UseKek { kek_id: self.kek() }),
             1 => Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id }),
@@ -715,8 +715,9 @@ impl Generator {
         stored::ObjectRef { uid, generation: self.below(5), ..Default::default() }
     }
 
-    /// Always ends between two batches, or above the end: the proposer sees to that.
-    fn seal(&self, stream: &MStream, stream_id: u64) -> stored::Seal {
+    /// Returns a seal that ends at a batch boundary or beyond the stream, as the proposer
+    /// guarantees.
+    fn seal(&self, stream: &ModelStream, stream_id: u64) -> stored::Seal {
         let sealed = stream.sealed();
         let ends: Vec<u64> = stream
             .batches
@@ -732,7 +733,7 @@ impl Generator {
         stored::Seal { stream_id, base_offset, next_offset, uploader: 1 }
     }
 
-    fn commit(&self, stream: &MStream, stream_id: u64) -> stored::ChunkCommitted {
+    fn commit(&self, stream: &ModelStream, stream_id: u64) -> stored::ChunkCommitted {
         let open: Vec<_> = stream.seals.iter().filter(|seal| seal.committed.is_none()).collect();
         let seal = match self.below(6) {
             0 => self.pick(&stream.seals),
@@ -791,7 +792,7 @@ fn snapshot(index: u64, complete_at: u64, epoch: u32) -> Command {
     })
 }
 
-/// Each incarnation is one byte, repeated.
+/// Builds the command from incarnations that are one repeated byte.
 fn incarnation(current: u8, before: Option<u8>, force: bool) -> Command {
     let bytes = |byte: u8| Bytes::from(vec![byte; 16]);
     let before = before.map_or_else(Bytes::new, bytes);

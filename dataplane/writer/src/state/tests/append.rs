@@ -2,7 +2,6 @@ use bytes::Bytes;
 use pyramid_protocol::Offset;
 use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::command::Command as stored_command;
 use stored::command::Command;
 
 use super::fixture::*;
@@ -17,7 +16,7 @@ fn appended(first: u64, next: u64, epoch: u32, time_ms: u64) -> Appended {
 }
 
 #[test]
-fn offsets_go_on_without_a_gap_and_say_where_each_batch_lies() {
+fn offsets_are_contiguous_and_batches_are_reported() {
     let mut log = Log::with_orders(0);
     assert!(matches!(log.command(create("second", 12)), ControlOutcome::Created));
     log.time_ms += 5;
@@ -48,12 +47,12 @@ fn offsets_go_on_without_a_gap_and_say_where_each_batch_lies() {
     let grown = |stream, next| Grown { stream_id: id(stream), next: Offset::new(next) };
     assert_eq!(applied.grown, [grown(ORDERS, 5), grown(12, 1)]);
     assert_eq!((applied.at, applied.voided, applied.control), (at, false, None));
-    assert_eq!(log.ends(ORDERS), (0, 0, 5));
-    assert_eq!(log.state.stream(id(ORDERS)).unwrap().last_time_ms, time_ms);
+    assert_eq!(log.offsets(ORDERS), (0, 0, 5));
+    assert_eq!(log.orders().last_time_ms, time_ms);
 }
 
 #[test]
-fn an_append_to_a_deleted_stream_or_another_id_is_refused() {
+fn append_to_deleted_or_unknown_stream_is_refused() {
     let mut log = Log::with_orders(1);
     assert_eq!(log.not_written(op(12, 1)), Outcome::Refused(Refused::NoStream));
     log.command(delete(ORDERS));
@@ -63,7 +62,7 @@ fn an_append_to_a_deleted_stream_or_another_id_is_refused() {
 }
 
 #[test]
-fn an_append_is_written_only_where_it_expects_the_end() {
+fn append_is_written_only_at_the_expected_offset() {
     let mut log = Log::with_orders(3);
     for wrong in [0, 2, 4] {
         let outcome = log.not_written(expecting(op(ORDERS, 1), 0, wrong));
@@ -73,7 +72,7 @@ fn an_append_is_written_only_where_it_expects_the_end() {
     assert_eq!(log.appended(expecting(op(ORDERS, 1), 0, 5)), 5);
 }
 
-/// Epoch 2 began at offset 3, epoch 4 at offset 2, and 7 records were written before and since.
+/// Returns a log that recoveries cut at offset 3 (epoch 2) and at offset 2 (epoch 4).
 fn recovered_twice(next: u64) -> Log {
     let mut log = Log::with_orders(2);
     log = log.recovered(|image| {
@@ -83,14 +82,14 @@ fn recovered_twice(next: u64) -> Log {
             stored::SafeOffset { epoch: 4, offset: 2 },
         ];
     });
-    while log.ends(ORDERS).2 < next {
+    while log.offsets(ORDERS).2 < next {
         log.appended(op(ORDERS, 1));
     }
     log
 }
 
 #[test]
-fn an_expectation_of_an_older_epoch_is_good_up_to_the_smallest_safe_offset_since() {
+fn old_epoch_expectation_is_valid_up_to_safe_offset() {
     let changed = |safe| Outcome::Refused(Refused::EpochChanged { safe: Offset::new(safe) });
     let wrong = |next| Outcome::Refused(Refused::WrongOffset { next: Offset::new(next) });
     for epoch in [0, 1, 2, 3] {
@@ -108,23 +107,23 @@ fn an_expectation_of_an_older_epoch_is_good_up_to_the_smallest_safe_offset_since
 }
 
 #[test]
-fn safe_offsets_count_from_the_epoch_after_on() {
+fn only_safe_offsets_of_later_epochs_apply() {
     let log = recovered_twice(2);
-    let stream = log.state.stream(id(ORDERS)).unwrap();
+    let stream = log.orders();
     for (epoch, safe) in [(0, Some(2)), (1, Some(2)), (3, Some(2)), (4, None), (5, None)] {
         assert_eq!(stream.safe_since(epoch), safe.map(Offset::new), "epoch {epoch}");
     }
 }
 
 #[test]
-fn an_expectation_of_a_later_epoch_is_not_judged() {
+fn expectation_from_later_epoch_is_deferred() {
     let mut log = recovered_twice(2);
     let outcome = log.not_written(expecting(op(ORDERS, 1), 5, 2));
     assert_eq!(outcome, Outcome::Refused(Refused::EpochAhead { epoch: 4 }));
 }
 
 #[test]
-fn a_closed_stream_takes_nothing_until_it_is_opened() {
+fn closed_stream_refuses_appends_until_reopened() {
     let mut log = Log::with_orders(1);
     log.command(set_closed(ORDERS, true));
     let of_revision = |stream_revision| Op { stream_revision, ..op(ORDERS, 1) };
@@ -140,24 +139,24 @@ fn a_closed_stream_takes_nothing_until_it_is_opened() {
 }
 
 #[test]
-fn checks_are_made_in_the_order_that_is_written_down() {
+fn checks_run_in_the_documented_order() {
     let mut log = Log::with_orders(5);
     let producer = log.producer("p", 70);
     let from = |op, epoch, sequence| from_producer(op, producer.id, epoch, sequence);
     log.appended(from(op(ORDERS, 2), 1, 0));
     log.command(set_closed(ORDERS, true));
-    // Everything is wrong with it but that it was written before: duplicate.
+    // The duplicate check comes first, even if every other check would fail.
     let again = expecting(from(op(ORDERS, 2), 1, 0), 9, 0);
     let duplicate = Outcome::Duplicate(Some(appended(5, 7, 0, START_MS)));
     assert_eq!(log.not_written(again), duplicate);
-    // Revision before closed, producer and expectation.
+    // The revision is checked before the closed flag, the producer and the expectation.
     let wrong = expecting(from(op(ORDERS, 2), 0, 0), 9, 0);
     let stale = Outcome::Refused(Refused::StaleRevision { revision: 2 });
     assert_eq!(log.not_written(wrong), stale);
-    // Closed before producer and expectation.
+    // The closed flag is checked before the producer and the expectation.
     let wrong = Op { stream_revision: 2, ..wrong };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Closed));
-    // Producer before expectation.
+    // The producer is checked before the expectation.
     log.command(set_closed(ORDERS, false));
     let wrong = Op { stream_revision: 3, ..wrong };
     assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Fenced { epoch: 1 }));
@@ -168,7 +167,7 @@ fn checks_are_made_in_the_order_that_is_written_down() {
 }
 
 #[test]
-fn a_stream_ends_at_the_largest_offset() {
+fn offset_overflow_is_refused() {
     let log = Log::with_orders(0);
     let mut log = log.recovered(|image| {
         let stream = &mut image.streams[0];
@@ -183,11 +182,11 @@ fn batch(stamp: Stamp) -> Entry {
     Entry::Batch { stamp, ops: vec![op(ORDERS, 1), op(99, 1)], data: Bytes::new() }
 }
 
-/// Applies an entry that must be void, and checks that it had no effect but its place in the log.
-fn is_void(log: &Log, stamp: Stamp) {
+/// Asserts that entries with this stamp are voided, and have the same effect as a blank entry.
+fn assert_voided(log: &Log, stamp: Stamp) {
     let mut voided = log.clone();
     let applied = voided.apply(&batch(stamp));
-    assert!(applied.voided, "{stamp:?} was taken");
+    assert!(applied.voided, "{stamp:?} was accepted");
     assert_eq!(applied.outcomes, [Outcome::Refused(Refused::Voided); 2]);
     assert_eq!((applied.written, applied.grown, applied.change), (vec![], vec![], None));
     let mut blank = log.clone();
@@ -204,24 +203,24 @@ fn is_void(log: &Log, stamp: Stamp) {
 }
 
 #[test]
-fn an_entry_behind_a_dropped_one_is_void() {
+fn entry_after_a_dropped_one_is_voided() {
     let mut log = Log::with_orders(1);
     let next = log.next_stamp();
     for number in [0, 1, next.number - 1, next.number + 1, u64::MAX] {
-        is_void(&log, Stamp { number, time_ms: u64::MAX, running_ms: u64::MAX, ..next });
+        assert_voided(&log, Stamp { number, time_ms: u64::MAX, running_ms: u64::MAX, ..next });
     }
-    // The appender goes on from State, and the numbers close up.
+    // The appender resumes from the number in State, which closes the gap.
     log.apply(&batch(Stamp { number: next.number + 1, ..next }));
     assert!(!log.apply(&batch(next)).voided);
-    assert_eq!(log.ends(ORDERS).2, 2);
+    assert_eq!(log.offsets(ORDERS).2, 2);
 }
 
 #[test]
-fn an_entry_of_another_term_than_the_log_gave_it_is_void() {
+fn entry_stamped_with_another_term_is_voided() {
     let mut log = Log::with_orders(1);
     log.term = 3;
     for (term, number) in [(1, 4), (2, 1), (2, 4), (4, 1)] {
-        is_void(&log, Stamp { term, number, time_ms: START_MS, running_ms: 0 });
+        assert_voided(&log, Stamp { term, number, time_ms: START_MS, running_ms: 0 });
     }
     assert!(
         !log.apply(&batch(Stamp { term: 3, number: 1, time_ms: START_MS, running_ms: 0 })).voided
@@ -229,13 +228,13 @@ fn an_entry_of_another_term_than_the_log_gave_it_is_void() {
 }
 
 #[test]
-fn a_new_term_counts_from_one() {
+fn entry_numbers_restart_in_a_new_term() {
     let mut log = Log::with_orders(1);
     assert_eq!(log.state.last_number(1), 3);
     log.term = 2;
     assert_eq!(log.state.last_number(2), 0);
     for number in [0, 2, 4] {
-        is_void(&log, Stamp { term: 2, number, time_ms: START_MS, running_ms: 0 });
+        assert_voided(&log, Stamp { term: 2, number, time_ms: START_MS, running_ms: 0 });
     }
     log.apply(&Entry::Blank);
     assert!(
@@ -248,22 +247,22 @@ fn a_new_term_counts_from_one() {
 }
 
 #[test]
-fn log_time_never_goes_back() {
+fn log_time_never_decreases() {
     let mut log = Log::with_orders(1);
     log.time_ms = START_MS - 1;
     log.appended(op(ORDERS, 1));
     assert_eq!(log.state.time_ms(), START_MS);
-    assert_eq!(log.state.stream(id(ORDERS)).unwrap().last_time_ms, START_MS);
+    assert_eq!(log.orders().last_time_ms, START_MS);
     log.time_ms = START_MS + 1;
     let set = log.command(Command::SetTime(stored::SetTime::default()));
     assert_eq!(set, ControlOutcome::TimeSet { time_ms: START_MS + 1 });
     assert_eq!(log.state.time_ms(), START_MS + 1);
-    // Time is of the log; the stream has that of its newest append.
-    assert_eq!(log.state.stream(id(ORDERS)).unwrap().last_time_ms, START_MS);
+    // `SetTime` advances the log time, but the stream keeps the time of its newest append.
+    assert_eq!(log.orders().last_time_ms, START_MS);
 }
 
 #[test]
-fn running_time_never_goes_back_and_does_not_follow_log_time() {
+fn running_time_is_monotonic_and_independent_of_log_time() {
     let mut log = Log::with_orders(0);
     for (running_ms, expected_ms) in [(100, 100), (40, 100), (101, 101)] {
         log.running_ms = running_ms;
@@ -275,7 +274,7 @@ fn running_time_never_goes_back_and_does_not_follow_log_time() {
 }
 
 #[test]
-fn a_membership_is_kept_with_its_entry_and_who_left_is_never_forgotten() {
+fn membership_and_removed_nodes_are_recorded() {
     let membership = |ids: &[u64]| stored::Membership {
         configurations: vec![stored::Voters { node_ids: ids.to_vec() }],
         nodes: ids.iter().map(|id| stored::Node { id: *id, ..stored::Node::default() }).collect(),
@@ -296,14 +295,14 @@ fn a_membership_is_kept_with_its_entry_and_who_left_is_never_forgotten() {
 }
 
 #[test]
-fn an_entry_out_of_place_stops_the_replica() {
+fn out_of_order_entry_panics() {
     let log = Log::with_orders(1);
     let last = log.state.applied().unwrap();
     for (term, index) in [(1, last.index), (1, last.index + 2), (0, last.index + 1)] {
         let mut state = log.state.clone();
         let applied =
             std::panic::catch_unwind(move || state.apply(LogId { term, index }, &Entry::Blank));
-        assert!(applied.is_err(), "took ({term}, {index}) behind {last:?}");
+        assert!(applied.is_err(), "accepted ({term}, {index}) after {last:?}");
     }
 }
 
@@ -322,7 +321,7 @@ fn out_of_order(expected: u64) -> Outcome {
     Outcome::Refused(Refused::OutOfOrder { expected })
 }
 
-/// One whose name was never used. All records of these tests have the checksum 0.
+/// Returns the state of a new producer. All records in these tests have the checksum 0.
 fn ready(id: u64, epoch: u32, next_sequence: u64) -> ProducerReady {
     ProducerReady { id, epoch, next_sequence, known: false, written_crc32c: Some(0) }
 }
@@ -340,7 +339,7 @@ fn sequences_count_records() {
 }
 
 #[test]
-fn a_batch_sent_again_gets_its_first_offsets() {
+fn resent_batch_gets_its_original_offsets() {
     let mut log = Log::with_orders(4);
     log.producer("p", P);
     log.appended(from(3, 1, 0));
@@ -348,7 +347,7 @@ fn a_batch_sent_again_gets_its_first_offsets() {
     log.time_ms += 1000;
     log.appended(from(2, 1, 3));
     assert_eq!(log.not_written(from(3, 1, 0)), duplicate_at(4, 7));
-    // Another count is another append, that was never written.
+    // A different record count makes it a different append, which was never written.
     for count in [1, 2, 4] {
         assert_eq!(log.not_written(from(count, 1, 0)), out_of_order(5));
     }
@@ -366,30 +365,30 @@ fn sixteen_batches_are_remembered() {
     log.appended(from(1, 1, max));
     assert_eq!(log.not_written(from(1, 1, 0)), Outcome::Duplicate(None));
     assert_eq!(log.not_written(from(1, 1, 1)), duplicate_at(1, 2));
-    // What reaches into the remembered batches is none of those forgotten.
+    // An append that overlaps the remembered batches cannot be one of the forgotten ones.
     assert_eq!(log.not_written(from(2, 1, 0)), out_of_order(max + 1));
     log.appended(from(2, 1, max + 1));
     assert_eq!(log.not_written(from(2, 1, 0)), Outcome::Duplicate(None));
 }
 
 #[test]
-fn a_new_epoch_fences_the_old_one_and_the_sequence_goes_on() {
+fn new_epoch_fences_old_one_and_continues_the_sequence() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     log.appended(from(2, 1, 0));
     assert_eq!(log.producer("p", 71), ProducerReady { known: true, ..ready(P, 2, 2) });
     let fenced = Outcome::Refused(Refused::Fenced { epoch: 2 });
-    // What the old epoch wrote is still its own; all else of it is fenced, at every sequence.
+    // The old epoch's own appends are still duplicates. All its other appends are fenced.
     assert_eq!(log.not_written(from(2, 1, 0)), duplicate_at(0, 2));
     for sequence in [0, 1, 2, 3] {
         assert_eq!(log.not_written(from(1, 1, sequence)), fenced);
     }
-    // The new epoch may send it again, and nothing else below its next sequence.
+    // The new epoch may resend that append, but nothing else below its next sequence.
     assert_eq!(log.not_written(from(2, 2, 0)), duplicate_at(0, 2));
     assert_eq!(log.not_written(from(1, 2, 0)), out_of_order(2));
     assert_eq!(log.not_written(from(2, 3, 0)), Outcome::Refused(Refused::UnknownProducer));
     assert_eq!(log.appended(from(1, 2, 2)), 2);
-    // An older epoch does not even learn that its batch is long forgotten.
+    // Once its batch is forgotten, the old epoch is fenced instead of getting a duplicate.
     for sequence in 3..20 {
         log.appended(from(1, 2, sequence));
     }
@@ -398,7 +397,7 @@ fn a_new_epoch_fences_the_old_one_and_the_sequence_goes_on() {
 }
 
 #[test]
-fn other_records_with_a_used_sequence_are_no_duplicate() {
+fn different_records_with_used_sequence_are_refused() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     let with = |op: Op, records_crc32c| Op { records_crc32c, ..op };
@@ -409,14 +408,14 @@ fn other_records_with_a_used_sequence_are_no_duplicate() {
     log.producer("p", 71);
     assert_eq!(log.not_written(with(from(2, 2, 0), 7)), duplicate_at(0, 2));
     assert_eq!(log.not_written(with(from(2, 2, 0), 8)), other);
-    // An older epoch learns only of its own appends.
+    // An older epoch is matched only against its own appends.
     assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
     let fenced = Outcome::Refused(Refused::Fenced { epoch: 2 });
     assert_eq!(log.not_written(with(from(2, 1, 0), 8)), fenced);
 }
 
 #[test]
-fn a_producer_that_is_not_held_is_unknown_at_every_sequence() {
+fn unknown_producer_is_refused_at_every_sequence() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     log.command(create("second", 12));
@@ -426,13 +425,13 @@ fn a_producer_that_is_not_held_is_unknown_at_every_sequence() {
         assert_eq!(log.not_written(append), unknown);
         // Producers belong to one stream.
         assert_eq!(log.not_written(from_producer(op(12, 1), P, 1, sequence)), unknown);
-        // An epoch that was never given out.
+        // This epoch was never issued.
         assert_eq!(log.not_written(from(1, 2, sequence)), unknown);
     }
 }
 
 #[test]
-fn a_retry_of_a_written_record_is_known_also_when_the_stream_is_closed() {
+fn duplicate_is_detected_on_a_closed_stream() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     log.appended(from(1, 1, 0));
@@ -444,7 +443,7 @@ fn a_retry_of_a_written_record_is_known_also_when_the_stream_is_closed() {
 }
 
 #[test]
-fn an_append_may_repeat_within_one_entry() {
+fn duplicate_is_detected_within_one_entry() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     let applied = log.batch(&[from(1, 1, 0), from(1, 1, 0), from(1, 1, 1)]);
@@ -455,7 +454,7 @@ fn an_append_may_repeat_within_one_entry() {
 }
 
 #[test]
-fn a_name_that_was_used_before_and_is_not_held_never_starts_at_zero() {
+fn resuming_an_unknown_producer_name_is_refused() {
     let mut log = Log::with_orders(0);
     for resume in [0, 5] {
         let refused = log.refused(init_producer(ORDERS, "p", P, Some(resume)));
@@ -470,18 +469,18 @@ fn a_name_that_was_used_before_and_is_not_held_never_starts_at_zero() {
 }
 
 #[test]
-fn a_name_belongs_to_its_identity() {
+fn producer_names_are_scoped_by_identity() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     let mut other = init_producer(ORDERS, "p", 71, None);
-    if let stored_command::InitProducer(init) = &mut other {
-        init.identity = "spiffe://somebody/else".into();
+    if let Command::InitProducer(init) = &mut other {
+        init.identity = "spiffe://other/identity".into();
     }
     assert_eq!(log.command(other), ControlOutcome::ProducerReady(ready(71, 1, 0)));
 }
 
 #[test]
-fn an_id_that_is_held_is_drawn_again() {
+fn producer_id_collision_is_refused() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     assert_eq!(log.refused(init_producer(ORDERS, "q", P, None)), ControlRefused::IdUsed);
@@ -489,7 +488,7 @@ fn an_id_that_is_held_is_drawn_again() {
 }
 
 #[test]
-fn names_and_ids_of_producers_have_limits() {
+fn producer_names_and_ids_are_validated() {
     let mut log = Log::with_orders(0);
     for (name, new_id) in
         [(String::new(), 1), ("n".repeat(257), 1), ("n".into(), 0), ("n".into(), 1 << 53)]
@@ -501,7 +500,7 @@ fn names_and_ids_of_producers_have_limits() {
     log.producer("n", 1);
     for (len, good) in [(0, false), (IDENTITY_BYTES_MAX, true), (IDENTITY_BYTES_MAX + 1, false)] {
         let mut command = init_producer(ORDERS, "who", 2, None);
-        if let stored_command::InitProducer(init) = &mut command {
+        if let Command::InitProducer(init) = &mut command {
             init.identity = "i".repeat(len);
         }
         let outcome = log.command(command);
@@ -512,7 +511,7 @@ fn names_and_ids_of_producers_have_limits() {
 }
 
 #[test]
-fn a_stream_has_1024_producers_until_one_was_idle_for_a_day() {
+fn producer_limit_evicts_only_after_a_day_idle() {
     let mut log = Log::with_orders(0);
     let max = PRODUCERS_PER_STREAM_MAX as u64;
     for number in 1..=max {
@@ -520,7 +519,7 @@ fn a_stream_has_1024_producers_until_one_was_idle_for_a_day() {
     }
     let one_more = |log: &mut Log| log.command(init_producer(ORDERS, "more", 5000, None));
     let full = ControlOutcome::Refused(ControlRefused::TooManyProducers);
-    // Producer 1 is used once more, so 2 has been idle longest from then on.
+    // Producer 1 appends again, so producer 2 becomes the longest idle.
     log.running_ms = 1;
     log.appended(from_producer(op(ORDERS, 1), 1, 1, 0));
     log.running_ms = PRODUCER_IDLE_MS - 1;
@@ -530,13 +529,13 @@ fn a_stream_has_1024_producers_until_one_was_idle_for_a_day() {
     // A jump of the wall clock is not idle time.
     log.time_ms += 100 * PRODUCER_IDLE_MS;
     assert_eq!(one_more(&mut log), full);
-    // A refusal makes no room: an id that is held, a name that must be known.
+    // A command that is refused for another reason evicts no producer.
     log.running_ms += 1;
     assert_eq!(log.refused(init_producer(ORDERS, "more", 7, None)), ControlRefused::IdUsed);
     let resumed = log.refused(init_producer(ORDERS, "more", 5000, Some(0)));
     assert_eq!(resumed, ControlRefused::UnknownProducer);
     assert!(matches!(one_more(&mut log), ControlOutcome::ProducerReady(_)));
-    let producers = &log.state.stream(id(ORDERS)).unwrap().producers;
+    let producers = &log.orders().producers;
     assert_eq!(producers.len(), PRODUCERS_PER_STREAM_MAX);
     assert!(producers.by_id(1).is_some() && producers.by_id(2).is_none());
     let dropped = log.not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
@@ -544,7 +543,7 @@ fn a_stream_has_1024_producers_until_one_was_idle_for_a_day() {
 }
 
 #[test]
-fn sequences_and_epochs_end_at_their_largest_value() {
+fn sequence_and_epoch_overflow_are_refused() {
     let mut log = Log::with_orders(0);
     log.producer("p", P);
     log.appended(from(1, 1, 0));

@@ -10,7 +10,7 @@ use crate::state::{
     State,
 };
 
-fn is_invalid(log: &mut Log, command: Command) {
+fn assert_invalid(log: &mut Log, command: Command) {
     let shown = format!("{command:?}");
     let refused = log.refused(command);
     assert!(matches!(refused, ControlRefused::Invalid { .. }), "{shown}: {refused:?}");
@@ -21,12 +21,12 @@ fn name(name: &str) -> StreamName {
 }
 
 #[test]
-fn nothing_comes_before_the_cluster_is_founded() {
+fn commands_before_bootstrap_are_refused() {
     let mut log = Log::empty();
     assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::NotBootstrapped);
     for len in [0, 15, 17] {
         let cluster_id = vec![7; len].into();
-        is_invalid(&mut log, Command::Bootstrap(stored::Bootstrap { cluster_id }));
+        assert_invalid(&mut log, Command::Bootstrap(stored::Bootstrap { cluster_id }));
     }
     let applied = log.control(bootstrap(7));
     assert_eq!(applied.control, Some(ControlOutcome::Bootstrapped));
@@ -39,8 +39,8 @@ fn nothing_comes_before_the_cluster_is_founded() {
 }
 
 #[test]
-fn a_new_stream_is_empty_and_open() {
-    let mut log = Log::founded();
+fn new_stream_is_empty_and_open() {
+    let mut log = Log::bootstrapped();
     let command = Command::CreateStream(stored::CreateStream {
         object: object(3),
         name: "orders".into(),
@@ -60,7 +60,7 @@ fn a_new_stream_is_empty_and_open() {
         (stream.id, &stream.name, stream.closed, stream.revision),
         (stream_id, &stream_name, false, 1)
     );
-    assert_eq!(log.ends(ORDERS), (0, 0, 0));
+    assert_eq!(log.offsets(ORDERS), (0, 0, 0));
     assert_eq!(stream.object, object(3).unwrap());
     assert_eq!(
         stream.settings,
@@ -71,7 +71,7 @@ fn a_new_stream_is_empty_and_open() {
 }
 
 #[test]
-fn a_name_has_one_stream_and_an_id_is_used_once() {
+fn names_are_unique_and_ids_are_never_reused() {
     let mut log = Log::with_orders(1);
     let taken = ControlRefused::NameTaken { stream_id: id(ORDERS) };
     assert_eq!(log.refused(create("orders", 12)), taken);
@@ -86,11 +86,11 @@ fn a_name_has_one_stream_and_an_id_is_used_once() {
     // The name is free again, the id is not.
     assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::IdUsed);
     assert_eq!(log.command(create("orders", 12)), ControlOutcome::Created);
-    assert_eq!((log.state.stream_count(), log.ends(12)), (1, (0, 0, 0)));
+    assert_eq!((log.state.stream_count(), log.offsets(12)), (1, (0, 0, 0)));
 }
 
 #[test]
-fn what_a_deletion_leaves_is_the_id_and_what_is_left_to_delete() {
+fn deletion_keeps_only_id_and_pending_objects() {
     let mut log = Log::with_orders(3);
     log.command(key_stored(ORDERS, 1));
     let intent = log.next_id().index;
@@ -108,7 +108,7 @@ fn what_a_deletion_leaves_is_the_id_and_what_is_left_to_delete() {
 }
 
 #[test]
-fn a_deletion_tells_whether_an_upload_may_have_begun() {
+fn deletion_records_whether_uploads_started() {
     let deleted_after = |command: Option<Command>| {
         let mut log = Log::with_orders(3);
         command.map(|command| log.command(command));
@@ -122,7 +122,7 @@ fn a_deletion_tells_whether_an_upload_may_have_begun() {
 }
 
 #[test]
-fn the_objects_of_a_deleted_stream_are_deleted_once() {
+fn recording_object_deletion_is_idempotent() {
     let done =
         |stream_id| Command::StreamObjectsDeleted(stored::StreamObjectsDeleted { stream_id });
     let mut log = Log::with_orders(1);
@@ -143,25 +143,25 @@ fn the_objects_of_a_deleted_stream_are_deleted_once() {
 }
 
 #[test]
-fn a_stream_that_can_never_be_is_refused() {
-    let mut log = Log::founded();
+fn invalid_stream_is_refused() {
+    let mut log = Log::bootstrapped();
     for bad in [String::new(), "n".repeat(513), "a\nb".into()] {
-        is_invalid(&mut log, create(&bad, ORDERS));
+        assert_invalid(&mut log, create(&bad, ORDERS));
     }
     for bad in [0, 1 << 53, u64::MAX] {
-        is_invalid(&mut log, create("orders", bad));
+        assert_invalid(&mut log, create("orders", bad));
     }
     let with = |change: fn(&mut stored::CreateStream)| {
         let Command::CreateStream(mut command) = create("orders", ORDERS) else { panic!() };
         change(&mut command);
         Command::CreateStream(command)
     };
-    is_invalid(&mut log, with(|create| create.object = None));
-    is_invalid(&mut log, with(|create| create.object.as_mut().unwrap().uid = String::new()));
-    is_invalid(&mut log, with(|create| create.object.as_mut().unwrap().uid = "u".repeat(257)));
-    is_invalid(&mut log, with(|create| create.wrapped_key = None));
-    is_invalid(&mut log, with(|create| create.wrapped_key = wrapped_key(39)));
-    is_invalid(&mut log, with(|create| create.wrapped_key = wrapped_key(41)));
+    assert_invalid(&mut log, with(|create| create.object = None));
+    assert_invalid(&mut log, with(|create| create.object.as_mut().unwrap().uid = String::new()));
+    assert_invalid(&mut log, with(|create| create.object.as_mut().unwrap().uid = "u".repeat(257)));
+    assert_invalid(&mut log, with(|create| create.wrapped_key = None));
+    assert_invalid(&mut log, with(|create| create.wrapped_key = wrapped_key(39)));
+    assert_invalid(&mut log, with(|create| create.wrapped_key = wrapped_key(41)));
     log.command(create(&"n".repeat(512), (1 << 53) - 1));
     log.command(with(|create| create.object.as_mut().unwrap().uid = "u".repeat(256)));
     assert_eq!(log.state.stream_count(), 2);
@@ -179,7 +179,7 @@ fn put(uid: &str, generation: u64, chunk_bytes: u64) -> Command {
 }
 
 #[test]
-fn what_was_declared_since_it_was_read_is_not_replaced() {
+fn conditional_put_refuses_changed_declaration() {
     let mut log = Log::with_orders(0);
     log.command(put("uid", 4, 44));
     let put_if = |uid: &str, generation, of_uid: &str, of_generation| {
@@ -196,9 +196,9 @@ fn what_was_declared_since_it_was_read_is_not_replaced() {
         let refused = log.refused(put_if("uid", 5, uid, generation));
         assert_eq!(refused, ControlRefused::DeclarationChanged, "{uid} {generation}");
     }
-    assert_eq!(log.state.stream(id(ORDERS)).unwrap().settings.chunk_bytes, 44);
+    assert_eq!(log.orders().settings.chunk_bytes, 44);
     log.command(put_if("uid", 5, "uid", 4));
-    // Whoever read the same and comes second.
+    // A second client that read the same declaration loses the race.
     assert_eq!(log.refused(put_if("uid", 5, "uid", 4)), ControlRefused::DeclarationChanged);
     assert_eq!(
         log.refused(put_if("uid", 4, "uid", 5)),
@@ -207,9 +207,9 @@ fn what_was_declared_since_it_was_read_is_not_replaced() {
 }
 
 #[test]
-fn an_older_generation_of_the_same_object_is_refused() {
+fn older_generation_of_same_object_is_refused() {
     let mut log = Log::with_orders(0);
-    let chunk_bytes = |log: &Log| log.state.stream(id(ORDERS)).unwrap().settings.chunk_bytes;
+    let chunk_bytes = |log: &Log| log.orders().settings.chunk_bytes;
     let applied = log.control(put("uid", 4, 44));
     let changed = Change::StreamChanged { stream_id: id(ORDERS) };
     assert_eq!((applied.control, applied.change), (Some(ControlOutcome::StreamPut), Some(changed)));
@@ -222,7 +222,7 @@ fn an_older_generation_of_the_same_object_is_refused() {
     assert_eq!((same.control, same.change), (Some(ControlOutcome::StreamPut), None));
     log.command(put("uid", 5, 55));
     assert_eq!(chunk_bytes(&log), 55);
-    // Another object has generations of its own.
+    // A different object has its own generations.
     log.command(put("other", 1, 11));
     assert_eq!(chunk_bytes(&log), 11);
     log.command(delete(ORDERS));
@@ -230,31 +230,31 @@ fn an_older_generation_of_the_same_object_is_refused() {
 }
 
 #[test]
-fn another_object_opens_what_was_closed_for_one_that_is_gone() {
+fn new_object_reopens_closed_stream() {
     let put = |uid: &str, generation, opens_for_another| {
         let Command::PutStream(put) = put(uid, generation, 5) else { panic!() };
         Command::PutStream(stored::PutStream { opens_for_another, ..put })
     };
     let mut log = Log::with_orders(1);
     let close = Command::SetClosed(stored::SetClosed { stream_id: ORDERS, closed: true });
-    let seen = |log: &Log| {
-        let stream = log.state.stream(id(ORDERS)).unwrap();
+    let observed = |log: &Log| {
+        let stream = log.orders();
         (stream.closed, stream.revision)
     };
     log.command(put("old", 1, true));
-    assert_eq!(seen(&log), (false, 1), "it was open");
+    assert_eq!(observed(&log), (false, 1), "the stream was already open");
     log.command(close);
     log.command(put("old", 2, true));
     log.command(put("another", 1, false));
-    assert_eq!(seen(&log), (true, 2));
+    assert_eq!(observed(&log), (true, 2));
     log.command(put("third", 1, true));
-    assert_eq!(seen(&log), (false, 3));
+    assert_eq!(observed(&log), (false, 3));
     log.command(put("fourth", 1, true));
-    assert_eq!(seen(&log), (false, 3));
+    assert_eq!(observed(&log), (false, 3));
 }
 
 #[test]
-fn the_revision_rises_when_a_stream_is_closed_and_when_it_is_opened() {
+fn revision_rises_on_close_and_on_reopen() {
     let mut log = Log::with_orders(0);
     for (closed, revision, changes) in
         [(false, 1, false), (true, 2, true), (true, 2, false), (false, 3, true)]
@@ -262,7 +262,7 @@ fn the_revision_rises_when_a_stream_is_closed_and_when_it_is_opened() {
         let applied = log.control(set_closed(ORDERS, closed));
         assert_eq!(applied.control, Some(ControlOutcome::ClosedSet { revision }));
         assert_eq!(applied.change.is_some(), changes, "{revision}");
-        assert_eq!(log.state.stream(id(ORDERS)).unwrap().closed, closed);
+        assert_eq!(log.orders().closed, closed);
     }
     assert_eq!(log.refused(set_closed(99, true)), ControlRefused::NotFound);
     let mut log = log.recovered(|image| image.streams[0].revision = u32::MAX);
@@ -271,11 +271,11 @@ fn the_revision_rises_when_a_stream_is_closed_and_when_it_is_opened() {
 }
 
 #[test]
-fn the_first_offset_never_goes_back_nor_past_the_end() {
+fn trim_never_moves_back_or_past_the_end() {
     let mut log = Log::with_orders(5);
     let trimmed = |first| ControlOutcome::Trimmed { first: Offset::new(first) };
     for (to, first) in [(0, 0), (3, 3), (3, 3), (2, 3), (0, 3), (5, 5)] {
-        let moves = to > log.ends(ORDERS).0;
+        let moves = to > log.offsets(ORDERS).0;
         let applied = log.control(trim(ORDERS, to));
         assert_eq!(applied.control, Some(trimmed(first)), "trim to {to}");
         assert_eq!(applied.change.is_some(), moves, "trim to {to}");
@@ -283,16 +283,16 @@ fn the_first_offset_never_goes_back_nor_past_the_end() {
     let beyond = ControlRefused::BeyondNext { next: Offset::new(5) };
     assert_eq!(log.refused(trim(ORDERS, 6)), beyond);
     assert_eq!(log.refused(trim(99, 0)), ControlRefused::NotFound);
-    assert_eq!(log.ends(ORDERS), (5, 0, 5));
+    assert_eq!(log.offsets(ORDERS), (5, 0, 5));
     // A trimmed record does not count as shipped.
     assert_eq!(log.live.live_bytes(id(ORDERS)), 50);
     assert_eq!(log.appended(op(ORDERS, 1)), 5);
 }
 
 #[test]
-fn the_feature_level_only_rises() {
+fn feature_level_only_rises() {
     let level = |level| Command::SetFeatureLevel(stored::SetFeatureLevel { level });
-    let mut log = Log::founded();
+    let mut log = Log::bootstrapped();
     let same = log.control(level(1));
     assert_eq!((same.control, same.change), (Some(ControlOutcome::FeatureLevelSet), None));
     assert_eq!(log.refused(level(0)), ControlRefused::LowerLevel { level: 1 });
@@ -321,7 +321,7 @@ fn put_subscription(subscription: stored::Subscription) -> Command {
 
 #[test]
 fn subscriptions_are_put_by_generation_and_removed_by_name() {
-    let mut log = Log::founded();
+    let mut log = Log::bootstrapped();
     let remove =
         |name: &str| Command::DeleteSubscription(stored::DeleteSubscription { name: name.into() });
     assert_eq!(log.refused(remove("s")), ControlRefused::NotFound);
@@ -343,14 +343,17 @@ fn subscriptions_are_put_by_generation_and_removed_by_name() {
     let applied = log.control(remove("s"));
     assert_eq!(applied.control, Some(ControlOutcome::SubscriptionDeleted));
     assert_eq!(applied.change, changed);
-    // Its generations are forgotten with it.
+    // Deleting a subscription also resets its generation.
     log.command(put_subscription(subscription("s", 1)));
 }
 
 #[test]
-fn a_subscription_that_can_never_be_is_refused() {
-    let mut log = Log::founded();
-    is_invalid(&mut log, Command::PutSubscription(stored::PutSubscription { subscription: None }));
+fn invalid_subscription_is_refused() {
+    let mut log = Log::bootstrapped();
+    assert_invalid(
+        &mut log,
+        Command::PutSubscription(stored::PutSubscription { subscription: None }),
+    );
     let many = |count: usize| (0..count).map(|number| format!("{number:04}")).collect();
     let bad: [fn(&mut stored::Subscription); 12] = [
         |one| one.object = None,
@@ -369,7 +372,7 @@ fn a_subscription_that_can_never_be_is_refused() {
     for bad in bad {
         let mut subscription = subscription("s", 1);
         bad(&mut subscription);
-        is_invalid(&mut log, put_subscription(subscription));
+        assert_invalid(&mut log, put_subscription(subscription));
     }
     let largest = stored::Subscription { streams: many(1024), ..subscription(&"n".repeat(256), 1) };
     assert_eq!(log.command(put_subscription(largest)), ControlOutcome::SubscriptionPut);
@@ -377,7 +380,7 @@ fn a_subscription_that_can_never_be_is_refused() {
 
 #[test]
 fn streams_are_listed_by_name() {
-    let mut log = Log::founded();
+    let mut log = Log::bootstrapped();
     let mut names: Vec<String> = (0..700).map(|number| format!("s{number}")).collect();
     names.extend(["a", "ab", "b", "é", "s"].map(String::from));
     for (number, name) in (1..).zip(&names) {
@@ -406,10 +409,10 @@ fn streams_are_listed_by_name() {
 }
 
 #[test]
-fn an_image_stays_as_it_was() {
+fn clone_is_unaffected_by_later_entries() {
     let mut log = Log::with_orders(2);
     let image = log.state.clone();
-    let held = log.state.stream(id(ORDERS)).unwrap().clone();
+    let held = log.orders().clone();
     log.appended(op(ORDERS, 1));
     log.command(create("second", 12));
     assert_eq!((image.stream_count(), held.next), (1, Offset::new(2)));
@@ -439,8 +442,8 @@ fn key_object_deleted() -> Command {
 }
 
 #[test]
-fn the_log_knows_which_kek_wraps_and_when_that_changed() {
-    let mut log = Log::founded();
+fn active_kek_and_its_change_index_are_recorded() {
+    let mut log = Log::bootstrapped();
     assert!(matches!(log.refused(use_kek("")), ControlRefused::Invalid { .. }));
     let at = log.next_id().index;
     assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
@@ -450,8 +453,8 @@ fn the_log_knows_which_kek_wraps_and_when_that_changed() {
 }
 
 #[test]
-fn a_stream_is_created_only_under_the_kek_that_wraps() {
-    let mut log = Log::founded();
+fn stream_is_created_only_with_the_active_kek() {
+    let mut log = Log::bootstrapped();
     log.command(use_kek("new"));
     assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::OtherKek);
     log.command(use_kek("kek"));
@@ -459,23 +462,23 @@ fn a_stream_is_created_only_under_the_kek_that_wraps() {
 }
 
 #[test]
-fn a_key_is_under_another_kek_when_its_old_key_object_is_gone() {
+fn rewrap_completes_when_old_key_object_is_deleted() {
     let mut log = Log::with_orders(1);
-    let is_under = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().uses_only_kek(kek);
-    let needs = |log: &Log, kek: &str| log.state.stream(id(ORDERS)).unwrap().needs_kek(kek);
+    let is_under = |log: &Log, kek: &str| log.orders().uses_only_kek(kek);
+    let needs = |log: &Log, kek: &str| log.orders().needs_kek(kek);
     assert!(uses_only_kek(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
     assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefused::OtherKeyObject);
     assert_eq!(log.command(rewrap("new", None)), ControlOutcome::KeyRewrapped);
     assert!(uses_only_kek(&log, "new") && !needs(&log, "kek"));
 
-    // Sealed before the new one was in use.
+    // The key object was encrypted before the new KEK became active.
     let (stream_id, r, kek_id) = (ORDERS, 3, "kek".to_owned());
     log.command(Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id }));
     assert!(!uses_only_kek(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
     assert_eq!(log.refused(rewrap("new", None)), ControlRefused::OtherKeyObject);
     let at = log.next_id().index;
     log.command(rewrap("new", Some(4)));
-    let stream = log.state.stream(id(ORDERS)).unwrap();
+    let stream = log.orders();
     assert_eq!((stream.key_object_r, stream.replaced_key_r), (Some(4), Some(3)));
     assert_eq!(log.state.keys_changed_index(), at);
     assert!(!uses_only_kek(&log, "new") && !needs(&log, "kek"));
@@ -488,7 +491,7 @@ fn a_key_is_under_another_kek_when_its_old_key_object_is_gone() {
 }
 
 #[test]
-fn what_is_left_of_a_deleted_stream_may_need_an_older_kek() {
+fn deleted_stream_may_still_need_an_older_kek() {
     for (kek_id, is_older) in [("kek", false), ("new", true)] {
         let mut log = Log::with_orders(1);
         let before = log.next_id().index;
@@ -499,19 +502,19 @@ fn what_is_left_of_a_deleted_stream_may_need_an_older_kek() {
     }
 }
 
-fn held(log: &Log) -> Option<(u8, Option<u8>)> {
+fn incarnation(log: &Log) -> Option<(u8, Option<u8>)> {
     let Incarnation { current, before } = log.state.incarnation()?;
     Some((current[0], before.map(|before| before[0])))
 }
 
 #[test]
-fn a_new_incarnation_takes_the_place_of_the_last_one_and_both_are_own_until_it_is_read_back() {
-    let mut log = Log::founded();
-    assert_eq!(held(&log), None);
+fn incarnation_change_keeps_both_values_until_confirmed() {
+    let mut log = Log::bootstrapped();
+    assert_eq!(incarnation(&log), None);
     for (current, before) in [
         (1, None),
         (1, None),
-        // Read back before, so it may be replaced.
+        // Incarnation 1 is confirmed, so it may be replaced.
         (2, Some(1)),
         (2, Some(1)),
         (2, None),
@@ -519,28 +522,28 @@ fn a_new_incarnation_takes_the_place_of_the_last_one_and_both_are_own_until_it_i
     ] {
         let outcome = log.command(set_incarnation(current, before));
         assert_eq!(outcome, ControlOutcome::IncarnationSet, "{current} {before:?}");
-        assert_eq!(held(&log), Some((current, before)));
+        assert_eq!(incarnation(&log), Some((current, before)));
     }
-    // The object store may say 2 or 3: neither is passed over.
+    // The object store may hold 2 or 3, so neither may be skipped.
     for (current, before) in [(4, Some(3)), (4, Some(2)), (2, None), (3, Some(1)), (4, None)] {
         let refused = log.refused(set_incarnation(current, before));
         assert_eq!(refused, ControlRefused::OtherIncarnation, "{current} {before:?}");
     }
     assert_eq!(log.command(set_incarnation(3, None)), ControlOutcome::IncarnationSet);
-    assert_eq!(held(&log), Some((3, None)));
+    assert_eq!(incarnation(&log), Some((3, None)));
     assert_eq!(log.refused(set_incarnation(1, None)), ControlRefused::OtherIncarnation);
 }
 
 #[test]
-fn the_first_incarnation_may_take_the_place_of_one_that_the_log_never_held() {
-    let mut log = Log::founded();
+fn first_incarnation_may_replace_an_unknown_one() {
+    let mut log = Log::bootstrapped();
     assert_eq!(log.command(set_incarnation(2, Some(1))), ControlOutcome::IncarnationSet);
-    assert_eq!(held(&log), Some((2, Some(1))));
+    assert_eq!(incarnation(&log), Some((2, Some(1))));
 }
 
 #[test]
-fn an_incarnation_has_16_bytes_and_does_not_take_its_own_place() {
-    let mut log = Log::founded();
+fn invalid_incarnation_is_refused() {
+    let mut log = Log::bootstrapped();
     for (current, before) in [(0, 0), (15, 0), (17, 0), (16, 1), (16, 16)] {
         let bytes = |len: usize| Bytes::from(vec![1; len]);
         let (incarnation, before) = (bytes(current), bytes(before));
@@ -554,29 +557,29 @@ fn an_incarnation_has_16_bytes_and_does_not_take_its_own_place() {
 }
 
 #[test]
-fn a_forced_incarnation_replaces_any_other() {
-    let mut log = Log::founded();
+fn forced_incarnation_replaces_any_other() {
+    let mut log = Log::bootstrapped();
     log.command(set_incarnation(2, Some(1)));
     for (current, before) in [(4, Some(3)), (5, None)] {
         let Command::SetIncarnation(set) = set_incarnation(current, before) else {
-            unreachable!("it was made as one")
+            unreachable!("the fixture returns this variant")
         };
         let set = Command::SetIncarnation(stored::SetIncarnation { force: true, ..set });
         assert_eq!(log.command(set), ControlOutcome::IncarnationSet);
-        assert_eq!(held(&log), Some((current, before)));
+        assert_eq!(incarnation(&log), Some((current, before)));
     }
 }
 
 #[test]
-fn the_log_refers_to_objects_until_those_of_the_last_stream_are_deleted() {
+fn log_has_objects_until_the_last_ones_are_deleted() {
     let mut log = Log::with_orders(1);
-    let mut seen = vec![log.state.has_objects()];
+    let mut observed = vec![log.state.has_objects()];
     let deleted = stored::StreamObjectsDeleted { stream_id: ORDERS };
     for command in [key_stored(ORDERS, 3), delete(ORDERS), Command::StreamObjectsDeleted(deleted)] {
         log.command(command);
-        seen.push(log.state.has_objects());
+        observed.push(log.state.has_objects());
     }
-    assert_eq!(seen, [false, true, true, false]);
+    assert_eq!(observed, [false, true, true, false]);
 }
 
 fn published(index: u64, complete_at: u64) -> stored::SnapshotDescriptor {
@@ -595,7 +598,7 @@ fn publish(snapshot: stored::SnapshotDescriptor) -> Command {
 }
 
 #[test]
-fn the_newest_snapshot_is_known_and_an_older_one_refused() {
+fn newest_snapshot_is_recorded_and_older_is_refused() {
     let mut log = Log::with_orders(1);
     log.appended(op(ORDERS, 1));
     assert_eq!(log.state.snapshot(), None);
@@ -610,7 +613,7 @@ fn the_newest_snapshot_is_known_and_an_older_one_refused() {
 }
 
 #[test]
-fn a_snapshot_of_what_was_not_applied_is_refused() {
+fn invalid_snapshot_descriptor_is_refused() {
     let mut log = Log::with_orders(1);
     let next = log.next_id().index;
     let invalid = |refused| matches!(refused, ControlRefused::Invalid { .. });

@@ -1,4 +1,6 @@
-//! A log that is applied entry by entry, and entries to put in.
+//! A test log that is applied entry by entry, and constructors for its entries.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
@@ -7,15 +9,17 @@ use stored::command::Command;
 
 use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
 use crate::state::live_index::LiveIndex;
-use crate::state::{Applied, ControlOutcome, ControlRefused, Outcome, ProducerReady, State};
+use crate::state::{
+    Applied, ControlOutcome, ControlRefused, Outcome, ProducerReady, State, Stream,
+};
 
-/// Log time of the first entry.
+/// The log time of the first entry.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
-/// The stream of most tests.
+/// The id of the stream that most tests use.
 pub(crate) const ORDERS: u64 = 11;
 
-/// State and live index behind one log whose appender makes no mistake.
+/// A State and a live index, driven by a correctly stamped log.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Log {
     pub(crate) state: State,
@@ -31,15 +35,15 @@ impl Log {
         Self { state, live, term: 1, time_ms: START_MS, running_ms: 0 }
     }
 
-    pub(crate) fn founded() -> Self {
+    pub(crate) fn bootstrapped() -> Self {
         let mut log = Self::empty();
         assert_eq!(log.command(bootstrap(7)), ControlOutcome::Bootstrapped);
         log
     }
 
-    /// Founded, with the stream `orders` and `records` records in it.
+    /// Returns a bootstrapped log with the stream `orders`, which holds `records` records.
     pub(crate) fn with_orders(records: u32) -> Self {
-        let mut log = Self::founded();
+        let mut log = Self::bootstrapped();
         assert_eq!(log.command(create("orders", ORDERS)), ControlOutcome::Created);
         if records > 0 {
             log.appended(op(ORDERS, records));
@@ -47,13 +51,13 @@ impl Log {
         log
     }
 
-    /// The log id of the next entry.
+    /// Returns the id of the next entry.
     pub(crate) fn next_id(&self) -> LogId {
         let index = self.state.applied().map_or(1, |last| last.index + 1);
         LogId { term: self.term, index }
     }
 
-    /// What the appender gives the next entry.
+    /// Returns the stamp that the appender would give the next entry.
     pub(crate) fn next_stamp(&self) -> Stamp {
         let number = self.state.last_number(self.term) + 1;
         Stamp { term: self.term, number, time_ms: self.time_ms, running_ms: self.running_ms }
@@ -77,7 +81,7 @@ impl Log {
         applied.outcomes[0]
     }
 
-    /// Appends, and gives the offset of the first record.
+    /// Appends, and returns the offset of the first record.
     pub(crate) fn appended(&mut self, op: Op) -> u64 {
         let outcome = self.append(op);
         let Outcome::Appended(appended) = outcome else { panic!("not appended: {outcome:?}") };
@@ -93,7 +97,7 @@ impl Log {
         self.control(command).control.unwrap()
     }
 
-    /// Makes a producer of `orders`.
+    /// Initializes a producer of `orders`.
     pub(crate) fn producer(&mut self, name: &str, new_id: u64) -> ProducerReady {
         let outcome = self.command(init_producer(ORDERS, name, new_id, None));
         let ControlOutcome::ProducerReady(ready) = outcome else {
@@ -102,11 +106,12 @@ impl Log {
         ready
     }
 
-    /// Applies a command that is refused, and checks that it did no more than any entry does.
+    /// Applies a command that must be refused, and asserts that it has no effect beyond a no-op
+    /// entry.
     pub(crate) fn refused(&mut self, command: Command) -> ControlRefused {
-        let nothing = self.after_nothing();
+        let noop = self.after_noop();
         let applied = self.control(command);
-        assert_eq!(*self, nothing, "the refusal changed something");
+        assert_eq!(*self, noop, "the refusal changed something");
         assert_eq!(applied.change, None);
         let Some(ControlOutcome::Refused(refused)) = applied.control else {
             panic!("not refused: {:?}", applied.control);
@@ -114,17 +119,18 @@ impl Log {
         refused
     }
 
-    /// Applies an append that is not written, and checks that it did no more than any entry does.
+    /// Applies an append that must not be written, and asserts that it has no effect beyond a no-op
+    /// entry.
     pub(crate) fn not_written(&mut self, op: Op) -> Outcome {
-        let nothing = self.after_nothing();
+        let noop = self.after_noop();
         let applied = self.batch(&[op]);
-        assert_eq!(*self, nothing, "what was not written changed something");
+        assert_eq!(*self, noop, "the unwritten append changed something");
         assert_eq!((applied.written, applied.grown, applied.change), (vec![], vec![], None));
         applied.outcomes[0]
     }
 
-    /// This log after an entry that only takes its place and time.
-    fn after_nothing(&self) -> Self {
+    /// Returns a copy of this log after an entry that only advances the index and the clocks.
+    fn after_noop(&self) -> Self {
         let mut log = self.clone();
         if log.state.cluster_id().is_some() {
             let time = log.command(Command::SetTime(stored::SetTime::default()));
@@ -136,14 +142,19 @@ impl Log {
         log
     }
 
-    /// The same log, changed in its image: what only a recovery can do.
+    /// Returns this log with a modified image, as only a recovery can produce it.
     pub(crate) fn recovered(&self, change: impl FnOnce(&mut stored::State)) -> Self {
         let mut image = self.state.to_image();
         change(&mut image);
         Self { state: State::from_image(image).unwrap(), ..self.clone() }
     }
 
-    pub(crate) fn ends(&self, stream: u64) -> (u64, u64, u64) {
+    pub(crate) fn orders(&self) -> &Arc<Stream> {
+        self.state.stream(id(ORDERS)).unwrap()
+    }
+
+    /// Returns the first, shipped and next offsets of a stream.
+    pub(crate) fn offsets(&self, stream: u64) -> (u64, u64, u64) {
         let stream = self.state.stream(id(stream)).unwrap();
         (stream.first.get(), stream.shipped.get(), stream.next.get())
     }
@@ -233,14 +244,14 @@ pub(crate) fn init_producer(
     })
 }
 
-/// Incarnations are one byte repeated.
+/// Builds the command from incarnations that are one repeated byte.
 pub(crate) fn set_incarnation(current: u8, before: Option<u8>) -> Command {
     let bytes = |byte: u8| Bytes::from(vec![byte; 16]);
     let (incarnation, before) = (bytes(current), before.map(bytes).unwrap_or_default());
     Command::SetIncarnation(stored::SetIncarnation { incarnation, before, force: false })
 }
 
-/// The commit of one chunk of `orders`; digests are one byte repeated.
+/// Builds the commit of one chunk of `orders`. Each digest is one repeated byte.
 pub(crate) fn commit(
     intent: u64,
     base: u64,

@@ -6,7 +6,7 @@ use super::fixture::*;
 use crate::state::entry::{Entry, LogId};
 use crate::state::{ControlOutcome, State};
 
-/// A state with something in every part.
+/// Returns a log whose State has every part populated.
 fn full() -> Log {
     let mut log = Log::with_orders(1);
     log.running_ms = 5_000;
@@ -52,7 +52,7 @@ fn full() -> Log {
 }
 
 #[test]
-fn an_image_is_restored_as_it_was() {
+fn image_round_trips() {
     for state in [State::default(), full().state] {
         let image = state.encode();
         let restored = State::decode(&image).unwrap();
@@ -64,7 +64,7 @@ fn an_image_is_restored_as_it_was() {
 }
 
 #[test]
-fn a_log_id_that_is_not_there_has_an_index_of_all_ones() {
+fn absent_log_id_is_encoded_as_all_ones() {
     let image = State::default().to_image();
     assert_eq!((image.applied_index, image.membership_index), (u64::MAX, u64::MAX));
     let mut state = State::default();
@@ -75,21 +75,21 @@ fn a_log_id_that_is_not_there_has_an_index_of_all_ones() {
 }
 
 #[test]
-fn equal_states_are_equal_bytes_whatever_the_way() {
-    let mut there = Log::founded();
-    let mut back = Log::founded();
+fn encoding_is_independent_of_insertion_order() {
+    let mut ascending = Log::bootstrapped();
+    let mut descending = Log::bootstrapped();
     for number in 1..=300 {
-        there.command(create(&format!("s{number}"), number));
-        back.command(create(&format!("s{}", 301 - number), 301 - number));
+        ascending.command(create(&format!("s{number}"), number));
+        descending.command(create(&format!("s{}", 301 - number), 301 - number));
     }
-    assert_eq!(there.state, back.state);
-    assert_eq!(there.state.encode(), back.state.encode());
+    assert_eq!(ascending.state, descending.state);
+    assert_eq!(ascending.state.encode(), descending.state.encode());
 }
 
 #[test]
-fn an_image_of_a_newer_program_is_refused() {
+fn image_from_newer_version_is_refused() {
     let mut bytes = full().state.encode().to_vec();
-    // Field 31 of State, which is not there (yet).
+    // Append field 31, which State does not have.
     bytes.extend([0xf8, 0x01, 0x01]);
     assert!(State::decode(&bytes.into()).is_err());
     let mut image = full().state.to_image();
@@ -98,7 +98,7 @@ fn an_image_of_a_newer_program_is_refused() {
 }
 
 #[test]
-fn an_image_that_breaks_a_rule_is_refused() {
+fn image_that_violates_an_invariant_is_refused() {
     let full = full().state.to_image();
     State::from_image(full.clone()).unwrap();
     let breaks: &[fn(&mut stored::State)] = &[
@@ -147,7 +147,7 @@ fn an_image_that_breaks_a_rule_is_refused() {
     for (number, breaks) in breaks.iter().enumerate() {
         let mut image = full.clone();
         breaks(&mut image);
-        assert!(State::from_image(image).is_err(), "break {number} was not noticed");
+        assert!(State::from_image(image).is_err(), "violation {number} was not detected");
     }
     let mut image = full;
     image.epoch = 1;

@@ -11,7 +11,7 @@ fn intent(outcome: &ControlOutcome) -> u64 {
     *intent
 }
 
-/// 5 records in batches of one, sealed as [0, 2) and [2, 4); the key is stored.
+/// Returns a stream with 5 single-record batches, a stored key, and the seals [0, 2) and [2, 4).
 fn two_seals() -> (Log, [u64; 2]) {
     let mut log = Log::with_orders(1);
     for _ in 1..5 {
@@ -28,7 +28,7 @@ fn committed(commit: stored::ChunkCommitted) -> Command {
 }
 
 #[test]
-fn seals_follow_each_other_within_the_stream() {
+fn seals_must_be_contiguous_and_within_the_stream() {
     let mut log = Log::with_orders(1);
     log.appended(op(ORDERS, 1));
     log.appended(op(ORDERS, 1));
@@ -49,14 +49,14 @@ fn seals_follow_each_other_within_the_stream() {
     assert_eq!(log.refused(seal(ORDERS, 2, 4)), beyond);
     log.command(seal(ORDERS, 2, 3));
     assert_eq!(log.refused(seal(99, 0, 1)), ControlRefused::NotFound);
-    let stream = log.state.stream(id(ORDERS)).unwrap();
+    let stream = log.orders();
     assert_eq!((stream.sealed(), stream.shipped), (Offset::new(3), Offset::START));
     assert_eq!((stream.open_seals.len(), log.state.open_seal_count()), (2, 2));
     assert_eq!(stream.open_seal(intent).unwrap().next_offset, 2);
 }
 
 #[test]
-fn chunks_are_committed_in_the_order_of_offsets_with_chained_digests() {
+fn chunks_commit_in_offset_order_with_chained_digests() {
     let (mut log, [first, second]) = two_seals();
     let above = ControlRefused::AboveShipped { shipped: Offset::START };
     assert_eq!(log.refused(committed(commit(second, 2, 4, (0, 2)))), above);
@@ -66,14 +66,14 @@ fn chunks_are_committed_in_the_order_of_offsets_with_chained_digests() {
     assert_eq!(applied.control, Some(ControlOutcome::Committed));
     let (stream_id, next) = (id(ORDERS), Offset::new(2));
     assert_eq!(applied.change, Some(Change::Shipped { stream_id, next }));
-    assert_eq!((log.ends(ORDERS), log.live.live_bytes(id(ORDERS))), ((0, 2, 5), 30));
-    // Committed is closed, also for the very same command.
+    assert_eq!((log.offsets(ORDERS), log.live.live_bytes(id(ORDERS))), ((0, 2, 5), 30));
+    // A committed intent is closed, even for an identical command.
     let again = log.refused(committed(commit(first, 0, 2, (0, 1))));
     assert_eq!(again, ControlRefused::IntentClosed);
     let stale = log.refused(committed(commit(second, 2, 4, (0, 2))));
     assert_eq!(stale, ControlRefused::OtherDigest);
     log.command(committed(commit(second, 2, 4, (1, 2))));
-    let stream = log.state.stream(id(ORDERS)).unwrap();
+    let stream = log.orders();
     assert_eq!((stream.last_digest, stream.sealed()), ([2; 32], Offset::new(4)));
     let chunks: Vec<_> = stream.chunks.iter().cloned().collect();
     let expected = [commit(first, 0, 2, (0, 1)), commit(second, 2, 4, (1, 2))];
@@ -84,7 +84,7 @@ fn chunks_are_committed_in_the_order_of_offsets_with_chained_digests() {
 }
 
 #[test]
-fn a_chunk_is_checked_against_the_range_of_its_seal_and_not_the_first_offset() {
+fn chunk_must_match_its_seal_even_after_a_trim() {
     let (mut log, [first, second]) = two_seals();
     for (base, next) in [(0, 1), (0, 3), (1, 2), (0, 4)] {
         let refused = log.refused(committed(commit(first, base, next, (0, 1))));
@@ -93,15 +93,15 @@ fn a_chunk_is_checked_against_the_range_of_its_seal_and_not_the_first_offset() {
     let mut of_other = commit(first, 0, 2, (0, 1));
     of_other.chunk.as_mut().unwrap().intent = second;
     assert_eq!(log.refused(committed(of_other)), ControlRefused::OtherRange);
-    // A trimmed range of a living stream is shipped like any other.
+    // A trimmed range of an existing stream is shipped like any other.
     log.command(trim(ORDERS, 5));
     assert_eq!(log.command(committed(commit(first, 0, 2, (0, 1)))), ControlOutcome::Committed);
     assert_eq!(log.command(committed(commit(second, 2, 4, (1, 2)))), ControlOutcome::Committed);
-    assert_eq!(log.ends(ORDERS), (5, 4, 5));
+    assert_eq!(log.offsets(ORDERS), (5, 4, 5));
 }
 
 #[test]
-fn only_an_open_intent_is_committed() {
+fn only_an_open_intent_can_be_committed() {
     let (mut log, [first, _]) = two_seals();
     for intent in [0, first - 1, first + 7, u64::MAX] {
         let refused = log.refused(committed(commit(intent, 0, 2, (0, 1))));
@@ -113,7 +113,7 @@ fn only_an_open_intent_is_committed() {
 }
 
 #[test]
-fn no_chunk_comes_before_the_key_object() {
+fn chunk_commit_requires_the_key_object() {
     let mut log = Log::with_orders(1);
     let intent = intent(&log.command(seal(ORDERS, 0, 1)));
     let refused = log.refused(committed(commit(intent, 0, 1, (0, 1))));
@@ -121,7 +121,7 @@ fn no_chunk_comes_before_the_key_object() {
     let applied = log.control(key_stored(ORDERS, 3));
     assert_eq!(applied.control, Some(ControlOutcome::KeyStored { r: 3 }));
     assert_eq!(applied.change, Some(Change::KeyStored { stream_id: id(ORDERS) }));
-    // The first key object counts.
+    // The first key object wins.
     let again = log.control(key_stored(ORDERS, 4));
     assert_eq!((again.control, again.change), (Some(ControlOutcome::KeyStored { r: 3 }), None));
     assert_eq!(log.refused(key_stored(99, 3)), ControlRefused::NotFound);
@@ -129,7 +129,7 @@ fn no_chunk_comes_before_the_key_object() {
 }
 
 #[test]
-fn a_chunk_that_can_never_be_is_refused() {
+fn invalid_chunk_is_refused() {
     let (mut log, [first, _]) = two_seals();
     let bad: [fn(&mut stored::ChunkCommitted); 6] = [
         |commit| commit.chunk = None,
@@ -148,7 +148,7 @@ fn a_chunk_that_can_never_be_is_refused() {
 }
 
 #[test]
-fn only_ranges_of_deleted_streams_are_abandoned() {
+fn only_seals_of_deleted_streams_are_abandoned() {
     let (mut log, [first, _]) = two_seals();
     let abandon =
         |stream_id| Command::SealAbandoned(stored::SealAbandoned { stream_id, intent: first });
@@ -163,8 +163,8 @@ fn only_ranges_of_deleted_streams_are_abandoned() {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// `orders` with records 0 to 3 in chunks of one, an hour between them, and record 4 live. Each chunk
-/// has 100 bytes.
+/// Returns `orders` with records 0 to 3 in 100-byte chunks of one record each, sealed an hour
+/// apart. Record 4 is live.
 fn hourly(settings: StreamSettings) -> Log {
     let mut log = Log::with_orders(0);
     log.command(Command::PutStream(stored::PutStream {
@@ -183,7 +183,7 @@ fn hourly(settings: StreamSettings) -> Log {
     log
 }
 
-/// Ships record `number`, the `number`th chunk.
+/// Ships record `number` as its own chunk.
 fn ship(log: &mut Log, number: u8) {
     let base = u64::from(number);
     let ControlOutcome::Sealed { intent } = log.command(seal(ORDERS, base, base + 1)) else {
@@ -205,17 +205,17 @@ fn trimmed(first: u64) -> ControlOutcome {
     ControlOutcome::Trimmed { first: Offset::new(first) }
 }
 
-/// Where the marked chunks begin, and those that are left.
+/// Returns the base offsets of the marked chunks and of the remaining chunks.
 fn bases(log: &Log) -> (Vec<u64>, Vec<u64>) {
-    let stream = log.state.stream(id(ORDERS)).unwrap();
+    let stream = log.orders();
     let marked = stream.marked.iter().map(|one| one.base_offset).collect();
     (marked, stream.chunks.iter().map(|one| one.base_offset).collect())
 }
 
 #[test]
-fn chunks_go_when_they_were_sealed_too_long_ago() {
+fn chunks_expire_by_time_since_their_seal() {
     let mut log = hourly(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
-    // Chunks 0 and 1 have the age of 3 and 2 hours.
+    // Chunks 0 and 1 are 3 and 2 hours old.
     let applied = log.control(retain());
     assert_eq!(applied.control, Some(trimmed(2)));
     assert_eq!(applied.change, Some(Change::Trimmed { stream_id: id(ORDERS) }));
@@ -226,15 +226,15 @@ fn chunks_go_when_they_were_sealed_too_long_ago() {
     assert_eq!(log.command(retain()), trimmed(2));
     log.running_ms += 1;
     assert_eq!(log.command(retain()), trimmed(3));
-    // A live record stays however old it is: it is not shipped yet.
+    // A live record is retained regardless of its age, because it is not shipped yet.
     log.running_ms += 9 * HOUR_MS;
     assert_eq!(log.command(retain()), trimmed(4));
-    assert_eq!(log.ends(ORDERS), (4, 4, 5));
+    assert_eq!(log.offsets(ORDERS), (4, 4, 5));
     assert_eq!(bases(&log), (vec![0, 1, 2, 3], vec![]));
 }
 
 #[test]
-fn a_closed_stream_keeps_all_until_it_is_open_again() {
+fn closed_stream_retains_everything_until_reopened() {
     let mut log = hourly(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
     log.command(set_closed(ORDERS, true));
     assert_eq!(log.command(retain()), trimmed(0));
@@ -243,7 +243,7 @@ fn a_closed_stream_keeps_all_until_it_is_open_again() {
 }
 
 #[test]
-fn the_oldest_chunk_goes_when_the_others_are_enough() {
+fn size_limit_drops_oldest_chunks_first() {
     for (retention_bytes, first) in [(0, 0), (1, 3), (100, 3), (101, 2), (300, 1), (301, 0)] {
         let mut log = hourly(StreamSettings { retention_bytes, ..Default::default() });
         assert_eq!(log.command(retain()), trimmed(first), "{retention_bytes} bytes");
@@ -251,33 +251,32 @@ fn the_oldest_chunk_goes_when_the_others_are_enough() {
 }
 
 #[test]
-fn what_is_trimmed_is_marked_as_soon_as_a_whole_chunk_lies_below() {
+fn trim_marks_chunks_entirely_below_first_offset() {
     let mut log = hourly(StreamSettings::default());
     assert_eq!(log.command(retain()), trimmed(0));
     log.command(trim(ORDERS, 2));
     assert_eq!(bases(&log), (vec![0, 1], vec![2, 3]));
     let marked_at = (log.state.applied().unwrap().index, log.running_ms);
-    let stream = log.state.stream(id(ORDERS)).unwrap();
+    let stream = log.orders();
     assert_eq!((stream.marked[1].index, stream.marked[1].marked_ms), marked_at);
     assert_eq!(stream.chunks.total_len(), 200);
-    // Also what is shipped only afterwards.
+    // A chunk that is shipped after the trim is marked too.
     log.command(trim(ORDERS, 5));
     assert_eq!(bases(&log), (vec![0, 1, 2, 3], vec![]));
     ship(&mut log, 4);
     assert_eq!(bases(&log), (vec![0, 1, 2, 3, 4], vec![]));
-    assert_eq!(log.ends(ORDERS), (5, 5, 5));
+    assert_eq!(log.offsets(ORDERS), (5, 5, 5));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
 }
 
 #[test]
-fn chunks_are_forgotten_once_they_are_deleted() {
+fn deleted_chunks_are_removed_from_state() {
     let mut log = hourly(StreamSettings::default());
     log.command(trim(ORDERS, 3));
-    let chunk = log.state.stream(id(ORDERS)).unwrap().chunks.iter().next().unwrap().clone();
-    let marked = log.state.stream(id(ORDERS)).unwrap().marked[0];
-    let refers_to = |log: &Log, base, intent, r| {
-        log.state.stream(id(ORDERS)).unwrap().refers_to(Offset::new(base), intent, r)
-    };
+    let chunk = log.orders().chunks.iter().next().unwrap().clone();
+    let marked = log.orders().marked[0];
+    let refers_to =
+        |log: &Log, base, intent, r| log.orders().refers_to(Offset::new(base), intent, r);
     assert!(refers_to(&log, 3, chunk.intent, chunk.r));
     assert!(refers_to(&log, 0, marked.intent, marked.r));
     assert!(!refers_to(&log, 3, chunk.intent, chunk.r + 1));
@@ -288,7 +287,7 @@ fn chunks_are_forgotten_once_they_are_deleted() {
     assert_eq!(bases(&log), (vec![2], vec![3]));
     assert!(!refers_to(&log, 0, marked.intent, marked.r));
     assert_eq!(log.control(chunks_deleted(1)).change, None);
-    // Those that are not marked stay, whatever is said.
+    // Unmarked chunks are kept, whatever offset the command names.
     log.command(chunks_deleted(9));
     assert_eq!(bases(&log), (vec![], vec![3]));
     log.command(delete(ORDERS));
@@ -297,7 +296,7 @@ fn chunks_are_forgotten_once_they_are_deleted() {
 }
 
 #[test]
-fn a_jump_of_the_wall_clock_makes_no_record_old() {
+fn wall_clock_jump_expires_no_record() {
     let mut log = hourly(StreamSettings { retention_ms: 4 * HOUR_MS, ..Default::default() });
     for ahead_ms in [8 * HOUR_MS, 20 * 365 * 24 * HOUR_MS] {
         log.time_ms += ahead_ms;
@@ -306,7 +305,7 @@ fn a_jump_of_the_wall_clock_makes_no_record_old() {
         log.time_ms += ahead_ms;
         assert_eq!(log.command(retain()), trimmed(0), "at the start of a term");
     }
-    // Chunk 0 has the age of 3 hours.
+    // Chunk 0 is 3 hours old.
     log.running_ms += HOUR_MS - 1;
     assert_eq!(log.command(retain()), trimmed(0));
     log.running_ms += 1;
