@@ -171,7 +171,7 @@ async fn a_copied_dev_refuses_to_start_and_the_other_one_keeps_its_records() {
 
     dev.start_again().await;
     let refused = format!("{:#}", dev.recipe("copy").start().await.unwrap_err());
-    assert!(refused.contains("another Writer uses these objects, as dev/"), "{refused}");
+    assert!(refused.contains("another Writer uses these objects, according to dev/"), "{refused}");
 
     let input: String = (0..50).map(|number| format!("order {number}\n")).collect();
     let file = dev.folder.join("input");

@@ -132,10 +132,10 @@ async fn a_server_that_is_down_is_asked_again_later() {
 const STREAM: &str = "orders";
 
 /// Said at the start, when the store refuses to be looked at.
-const AT_START: &str = "the object store cannot be used now";
+const AT_START: &str = "the object store is unavailable; the write-ahead log is retained";
 
 /// Said with each upload that failed.
-const AT_UPLOAD: &str = "a chunk was not shipped";
+const AT_UPLOAD: &str = "chunk upload failed";
 
 fn values(round: u64) -> Vec<Vec<u8>> {
     (0..20).map(|number| format!("record {number} of round {round}").into_bytes()).collect()

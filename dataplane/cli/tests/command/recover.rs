@@ -73,7 +73,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
         run(recover.arg(key))
     };
     let error = recover(&wrong).failed(1);
-    assert!(error.contains("open the objects with this key file"), "{error}");
+    assert!(error.contains("decrypt the objects with this key file"), "{error}");
     assert!(!other.data_dir().join("kek").exists());
     let output = recover(&key);
     assert_eq!(output.code, Some(0), "{output:?}");

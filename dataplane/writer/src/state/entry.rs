@@ -852,14 +852,14 @@ mod tests {
 
     #[test]
     fn entry_holds_exactly_1_mib() {
-        let room = ENTRY_BYTES_MAX - BATCH_HEADER_LEN - 2 * OP_LEN;
-        let half = records_of_len(room / 2);
+        let capacity = ENTRY_BYTES_MAX - BATCH_HEADER_LEN - 2 * OP_LEN;
+        let half = records_of_len(capacity / 2);
         for (more, fits) in [(0, true), (1, false)] {
             let mut builder = BatchBuilder::default();
             builder.push(id(1), 1, None, None, &half).unwrap();
             let before = builder.encoded_len();
             let pushed =
-                builder.push(id(1), 1, None, None, &records_of_len(room - room / 2 + more));
+                builder.push(id(1), 1, None, None, &records_of_len(capacity - capacity / 2 + more));
             assert_eq!(pushed.is_ok(), fits);
             if fits {
                 assert_eq!(builder.encoded_len(), ENTRY_BYTES_MAX);

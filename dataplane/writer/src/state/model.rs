@@ -17,7 +17,7 @@ use crate::state::{
 /// The complete history of a log.
 #[derive(Clone, Default)]
 pub(super) struct Model {
-    pub(super) founded: bool,
+    pub(super) is_bootstrapped: bool,
     pub(super) epoch: u32,
     pub(super) level: u32,
     /// The stamps of the accepted entries, each with the resulting log time.
@@ -264,9 +264,9 @@ impl ModelStream {
             .collect();
         let (age_ms, bytes) = self.retention;
         let goes = |place: usize| {
-            let behind: u64 = kept[place + 1..].iter().map(|seal| seal.len).sum();
+            let newer_bytes: u64 = kept[place + 1..].iter().map(|seal| seal.len).sum();
             let is_old = age_ms > 0 && running_ms - kept[place].sealed_ms >= age_ms;
-            is_old || (bytes > 0 && behind >= bytes)
+            is_old || (bytes > 0 && newer_bytes >= bytes)
         };
         let gone = (0..kept.len()).take_while(|place| goes(*place)).last();
         gone.map_or(self.first, |last| kept[last].next.max(self.first))
@@ -295,9 +295,9 @@ impl ModelStream {
         for batch in remembered {
             let (_, epoch_then, sequence) = batch.producer.unwrap();
             let is_same = batch.crc32c == op.records_crc32c;
-            let may_ask = by.epoch() == epoch_then || by.epoch() == producer.epoch;
-            let asked = (by.first_sequence(), u64::from(op.record_count));
-            if may_ask && is_same && (sequence, batch.count) == asked {
+            let may_resend = by.epoch() == epoch_then || by.epoch() == producer.epoch;
+            let requested = (by.first_sequence(), u64::from(op.record_count));
+            if may_resend && is_same && (sequence, batch.count) == requested {
                 return Some(Outcome::Duplicate(Some(batch.appended(epoch))));
             }
         }
@@ -325,12 +325,12 @@ impl ModelStream {
                 }
                 std::cmp::Ordering::Greater => return Some(Refused::UnknownProducer),
                 std::cmp::Ordering::Equal if by.first_sequence() != expected => {
-                    let asked = (by.first_sequence(), u64::from(op.record_count));
+                    let requested = (by.first_sequence(), u64::from(op.record_count));
                     let mut remembered = self.written_by(producer).into_iter().rev().take(16);
                     let is_used = remembered.any(|batch| {
                         batch
                             .producer
-                            .is_some_and(|(.., sequence)| (sequence, batch.count) == asked)
+                            .is_some_and(|(.., sequence)| (sequence, batch.count) == requested)
                     });
                     return Some(if is_used {
                         Refused::OtherRecords { expected }
@@ -349,7 +349,7 @@ impl ModelStream {
         // The expected offset must have survived every recovery since its epoch.
         let since = expectation.epoch() + 1..=epoch;
         let safe = since.filter_map(|epoch| {
-            self.safe.iter().find(|(began, _)| *began == epoch).map(|(_, safe)| *safe)
+            self.safe.iter().find(|(since, _)| *since == epoch).map(|(_, safe)| *safe)
         });
         if let Some(safe) = safe.min().filter(|safe| offset > *safe) {
             return Some(Refused::EpochChanged { safe: Offset::new(safe) });
@@ -371,16 +371,16 @@ impl Model {
 
     #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn command(&mut self, index: u64, command: &Command) -> Result {
-        if !self.founded && !matches!(command, Command::Bootstrap(_)) {
+        if !self.is_bootstrapped && !matches!(command, Command::Bootstrap(_)) {
             return Err(ControlRefused::NotBootstrapped);
         }
         let running_ms = self.running_ms();
         match command {
-            Command::Bootstrap(bootstrap) if self.founded && bootstrap.cluster_id[0] != 7 => {
+            Command::Bootstrap(bootstrap) if self.is_bootstrapped && bootstrap.cluster_id[0] != 7 => {
                 Err(ControlRefused::OtherCluster)
             }
             Command::Bootstrap(_) => {
-                self.founded = true;
+                self.is_bootstrapped = true;
                 self.level = self.level.max(1);
                 Ok(ControlOutcome::Bootstrapped)
             }

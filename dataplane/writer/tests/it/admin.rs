@@ -49,9 +49,9 @@ async fn empty_replica_waits_and_bootstraps_once() {
 
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
-    let foreign = writer.bootstrap([8; 16]).await.unwrap_err();
+    let other_cluster = writer.bootstrap([8; 16]).await.unwrap_err();
     assert_eq!(
-        (foreign.reason(), foreign.effect(), foreign.retry),
+        (other_cluster.reason(), other_cluster.effect(), other_cluster.retry),
         (Reason::Foreign, Effect::NoEffect, false)
     );
     let member = writer.get_info().await;
@@ -61,8 +61,8 @@ async fn empty_replica_waits_and_bootstraps_once() {
     assert!(member.applied_index > 0 && member.committed_index > 0, "{member:?}");
 
     let request = pb::PutStreamsRequest { cluster_id: vec![8; 16].into(), streams: vec![] };
-    let foreign = refusal(writer.admin.put_streams(request).await.unwrap_err());
-    assert_eq!(foreign.reason(), Reason::Foreign);
+    let other_cluster = refusal(writer.admin.put_streams(request).await.unwrap_err());
+    assert_eq!(other_cluster.reason(), Reason::Foreign);
     writer.stop().await;
 }
 

@@ -839,7 +839,7 @@ async fn sequence_gap_or_rewind_reports_expected_sequence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_sixteen_appends_are_remembered() {
+async fn last_sixteen_appends_are_remembered() {
     let (_dir, mut writer) = with_stream_a().await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;

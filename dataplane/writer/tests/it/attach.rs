@@ -419,14 +419,14 @@ async fn while_reporting<T>(reporting: &mut Pusher, other: impl Future<Output = 
 #[tokio::test(start_paused = true)]
 async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     let machine = Machine::new();
-    let founded = Instant::now();
+    let bootstrapped = Instant::now();
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.put_subscription(exclusive(1, &["a"])).await.unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     let mut second = attach(&mut writer, "pod-2").await;
     while_reporting(&mut second, first.wait_for_leases("a")).await;
-    assert!(founded.elapsed() >= LEASE, "leases of a previous leader may still be valid");
+    assert!(bootstrapped.elapsed() >= LEASE, "leases of a previous leader may still be valid");
     for _ in 0..2 {
         let received = while_reporting(&mut first, second.renew()).await;
         assert_eq!(received, [], "the second pusher stands by while the first reports");

@@ -515,8 +515,8 @@ impl WriterProcess {
         let to = |address: &str| channel(Arc::new(TcpConnect), address).unwrap();
         let mut operator = AdminClient::new(to(&admin));
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
-        let founding = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
-        operator.bootstrap(founding).await.unwrap();
+        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
+        operator.bootstrap(request).await.unwrap();
         let object = Some(object_ref("u", 1));
         let stream = pb::PutStream { object, name: STREAM.into(), ..Default::default() };
         let put = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };

@@ -265,10 +265,10 @@ async fn producers_are_scoped_by_identity() {
         let producer = Some(pb::Producer { id: of.id, epoch: of.epoch, sequence: 0 });
         pb::AppendRequest { producer, ..append("a", &["x"]) }
     };
-    let foreign = Session::open(&mut b.calls).await.append(request(&of_a)).await.unwrap_err();
-    let unheld = pb::InitProducerResponse { id: of_a.id ^ 1, ..of_a };
-    let unknown = Session::open(&mut b.calls).await.append(request(&unheld)).await.unwrap_err();
-    assert_eq!((foreign.reason(), &foreign), (Reason::UnknownProducer, &unknown));
+    let borrowed = Session::open(&mut b.calls).await.append(request(&of_a)).await.unwrap_err();
+    let unissued = pb::InitProducerResponse { id: of_a.id ^ 1, ..of_a };
+    let unknown = Session::open(&mut b.calls).await.append(request(&unissued)).await.unwrap_err();
+    assert_eq!((borrowed.reason(), &borrowed), (Reason::UnknownProducer, &unknown));
     let own = Session::open(&mut a.calls).await.append(request(&of_a)).await;
     assert_eq!(offsets(own), (0, 1), "the producer was not fenced");
     let again = init(&mut a, "a").await.unwrap();
@@ -369,7 +369,7 @@ async fn session_closes_after_refusals_for_256_streams() {
 // Helpers that capture every response of the Writer service about one name, byte for byte.
 
 /// Pairs of a call description and its response: the first message, or the status with its refusal.
-type Answers = Vec<(String, Vec<u8>)>;
+type Responses = Vec<(String, Vec<u8>)>;
 
 fn status(status: &Status) -> Vec<u8> {
     let carried = status.metadata().get_bin(TRAILER).map(|value| value.to_bytes().unwrap());
@@ -409,10 +409,10 @@ fn one<T: Send + 'static>(
 }
 
 /// Sends every kind of request about the stream or subscription with this name.
-async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Answers {
+async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Responses {
     let mut calls = tenant.calls.clone();
     let stream = || name.to_owned();
-    let mut all = Answers::new();
+    let mut all = Responses::new();
     let starts = [
         None,
         Some(Start::Offset(0)),
@@ -477,7 +477,7 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Answe
 }
 
 /// Returns the calls whose responses differ.
-fn differing(left: &Answers, right: &Answers) -> Vec<String> {
+fn differing(left: &Responses, right: &Responses) -> Vec<String> {
     assert_eq!(left.len(), right.len());
     let differ = left.iter().zip(right).filter(|(left, right)| left != right);
     differ.map(|((what, _), _)| what.clone()).collect()

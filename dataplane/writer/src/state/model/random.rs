@@ -258,7 +258,7 @@ impl Case {
         assert_eq!(*state, self.second);
         assert_eq!(state.time_ms(), model.time_ms());
         assert_eq!(state.running_ms(), model.running_ms());
-        assert_eq!(state.cluster_id().is_some(), model.founded);
+        assert_eq!(state.cluster_id().is_some(), model.is_bootstrapped);
         assert_eq!(state.epoch(), model.epoch);
         assert_eq!(state.feature_level(), model.level.max(1));
         assert_eq!(
@@ -322,9 +322,9 @@ impl Case {
         assert_eq!(keks, model.keks);
         let left = model.seals.iter().filter(|seal| !seal.is_deleted);
         let (marked, left): (Vec<_>, Vec<_>) = left.partition(|seal| seal.marked.is_some());
-        let told = stream.marked.iter();
-        let told = told.map(|one| (one.base_offset, one.intent, Some((one.index, one.marked_ms))));
-        assert!(told.eq(marked.iter().map(|seal| (seal.base, seal.intent, seal.marked))));
+        let actual = stream.marked.iter();
+        let actual = actual.map(|one| (one.base_offset, one.intent, Some((one.index, one.marked_ms))));
+        assert!(actual.eq(marked.iter().map(|seal| (seal.base, seal.intent, seal.marked))));
         let (done, open): (Vec<_>, Vec<_>) =
             left.into_iter().partition(|seal| seal.committed.is_some());
         let chunks = stream.chunks.iter().map(|one| (one.base_offset, one.next_offset, one.intent));
@@ -348,23 +348,23 @@ impl Case {
     fn compare_live(&self, id: StreamId, model: &ModelStream) {
         let live: Vec<_> =
             model.batches.iter().filter(|batch| batch.base >= model.shipped()).collect();
-        let told: Vec<_> = self.live.batches(id, Offset::START).collect();
-        assert_eq!(told.len(), live.len());
-        for (told, batch) in told.iter().zip(&live) {
-            let told_place = (told.index, told.op, told.time_ms, told.len_bytes);
-            assert_eq!(told_place, (batch.index, batch.op, batch.time_ms, batch.len));
-            assert_eq!((told.base.get(), u64::from(told.record_count)), (batch.base, batch.count));
+        let actual: Vec<_> = self.live.batches(id, Offset::START).collect();
+        assert_eq!(actual.len(), live.len());
+        for (actual, batch) in actual.iter().zip(&live) {
+            let actual_position = (actual.index, actual.op, actual.time_ms, actual.len_bytes);
+            assert_eq!(actual_position, (batch.index, batch.op, batch.time_ms, batch.len));
+            assert_eq!((actual.base.get(), u64::from(actual.record_count)), (batch.base, batch.count));
         }
         let unsealed: Vec<_> = live.iter().filter(|batch| batch.base >= model.sealed()).collect();
-        let told = self.live.unsealed(id);
-        assert_eq!(told.is_some(), !unsealed.is_empty());
-        if let Some(told) = told {
-            assert_eq!((told.base.get(), told.next.get()), (model.sealed(), model.next()));
+        let actual = self.live.unsealed(id);
+        assert_eq!(actual.is_some(), !unsealed.is_empty());
+        if let Some(actual) = actual {
+            assert_eq!((actual.base.get(), actual.next.get()), (model.sealed(), model.next()));
             assert_eq!(
-                told.len_bytes,
+                actual.len_bytes,
                 unsealed.iter().map(|batch| u64::from(batch.len)).sum::<u64>()
             );
-            assert_eq!(told.oldest_ms, unsealed[0].time_ms);
+            assert_eq!(actual.oldest_ms, unsealed[0].time_ms);
         }
     }
 }
@@ -657,8 +657,8 @@ impl Generator {
     }
 
     fn cluster_command(&self, model: &Model) -> Command {
-        let founding = if model.founded { 1 } else { 30 };
-        match self.below(21 + founding) {
+        let bootstrap_weight = if model.is_bootstrapped { 1 } else { 30 };
+        match self.below(21 + bootstrap_weight) {
             0..=7 => {
                 let name = self.pick(&NAMES).copied().unwrap_or_default();
                 let mut create = create(name, 1 + self.below(40), self.below(4));
@@ -704,7 +704,7 @@ impl Generator {
                 incarnation(drawn(), before, self.one_in(8))
             }
             _ => {
-                let byte = if self.one_in(3) && model.founded { 8 } else { 7 };
+                let byte = if self.one_in(3) && model.is_bootstrapped { 8 } else { 7 };
                 Command::Bootstrap(stored::Bootstrap { cluster_id: vec![byte; 16].into() })
             }
         }

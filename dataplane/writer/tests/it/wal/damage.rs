@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use Verdict::{Quarantines, RefusesForeign, RefusesNewer, ServesAll, Truncates};
+use Verdict::{Quarantines, RefusesOtherReplica, RefusesNewer, ServesAll, Truncates};
 use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
 use pyramid_writer::log::disk::{Disk as _, SimDisk};
@@ -24,7 +24,7 @@ enum Verdict {
     /// Acknowledged data is damaged at this LSN. Nothing was written.
     Quarantines(u64),
     /// The log belongs to another replica. Nothing was written.
-    RefusesForeign,
+    RefusesOtherReplica,
     /// A newer version wrote the log. Nothing was written.
     RefusesNewer(u64),
 }
@@ -91,7 +91,7 @@ fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
             }
         }
         Err(OpenError::Quarantined { at_lsn, .. }) => Quarantines(at_lsn),
-        Err(OpenError::Foreign { .. }) => RefusesForeign,
+        Err(OpenError::Foreign { .. }) => RefusesOtherReplica,
         Err(OpenError::Unsupported { at_lsn }) => RefusesNewer(at_lsn),
         Err(error @ (OpenError::Io { .. } | OpenError::SegmentBytes { .. })) => panic!("{error}"),
     }
@@ -366,13 +366,13 @@ fn log_of_another_replica_is_refused() {
         Identity { cluster_id: [9; 16], ..IDENTITY },
         Identity { node_id: 9, ..IDENTITY },
     ] {
-        assert_eq!(verdict_for(&disk, &other, ENTRIES), RefusesForeign, "{other:?}");
+        assert_eq!(verdict_for(&disk, &other, ENTRIES), RefusesOtherReplica, "{other:?}");
         let other_disk = SimDisk::new();
         wal::create(&other_disk, &config(), &other).unwrap();
-        let foreign = other_disk.contents(FIRST).unwrap();
+        let other_segment = other_disk.contents(FIRST).unwrap();
         let mixed = disk.after_kill();
-        mixed.damage(FIRST, |bytes| *bytes = foreign).unwrap();
-        assert_eq!(verdict(&mixed), RefusesForeign, "{other:?}");
+        mixed.damage(FIRST, |bytes| *bytes = other_segment).unwrap();
+        assert_eq!(verdict(&mixed), RefusesOtherReplica, "{other:?}");
     }
 }
 

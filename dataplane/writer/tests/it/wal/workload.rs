@@ -222,7 +222,7 @@ impl Harness {
         let callback = self.model.callback();
         self.wal().append(entries.clone(), callback).unwrap();
         for entry in entries {
-            assert_eq!(self.wal().entry(entry.id).unwrap(), entry, "readable at once");
+            assert_eq!(self.wal().entry(entry.id).unwrap(), entry, "readable immediately");
         }
     }
 
@@ -425,7 +425,7 @@ impl Model {
         }
         fits.unwrap_or_else(|| {
             panic!(
-                "{context}: no prefix of at least {acknowledged} of {} atoms makes\n{:?} {:?} \
+                "{context}: no prefix of at least {acknowledged} of {} atoms matches\n{:?} {:?} \
                  {:?} {:?}\natoms {:?}",
                 self.atoms.len(),
                 found.vote,

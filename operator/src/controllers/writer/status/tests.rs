@@ -232,7 +232,7 @@ fn a_recovery_shows_its_steps_and_then_what_came_back() {
         Live { answer: Some(Ok(info)), ..live() }
     };
     let running = pb::Recovery {
-        step: "lists the objects".to_owned(),
+        step: "listing the objects".to_owned(),
         error: "no answer".to_owned(),
         ..pb::Recovery::default()
     };
@@ -242,7 +242,7 @@ fn a_recovery_shows_its_steps_and_then_what_came_back() {
         verdicts(&status)[..2],
         [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
     );
-    let words = "gets its data from the bucket: lists the objects; it failed before: no answer";
+    let words = "gets its data from the bucket: listing the objects; it failed before: no answer";
     assert_eq!(message(&status, "Ready"), words);
     assert_eq!(status.recovery, None);
 
