@@ -148,9 +148,9 @@ impl RecoveryJob {
             Ok((recovery, report, expected))
         })
         .await?;
-        unless_closed(print_report(&report, &self.names, None, output))?;
+        ignore_closed(print_report(&report, &self.names, None, output))?;
         let code = if report.is_complete() { 0 } else { INCOMPLETE };
-        if !verifies {
+        if !should_verify {
             return Ok(code);
         }
         let now = async { recovery.plan().await.map(|(_, now)| now).map_err(explain) };

@@ -131,15 +131,15 @@ pub enum Stop {
     /// The volume lacks acknowledged records. The correct volume must be restored.
     #[error(
         "the volume was rolled back: the object store holds {key}, which is newer than the log on \
-         this volume was at startup ({held}); restore the newer volume, or copy the objects to \
+         this volume was at startup ({log_end}); restore the newer volume, or copy the objects to \
          another --object-prefix if this is a copy; starting with --take-over discards the newer \
          data"
     )]
     RolledBack {
-        /// The newest snapshot.
+        /// The key of the newest snapshot.
         key: ObjectKey,
         /// A description of where the log ended.
-        held: String,
+        log_end: String,
     },
     /// The volume is new, and the objects belong to another volume that must be restored.
     #[error(
@@ -148,7 +148,7 @@ pub enum Stop {
          the object store"
     )]
     OtherVolume {
-        /// One of the objects.
+        /// The key of an object that the log does not know.
         key: ObjectKey,
     },
     /// A recovery has assigned the objects to a new Writer and started a new epoch.
@@ -194,7 +194,7 @@ pub enum Error {
     /// This replica has lost leadership or is shutting down.
     #[error("commit a command to the log")]
     Log(#[source] Failure),
-    /// The volume may be attached to another machine.
+    /// The log stalled, so the volume may be attached to another machine.
     #[error("the write-ahead log did not write an entry in time")]
     LogTimeout,
     /// A concurrent command has changed the incarnation.
@@ -522,8 +522,8 @@ impl Bucket {
     async fn compare(&self) -> Result<(), Error> {
         let newer = self.newer_snapshots().await?;
         if let Some(newest) = newer.last().filter(|_| !self.claimant.take_over) {
-            let (key, held) = (newest.clone(), self.describe_log_end());
-            return self.stop(Stop::RolledBack { key, held }).await;
+            let (key, log_end) = (newest.clone(), self.describe_log_end());
+            return self.stop(Stop::RolledBack { key, log_end }).await;
         }
         // These snapshots would block the next start, and a recovery would use them.
         for key in &newer {
@@ -549,9 +549,9 @@ impl Bucket {
     /// Returns the snapshots that the log on this volume cannot have produced, oldest first.
     async fn newer_snapshots(&self) -> Result<Vec<ObjectKey>, Error> {
         let Chunks { store, names, .. } = &self.chunks;
-        let held = (self.view.read(|state, _| state.epoch()), self.claimant.opened_at);
+        let log_end = (self.view.read(|state, _| state.epoch()), self.claimant.opened_at);
         let is_newer = |key: &ObjectKey| {
-            names.parse_snapshot(key).is_some_and(|name| (name.epoch, Some(name.index)) > held)
+            names.parse_snapshot(key).is_some_and(|name| (name.epoch, Some(name.index)) > log_end)
         };
         let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
         let mut pages = Pages::new(&**store, &prefix);
@@ -611,9 +611,9 @@ impl Bucket {
         let listing = store.list(&prefix, None);
         let page = within(call_timeout(0), listing).await?.map_err(Error::Compare)?;
         let is_known = |key: &ObjectKey| {
-            let of_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
+            let chunk_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
             // An upload attempt that crashed before its commit leaves such an object.
-            let stream_id = of_stream.or_else(|| names.parse_key_object(key));
+            let stream_id = chunk_stream.or_else(|| names.parse_key_object(key));
             stream_id.is_some_and(|id| self.view.read(|state, _| state.is_id_used(id)))
         };
         let mut keys = page.objects.into_iter().map(|object| object.key);

@@ -438,7 +438,7 @@ mod tests {
             for kept in 0..1 << disk.pending().min(8) {
                 let disk = disk.after_power_cut(|piece| kept >> (piece % 8) & 1 == 1);
                 let found = found(&disk);
-                let is_new = found.as_ref().is_some_and(|one| one.base == second.base);
+                let is_new = found.as_ref().is_some_and(|item| item.base == second.base);
                 assert_same(found.as_ref(), if is_new { &second } else { &first });
                 *if is_new { &mut newer } else { &mut older } += 1;
                 keep_only(&disk, &[first.base.covers.index]).unwrap();

@@ -258,10 +258,10 @@ impl Checkpointer {
     async fn remove_old(&mut self) -> io::Result<()> {
         let old = self.kept.len().saturating_sub(RETAINED);
         self.kept.drain(..old);
-        let stay = self.kept.iter().map(|kept| kept.index).chain(self.retention.candidate());
-        let (disk, stay) = (Arc::clone(&self.parts.disk), stay.collect::<Vec<_>>());
+        let retained = self.kept.iter().map(|kept| kept.index).chain(self.retention.candidate());
+        let (disk, retained) = (Arc::clone(&self.parts.disk), retained.collect::<Vec<_>>());
         let threads = self.parts.publisher.chunks.threads;
-        let removing = threads.spawn_blocking(move || keep_only(&*disk, &stay));
+        let removing = threads.spawn_blocking(move || keep_only(&*disk, &retained));
         removing.await.expect("removing checkpoints does not panic")
     }
 
@@ -300,9 +300,9 @@ impl Checkpointer {
     /// Seals the records that keep the candidate from being published.
     async fn seal_upto(&self, candidate: u64) {
         let Parts { view, shipper, .. } = &self.parts;
-        let holds_up: Vec<(StreamId, Offset)> =
+        let blocking: Vec<(StreamId, Offset)> =
             view.read(|_, live| live.unsealed_upto(candidate).collect());
-        shipper.seal_all(holds_up).await;
+        shipper.seal_all(blocking).await;
     }
 
     fn publish(&mut self, candidate: u64, complete_at: u64) {

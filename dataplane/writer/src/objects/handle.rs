@@ -83,11 +83,11 @@ impl ShipperHandle {
         let wait = self.defaults.delete_wait;
         self.view.read(|state, _| {
             let mut marked = state.streams().filter_map(|stream| stream.marked.first());
-            state.all_deleting().any(|(_, one)| {
-                is_due(one, running_ms, wait) && !is_unreferenced(one, &self.snapshots)
-            }) || marked.any(|one| {
-                has_elapsed(one.marked_ms, running_ms, wait)
-                    && !self.snapshots.all_at_or_after(one.index)
+            state.all_deleting().any(|(_, item)| {
+                is_due(item, running_ms, wait) && !is_unreferenced(item, &self.snapshots)
+            }) || marked.any(|item| {
+                has_elapsed(item.marked_ms, running_ms, wait)
+                    && !self.snapshots.all_at_or_after(item.index)
             }) || (is_rewrapped(state) && !self.snapshots_use_active_kek(state))
         })
     }
@@ -104,7 +104,7 @@ impl ShipperHandle {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             let changed = state.keys_changed_index();
             let mut deleting = state.all_deleting();
-            let opens_deleted = deleting.any(|(_, one)| one.had_uploads && one.index <= changed);
+            let opens_deleted = deleting.any(|(_, item)| item.had_uploads && item.index <= changed);
             let is_done = is_rewrapped(state) && self.snapshots_use_active_kek(state);
             is_other && is_done && !opens_deleted
         })

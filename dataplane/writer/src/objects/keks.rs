@@ -104,7 +104,7 @@ impl SharedKeks {
         if !wrapping.is_empty() && keks.ids().all(|id| id != wrapping) {
             return Some(format!("the key {wrapping:?} is missing, but it is the active KEK"));
         }
-        let opened = state.streams().try_for_each(|one| keks.unwrap(&one.wrapped_key).map(drop));
+        let opened = state.streams().try_for_each(|item| keks.unwrap(&item.wrapped_key).map(drop));
         if let Err(error) = opened {
             return Some(error_chain(&error));
         }

@@ -29,7 +29,7 @@ use pyramid_protocol::{Entropy, Priority, StreamId, Threads};
 use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
 use pyramid_storage::key_object::OpenError;
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_store::{self, PatientStore, Version};
+use pyramid_storage::object_store::{self, RetryingStore, Version};
 use pyramid_storage::verify::WriterView;
 use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore};
 use tokio::sync::{Semaphore, watch};
@@ -510,7 +510,7 @@ impl Recovery {
         bucket::write_file(&self.chunks, file, read).await.map(drop).map_err(Error::ClusterFile)
     }
 
-    fn draw<const N: usize>(&self) -> [u8; N] {
+    fn generate<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         self.entropy.fill(&mut bytes);
         bytes

@@ -53,7 +53,7 @@ impl ObjectStore for SharedVolume {
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         loop {
             let put = self.store.put(key, bytes.clone(), condition.clone()).await;
-            let is_full = matches!(put, Err(Error::NoRoom { .. }));
+            let is_full = matches!(put, Err(Error::StorageFull { .. }));
             if !is_full || !self.free_space(len).await {
                 return put;
             }

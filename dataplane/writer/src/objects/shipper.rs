@@ -62,9 +62,7 @@ impl Shipper {
     ) -> Self {
         let deleter = Deleter::new(&handle, chunks.clone(), &bucket, &entropy, &metrics);
         let uploader = Uploader {
-            view: Arc::clone(&handle.view),
             wal: wal.clone(),
-            appender: handle.appender.clone(),
             chunks,
             entropy,
             metrics,
@@ -162,7 +160,7 @@ impl Shipper {
                 "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
             ),
             (false, false) => {
-                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again")
+                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
             }
         }
     }
@@ -206,8 +204,8 @@ impl Shipper {
     fn delete_due(&mut self, running_ms: u64) {
         let wait = self.handle.defaults.delete_wait;
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let due = state.all_deleting().filter(|(_, one)| {
-                is_due(one, running_ms, wait) && is_unreferenced(one, &self.handle.snapshots)
+            let due = state.all_deleting().filter(|(_, item)| {
+                is_due(item, running_ms, wait) && is_unreferenced(item, &self.handle.snapshots)
             });
             due.map(|(id, _)| id).collect()
         });

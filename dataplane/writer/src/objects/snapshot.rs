@@ -17,7 +17,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Entropy, Priority};
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, ObjectStore, key_object};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
@@ -254,12 +254,12 @@ fn oldest_kept<'a>(
     newest: &stored::SnapshotDescriptor,
 ) -> (u32, u64) {
     let published = (newest.epoch, newest.index);
-    let mut places: Vec<_> = names.map(|name| (name.epoch, name.index)).collect();
+    let mut positions: Vec<_> = names.map(|name| (name.epoch, name.index)).collect();
     // An unreferenced snapshot may be newer than the published one. It is not counted.
-    places.retain(|place| *place <= published);
-    places.dedup();
-    let oldest = places.len().saturating_sub(RETAINED);
-    places.get(oldest).copied().unwrap_or(published)
+    positions.retain(|place| *place <= published);
+    positions.dedup();
+    let oldest = positions.len().saturating_sub(RETAINED);
+    positions.get(oldest).copied().unwrap_or(published)
 }
 
 fn is_obsolete(
@@ -349,8 +349,8 @@ mod tests {
         let (index, r) = newest;
         let newest = stored::SnapshotDescriptor { epoch: 1, index, r, ..Default::default() };
         let oldest = oldest_kept(names.iter(), &newest);
-        let stay = names.iter().filter(|name| !is_obsolete(name, &newest, oldest, (1, 9)));
-        (oldest.1, stay.map(|name| (name.index, name.r)).collect())
+        let retained = names.iter().filter(|name| !is_obsolete(name, &newest, oldest, (1, 9)));
+        (oldest.1, retained.map(|name| (name.index, name.r)).collect())
     }
 
     #[test]

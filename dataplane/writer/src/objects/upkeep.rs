@@ -158,7 +158,7 @@ impl Cleaner {
     /// Proposes `Retain` for streams with expired chunks. State decides what to trim on apply.
     async fn trim(&mut self, running_ms: u64) -> Result<(), Error> {
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let due = state.streams().filter(|one| one.retained_from(running_ms) > one.first);
+            let due = state.streams().filter(|item| item.retained_from(running_ms) > item.first);
             due.map(|stream| stream.id).collect()
         });
         for stream_id in due {
@@ -195,8 +195,8 @@ impl Cleaner {
             .read(|state, _| state.stream(stream_id).map(|stream| Arc::clone(&stream.marked)));
         let marked = marked.unwrap_or_default();
         let names = &self.deleter.chunks.names;
-        let keys = marked.iter().take_while(|one| one.base_offset <= last).map(|one| {
-            let stored::MarkedChunk { base_offset, intent, r, .. } = *one;
+        let keys = marked.iter().take_while(|item| item.base_offset <= last).map(|item| {
+            let stored::MarkedChunk { base_offset, intent, r, .. } = *item;
             names.chunk(&ChunkName { stream_id, base_offset: Offset::new(base_offset), intent, r })
         });
         let deleted = self.deleter.delete_objects(keys.collect()).await;
@@ -214,10 +214,10 @@ impl Cleaner {
     /// Returns the base offset of the last marked chunk that may be deleted now.
     fn due(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
         let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.handle.snapshots);
-        let due = stream.marked.iter().take(DELETES_PER_ROUND_MAX).take_while(|one| {
-            has_elapsed(one.marked_ms, running_ms, wait) && snapshots.all_at_or_after(one.index)
+        let due = stream.marked.iter().take(DELETES_PER_ROUND_MAX).take_while(|item| {
+            has_elapsed(item.marked_ms, running_ms, wait) && snapshots.all_at_or_after(item.index)
         });
-        due.last().map(|one| one.base_offset)
+        due.last().map(|item| item.base_offset)
     }
 
     /// Commits a command for a stream that may have been deleted concurrently.

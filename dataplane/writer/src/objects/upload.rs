@@ -30,7 +30,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::limits::{ChunkContent, ChunkPermit, UploadResult};
 pub(super) use self::limits::{ChunkMemory, UploadSlots};
-use crate::log::appender::AppenderHandle;
 use crate::log::live;
 use crate::log::wal::Wal;
 use crate::metrics::{Metrics, UploadFailure};
@@ -41,7 +40,6 @@ use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
 use crate::objects::plan::{self, NextBuild, TICK};
 use crate::objects::retry::{LogLimiter, retry_delay};
-use crate::state::view::View;
 use crate::state::{ControlRefused, Stream};
 
 /// The backoff between upload attempts.
@@ -57,9 +55,7 @@ const BUILT_MAX: usize = 64;
 const READ_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Uploader {
-    pub(super) view: Arc<View>,
     pub(super) wal: Wal,
-    pub(super) appender: AppenderHandle,
     pub(super) chunks: Chunks,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) metrics: Arc<Metrics>,
@@ -132,7 +128,7 @@ impl Uploader {
     /// Ships all open seals of a stream. Returns early if this replica loses leadership.
     pub(super) async fn ship(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
-        while self.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
+        while self.handle.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
             let Err(error) = self.ship_open(stream_id, &mut backoff).await else { continue };
             self.handle.errors.lock().set_upload_error(Some(error_chain(&error)));
             self.metrics.upload_failures.inc(error.label());
@@ -146,7 +142,7 @@ impl Uploader {
 
     fn has_open_seals(&self, stream_id: StreamId) -> bool {
         let has_some = |stream: &Arc<Stream>| !stream.open_seals.is_empty();
-        self.view.read(|state, _| state.stream(stream_id).is_some_and(has_some))
+        self.handle.view.read(|state, _| state.stream(stream_id).is_some_and(has_some))
     }
 
     /// Builds and uploads chunks concurrently until one fails or all are committed. Each commit
@@ -176,8 +172,8 @@ impl Uploader {
     ) -> Result<(), Error> {
         // The end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
-        while self.appender.log_time_ms().is_some() {
-            let found = self.view.read(|state, _| {
+        while self.handle.appender.log_time_ms().is_some() {
+            let found = self.handle.view.read(|state, _| {
                 let stream = state.stream(stream_id)?;
                 let next = plan::next_build(stream, newest.map(|(end, _)| end));
                 Some((Arc::clone(stream), next, state.epoch()))
@@ -252,7 +248,7 @@ impl Uploader {
 
     /// Returns the stream if the seal is still open.
     fn open_stream(&self, stream_id: StreamId, seal: OpenSeal) -> Option<Arc<Stream>> {
-        self.view.read(|state, _| {
+        self.handle.view.read(|state, _| {
             let stream = state.stream(stream_id)?;
             stream.open_seal(seal.intent).map(|_| Arc::clone(stream))
         })
@@ -260,7 +256,7 @@ impl Uploader {
 
     fn content(&self, stream_id: StreamId, seal: OpenSeal) -> ChunkContent {
         let range = Offset::new(seal.base_offset)..Offset::new(seal.next_offset);
-        self.view.read(|_, live| ChunkContent {
+        self.handle.view.read(|_, live| ChunkContent {
             record_bytes: live.range_bytes(stream_id, range.clone()),
             batches_max: live.range_batches_max(stream_id, range),
         })
@@ -318,7 +314,7 @@ impl Uploader {
         let (mut from, end) = (Offset::new(seal.base_offset), Offset::new(seal.next_offset));
         let mut batches = Vec::new();
         while from < end {
-            let (view, wal) = (&self.view, &self.wal);
+            let (view, wal) = (&self.handle.view, &self.wal);
             let read = live::read_many(view, wal, stream_id, from, end, READ_BYTES_MAX);
             match read.await {
                 Ok(read) => {
@@ -419,7 +415,8 @@ impl Uploader {
     }
 
     async fn command(&self, command: Command) -> Result<(), Error> {
-        let (_, applied) = self.appender.command_when_room(command).await.map_err(Error::Log)?;
+        let (_, applied) =
+            self.handle.appender.command_when_room(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 }

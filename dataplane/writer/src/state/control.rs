@@ -79,7 +79,7 @@ impl State {
                 self.cluster_id = Some(cluster_id);
                 *change = Some(Change::Cluster);
             }
-            Some(present) if present == cluster_id => {}
+            Some(existing) if existing == cluster_id => {}
             Some(_) => return Err(ControlRefused::OtherCluster),
         }
         Ok(ControlOutcome::Bootstrapped)
@@ -239,8 +239,8 @@ impl State {
             return Err(ControlRefused::KeyNotStored);
         }
         let seal = stream.open_seal(command.intent).ok_or(ControlRefused::IntentClosed)?;
-        let of_seal = (seal.base_offset, seal.next_offset, seal.intent);
-        if (chunk.base_offset, chunk.next_offset, chunk.intent) != of_seal {
+        let sealed_range = (seal.base_offset, seal.next_offset, seal.intent);
+        if (chunk.base_offset, chunk.next_offset, chunk.intent) != sealed_range {
             return Err(ControlRefused::OtherRange);
         }
         let is_next = chunk.base_offset == stream.shipped.get();
@@ -338,10 +338,10 @@ impl State {
         let subscription = command.subscription.as_ref().ok_or(invalid("no subscription"))?;
         check_subscription(subscription)?;
         let name = &subscription.name;
-        if let Some(present) = self.subscriptions.get(name) {
-            let present_object = object(present.object.as_ref())?;
-            check_generation(present_object, object(subscription.object.as_ref())?)?;
-            if **present == *subscription {
+        if let Some(existing) = self.subscriptions.get(name) {
+            let existing_object = object(existing.object.as_ref())?;
+            check_generation(existing_object, object(subscription.object.as_ref())?)?;
+            if **existing == *subscription {
                 return Ok(ControlOutcome::SubscriptionPut);
             }
         }
@@ -432,9 +432,9 @@ pub(super) fn object(object: Option<&stored::ObjectRef>) -> Result<&stored::Obje
 
 /// Refuses an older generation of the same object. A different uid is a new object with the same
 /// name, whose generations start over.
-fn check_generation(present: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
-    if present.uid == put.uid && put.generation < present.generation {
-        return Err(ControlRefused::OlderGeneration { generation: present.generation });
+fn check_generation(existing: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
+    if existing.uid == put.uid && put.generation < existing.generation {
+        return Err(ControlRefused::OlderGeneration { generation: existing.generation });
     }
     Ok(())
 }
@@ -503,9 +503,9 @@ impl State {
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let id = stream.id;
-        let left = stream.marked.partition_point(|one| one.base_offset <= command.base_offset);
-        if left > 0 {
-            Arc::make_mut(&mut self.existing_mut(id)?.marked).drain(..left);
+        let deleted = stream.marked.partition_point(|item| item.base_offset <= command.base_offset);
+        if deleted > 0 {
+            Arc::make_mut(&mut self.existing_mut(id)?.marked).drain(..deleted);
             *change = Some(Change::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
@@ -524,13 +524,13 @@ impl Stream {
         }
         let StreamSettings { retention_ms, retention_bytes, .. } = self.settings;
         let mut first = self.first;
-        let mut left_bytes = self.chunks.total_len();
+        let mut remaining_bytes = self.chunks.total_len();
         for chunk in self.chunks.iter() {
-            left_bytes = left_bytes.saturating_sub(chunk.total_len);
+            remaining_bytes = remaining_bytes.saturating_sub(chunk.total_len);
             let old_ms = chunk.sealed_running_ms.saturating_add(retention_ms);
             let is_old = retention_ms > 0 && old_ms <= running_ms;
-            let is_too_much = retention_bytes > 0 && left_bytes >= retention_bytes;
-            if !is_old && !is_too_much {
+            let is_over_size = retention_bytes > 0 && remaining_bytes >= retention_bytes;
+            if !is_old && !is_over_size {
                 break;
             }
             first = first.max(Offset::new(chunk.next_offset));
@@ -543,7 +543,7 @@ impl Stream {
     pub fn refers_to(&self, base: Offset, intent: u64, r: u64) -> bool {
         let named = (base.get(), intent, r);
         self.has_chunk(base, intent, r)
-            || self.marked.iter().any(|one| (one.base_offset, one.intent, one.r) == named)
+            || self.marked.iter().any(|item| (item.base_offset, item.intent, item.r) == named)
     }
 
     /// Returns whether this object is a committed chunk of the stream.

@@ -6,7 +6,7 @@
 //! every payload      0 2 kind    2 2 version (1)    4 4 zero
 //! 1 BATCH            8 8 term   16 8 number   24 8 time_ms   32 8 running_ms
 //!                   40 4 op_count   44 4 data_len
-//!                   48 op_count ops of 64 bytes, then data: the record bytes of each op, in order
+//!                   48 op_count ops of 64 bytes, then the record bytes of each op, in order
 //! 2 CONTROL          8 8 term   16 8 number   24 8 time_ms   32 8 running_ms
 //!                   40 protobuf stored.v1.Command
 //! 3 BLANK            nothing

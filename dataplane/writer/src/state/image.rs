@@ -69,8 +69,8 @@ impl State {
         let mut used_stream_ids: Vec<_> = self.streams.deleted().map(StreamId::get).collect();
         used_stream_ids.sort_unstable();
         let mut deleting_streams: Vec<_> =
-            self.streams.all_deleting().map(|(id, one)| one.to_image(id)).collect();
-        deleting_streams.sort_unstable_by_key(|one| one.stream_id);
+            self.streams.all_deleting().map(|(id, item)| item.to_image(id)).collect();
+        deleting_streams.sort_unstable_by_key(|item| item.stream_id);
         let (applied_term, applied_index) = to_numbers(self.applied);
         let (incarnation, incarnation_before) =
             self.incarnation.map(Incarnation::to_bytes).unwrap_or_default();
@@ -90,7 +90,7 @@ impl State {
             membership_term,
             membership_index,
             streams,
-            subscriptions: self.subscriptions.after("").map(|one| (**one).clone()).collect(),
+            subscriptions: self.subscriptions.after("").map(|item| (**item).clone()).collect(),
             used_stream_ids,
             removed_node_ids: self.removed_node_ids.iter().copied().collect(),
             deleting_streams,
@@ -229,7 +229,7 @@ impl Stream {
             key_object_r: self.key_object_r,
             chunks: self.chunks.iter().cloned().collect(),
             open_seals: self.open_seals.clone(),
-            producers: producers.map(|(id, one)| one.to_image(id)).collect(),
+            producers: producers.map(|(id, item)| item.to_image(id)).collect(),
             last_digest: Bytes::copy_from_slice(&self.last_digest),
             safe_offsets: self.safe_offsets.clone(),
             marked_chunks: self.marked.to_vec(),
@@ -277,7 +277,7 @@ impl Stream {
             safe_offsets: image.safe_offsets,
         };
         let marked = &stream.marked;
-        let kept_from = image.chunks.first().map_or(image.shipped_offset, |one| one.base_offset);
+        let kept_from = image.chunks.first().map_or(image.shipped_offset, |item| item.base_offset);
         check(
             marked.is_sorted_by(|a, b| a.base_offset < b.base_offset && a.index <= b.index)
                 && marked.last().is_none_or(|last| last.base_offset < kept_from),

@@ -376,7 +376,9 @@ impl Model {
         }
         let running_ms = self.running_ms();
         match command {
-            Command::Bootstrap(bootstrap) if self.is_bootstrapped && bootstrap.cluster_id[0] != 7 => {
+            Command::Bootstrap(bootstrap)
+                if self.is_bootstrapped && bootstrap.cluster_id[0] != 7 =>
+            {
                 Err(ControlRefused::OtherCluster)
             }
             Command::Bootstrap(_) => {
@@ -440,7 +442,7 @@ impl Model {
             Command::Seal(seal) => self.seal(index, seal),
             Command::ChunkCommitted(commit) => self.commit(index, commit),
             Command::SealAbandoned(abandoned) => {
-                let mut same = self.streams.iter().filter(|one| one.id == abandoned.stream_id);
+                let mut same = self.streams.iter().filter(|item| item.id == abandoned.stream_id);
                 match same.next_back() {
                     Some(stream) if stream.alive => Err(ControlRefused::StreamAlive),
                     Some(_) => Ok(ControlOutcome::Abandoned),
@@ -448,7 +450,7 @@ impl Model {
                 }
             }
             Command::StreamObjectsDeleted(deleted) => {
-                let mut same = self.streams.iter_mut().filter(|one| one.id == deleted.stream_id);
+                let mut same = self.streams.iter_mut().filter(|item| item.id == deleted.stream_id);
                 match same.next_back() {
                     Some(stream) if stream.alive => Err(ControlRefused::StreamAlive),
                     Some(stream) => {
@@ -524,7 +526,8 @@ impl Model {
             return Err(ControlRefused::Invalid { what: "no wrapped key" });
         };
         assert_eq!(key.wrapped.len(), 40);
-        if let Some(taken) = self.streams.iter().find(|one| one.alive && one.name == create.name) {
+        if let Some(taken) = self.streams.iter().find(|item| item.alive && item.name == create.name)
+        {
             let stream_id = StreamId::new(taken.id).unwrap();
             return Err(ControlRefused::NameTaken { stream_id });
         }
@@ -679,7 +682,7 @@ impl Model {
 
     fn delete_subscription(&mut self, name: &str) -> Result {
         let count = self.subscriptions.len();
-        self.subscriptions.retain(|one| one.name != name);
+        self.subscriptions.retain(|item| item.name != name);
         if self.subscriptions.len() == count {
             return Err(ControlRefused::NotFound);
         }

@@ -275,7 +275,7 @@ pub struct ProducerReady {
     pub id: u64,
     /// The new epoch, which fences all older ones.
     pub epoch: u32,
-    /// The sequence that its next append must have.
+    /// The sequence that the producer's next append must have.
     pub next_sequence: u64,
     /// Whether the name was already known.
     pub known: bool,

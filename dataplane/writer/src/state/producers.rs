@@ -26,7 +26,7 @@ pub struct Producer {
     pub name: String,
     /// The epoch, which each `InitProducer` increments.
     pub epoch: u32,
-    /// The sequence that its next append must have.
+    /// The sequence that the producer's next append must have.
     pub next_sequence: u64,
     /// The CRC-32C over the concatenation of all its encoded records. `None` if the producer wrote
     /// records before this checksum was tracked.
@@ -204,7 +204,7 @@ const FIRST_EPOCH: u32 = 1;
 pub(super) struct Init<'a> {
     pub(super) identity: &'a str,
     pub(super) name: &'a str,
-    /// The caller has used the name before.
+    /// Whether the caller claims to have used the name before.
     pub(super) resumes: bool,
     /// The id to assign if the name is unknown.
     pub(super) new_id: u64,

@@ -307,7 +307,7 @@ impl Shards {
     }
 
     pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &Deleting)> {
-        self.0.iter().flat_map(|shard| shard.deleting.iter().map(|(id, one)| (*id, one)))
+        self.0.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
     }
 
     pub(super) fn remember_deleted(&mut self, id: StreamId) {

@@ -32,8 +32,8 @@ impl Subscriptions {
         self.remove(&subscription.name);
         let subscription = Arc::new(subscription);
         for identity in &subscription.service_accounts {
-            let of_identity = self.by_identity.entry(identity.clone()).or_default();
-            of_identity.insert(subscription.name.clone(), Arc::clone(&subscription));
+            let granted = self.by_identity.entry(identity.clone()).or_default();
+            granted.insert(subscription.name.clone(), Arc::clone(&subscription));
         }
         self.by_name.insert(subscription.name.clone(), subscription);
     }
@@ -41,9 +41,9 @@ impl Subscriptions {
     pub(super) fn remove(&mut self, name: &str) {
         let Some(subscription) = self.by_name.remove(name) else { return };
         for identity in &subscription.service_accounts {
-            let Some(of_identity) = self.by_identity.get_mut(identity) else { continue };
-            of_identity.remove(name);
-            if of_identity.is_empty() {
+            let Some(granted) = self.by_identity.get_mut(identity) else { continue };
+            granted.remove(name);
+            if granted.is_empty() {
                 self.by_identity.remove(identity);
             }
         }
@@ -56,12 +56,12 @@ impl Subscriptions {
     /// revoke it. In that case only the stream's own list of readers applies.
     pub(super) fn allows_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
         let stream = stream.as_str();
-        let names = |one: &Subscription| {
-            namespace(&one.name) == namespace(stream)
-                && one.streams.binary_search_by(|name| name.as_str().cmp(stream)).is_ok()
+        let names = |item: &Subscription| {
+            namespace(&item.name) == namespace(stream)
+                && item.streams.binary_search_by(|name| name.as_str().cmp(stream)).is_ok()
         };
         let is_named = |grantee: &str| {
-            self.by_identity.get(grantee).is_some_and(|of| of.values().any(|one| names(one)))
+            self.by_identity.get(grantee).is_some_and(|of| of.values().any(|item| names(item)))
         };
         is_named(identity.as_str())
             || Grantee::service_accounts_of(identity).is_some_and(|every| is_named(&every))

@@ -2,14 +2,13 @@
 
 use pyramid_protocol::OperatorTerm;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{DataState, Effect, Reason, Refusal};
 use tokio::time::sleep;
 use tonic::Request;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, POLL_INTERVAL, TestDir, Writer, append, new_cluster, object_ref, offsets,
-    refusal, subscription, with_stream_a,
+    CLUSTER, DEADLINE, POLL_INTERVAL, TestDir, Writer, append, kind_of, new_cluster, object_ref,
+    offsets, refusal, subscription, with_stream_a,
 };
 
 fn put(name: &str, uid: &str, generation: u64) -> pb::PutStream {
@@ -21,13 +20,8 @@ async fn put_streams(
     writer: &mut Writer,
     streams: Vec<pb::PutStream>,
 ) -> Vec<Result<(u64, bool), Refusal>> {
-    let request = pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams };
-    let response = writer.admin.put_streams(request).await.unwrap().into_inner();
-    let results = response.results.into_iter().map(|result| match result.result.unwrap() {
-        PutResult::Stream(info) => Ok((info.stream_id, result.created)),
-        PutResult::Refused(refusal) => Err(refusal),
-    });
-    results.collect()
+    let results = writer.try_put(streams).await.into_iter();
+    results.map(|put| put.map(|(info, created)| (info.stream_id, created))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,10 +44,7 @@ async fn empty_replica_waits_and_bootstraps_once() {
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
     let other_cluster = writer.bootstrap([8; 16]).await.unwrap_err();
-    assert_eq!(
-        (other_cluster.reason(), other_cluster.effect(), other_cluster.retry),
-        (Reason::Foreign, Effect::NoEffect, false)
-    );
+    assert_eq!(kind_of(&other_cluster), (Reason::Foreign, Effect::NoEffect, false));
     let member = writer.get_info().await;
     assert_eq!((member.data_state(), member.node_id, member.leader), (DataState::Member, 1, true));
     assert_eq!(member.cluster_id, CLUSTER.to_vec());
@@ -68,7 +59,7 @@ async fn empty_replica_waits_and_bootstraps_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_replica_is_never_reported_as_empty() {
-    let (dir, mut writer) = with_stream_a().await;
+    let (dir, writer) = with_stream_a().await;
     writer.stop().await;
     let mut config = dir.config(&[]);
     // With these timeouts the replica never starts an election.

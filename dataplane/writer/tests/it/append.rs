@@ -7,14 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_client::append::{AppendSession, Options, Pending};
 use pyramid_client::{Client, connection};
-use pyramid_protocol::limits::{APPEND_RECORDS_MAX, RESERVED_HEADER_PREFIX};
+use pyramid_protocol::limits::{
+    APPEND_RECORDS_MAX, PRODUCERS_PER_STREAM_MAX, RESERVED_HEADER_PREFIX,
+};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{
-    DEADLINE, Session, append, new_cluster, offsets, records, refusal_kind, with_stream_a,
+    DEADLINE, Session, append, kind_of, new_cluster, offsets, records, refusal_kind, with_stream_a,
 };
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -237,10 +239,7 @@ async fn oversized_message_closes_session_after_earlier_responses() {
         assert_eq!(offsets(session.response().await), (number, number + 1));
     }
     let refusal = session.response().await.unwrap_err();
-    assert_eq!(
-        (refusal.reason(), refusal.effect(), refusal.retry),
-        (Reason::Invalid, Effect::NoEffect, false)
-    );
+    assert_eq!(kind_of(&refusal), (Reason::Invalid, Effect::NoEffect, false));
     assert!(refusal.message.contains("at most 2097152 bytes"), "{}", refusal.message);
     assert_closed_without_effect(&mut session).await;
     writer.stop().await;
@@ -262,9 +261,7 @@ const STOP_MAX: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_responds_to_appends_in_flight() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["x"])).await), (0, 1));
     for _ in 0..500 {
@@ -292,16 +289,14 @@ async fn shutdown_responds_to_appends_in_flight() {
     let ((), written) =
         timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
     assert!(started.elapsed() < STOP_MAX, "{:?}", started.elapsed());
-    let mut writer = machine.start(&[]).await;
+    let writer = machine.start(&[]).await;
     assert_eq!(writer.info("a").await.next_offset, written);
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn held_back_append_does_not_block_other_streams() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
@@ -372,9 +367,7 @@ async fn held_back_appends_share_flushes_across_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_refuses_held_back_appends_without_effect() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
     session.send(expecting("a", &["0"], 0)).await;
@@ -470,9 +463,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_with_different_batching_leaves_no_gap() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let of = |sequence, count| numbered("a", (producer.id, producer.epoch), sequence, count);
     let mut session = writer.session().await;
@@ -695,9 +686,7 @@ async fn append_refusals_include_advice() {
 
 #[tokio::test(start_paused = true)]
 async fn producer_limit_refusal_includes_advice() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
     for number in 0..PRODUCERS_PER_STREAM_MAX {
         writer.init_producer("a", &number.to_string(), None).await.unwrap();
     }
@@ -762,10 +751,7 @@ async fn unknown_producer_is_never_created_implicitly() {
     let (_dir, mut writer) = with_stream_a().await;
     for resume in [0, 7] {
         let refusal = writer.init_producer("a", "p", Some(resume)).await.unwrap_err();
-        assert_eq!(
-            (refusal.reason(), refusal.effect(), refusal.retry),
-            (Reason::UnknownProducer, Effect::NoEffect, false)
-        );
+        assert_eq!(kind_of(&refusal), (Reason::UnknownProducer, Effect::NoEffect, false));
     }
     let unknown = pb::InitProducerResponse { id: 5, epoch: 1, ..Default::default() };
     for sequence in [0, 3] {

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, TestDir, Writer, eventually, new_cluster, object_ref, refusal, subscription,
+    CLUSTER, DEADLINE, TestDir, Writer, new_cluster, object_ref, refusal, subscription, wait_until,
     with_stream_a,
 };
 use crate::machine::Machine;
@@ -107,11 +107,8 @@ async fn watch_calls_share_a_memory_limit() {
     writer.put_stream("a").await;
     writer.append("a", &["appends still have memory"]).await;
     drop(open);
-    eventually("accepting another watch", || {
-        let (mut calls, streams) = (writer.calls.clone(), streams.clone());
-        async move { calls.watch(pb::WatchRequest { streams }).await.ok() }
-    })
-    .await;
+    let request = pb::WatchRequest { streams };
+    wait_until("a free slot", async || writer.calls.watch(request.clone()).await.is_ok()).await;
     writer.stop().await;
 }
 

@@ -10,7 +10,7 @@ use pyramid_storage::{MemoryStore, cluster_file};
 use pyramid_writer::replica;
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{CLUSTER, Writer, eventually};
+use crate::harness::{CLUSTER, Writer, wait_until};
 use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
 
@@ -150,7 +150,7 @@ async fn challenge_gets_a_response_over_a_slow_network() {
         }
     }
     assert_eq!(failure(try_start(&copy).await), in_use());
-    machine.store.mend();
+    machine.store.clear_faults();
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -163,10 +163,7 @@ async fn challenge_gets_a_response_while_the_log_is_slow() {
     // An idle Writer only reads cluster.json, every 5 s.
     sleep(Duration::from_secs(100)).await;
     let calls = machine.store.calls();
-    eventually("a read of cluster.json", || async {
-        (machine.store.calls() > calls).then_some(())
-    })
-    .await;
+    wait_until("a read of cluster.json", async || machine.store.calls() > calls).await;
     let copy = machine.copy();
     machine.disk.set_stalled(true);
     // The entry that the Writer appends at its next check takes over 10 s, as do all later ones.
@@ -220,10 +217,8 @@ async fn challenge_timer_restarts_after_store_outage() {
     };
     // The Writer serves during the outage.
     let (writer, ()) = tokio::join!(machine.start(&[]), outage);
-    eventually("taking the objects over", || async {
-        (incarnation(&machine.store).await != before).then_some(())
-    })
-    .await;
+    wait_until("taking the objects over", async || incarnation(&machine.store).await != before)
+        .await;
     let took = started.elapsed().as_secs();
     assert!((45..60).contains(&took), "{took} s");
     writer.stop().await;
@@ -317,7 +312,7 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
         machine.store.fail_next(Call::Put, Fault::TimeoutAfter);
     }
     assert_eq!(failure(try_start(&copy).await), in_use());
-    assert_eq!(machine.store.faults_met(), 2);
+    assert_eq!(machine.store.faults_injected(), 2);
     writer.seal("a").await;
     writer.stop().await;
 }
@@ -486,19 +481,14 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     // The entries written since then do not hide the rollback.
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 1).await.len(), 3);
-    machine.store.mend();
+    machine.store.clear_faults();
     let (code, text) = failure(writer.exited().await);
     assert!(code == 75 && text.contains("the volume was rolled back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 }
 
-/// Returns the shipping error that `GetInfo` reports.
-async fn shipping_error(writer: &Writer) -> String {
-    writer.get_info().await.shipping_error
-}
-
 async fn wait_for_error(writer: &Writer, of: &str) {
-    eventually(of, || async { shipping_error(writer).await.contains(of).then_some(()) }).await;
+    wait_until(of, async || writer.get_info().await.shipping_error.contains(of)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -510,15 +500,15 @@ async fn pending_challenge_is_not_reported_as_store_error() {
     machine.disk = machine.disk.copy(1);
     machine.store.fail_at_random(STORE_DOWN, 1);
     let writer = machine.start(&[]).await;
-    wait_for_error(&writer, "refused by a fault").await;
-    machine.store.mend();
+    wait_for_error(&writer, "injected failure").await;
+    machine.store.clear_faults();
     for _ in 0..60 {
-        let error = shipping_error(&writer).await;
+        let error = writer.get_info().await.shipping_error;
         assert!(!error.contains("wait for a response"), "{error}");
         sleep(Duration::from_secs(1)).await;
     }
     assert_ne!(incarnation(&machine.store).await, before, "the Writer has taken over");
-    assert_eq!(shipping_error(&writer).await, "");
+    assert_eq!(writer.get_info().await.shipping_error, "");
     writer.stop().await;
 }
 
@@ -533,22 +523,18 @@ async fn missing_cluster_file_is_reported_until_restored() {
     wait_for_error(&writer, missing).await;
     // Chunks are still shipped.
     writer.ship("a", "1").await;
-    let error = shipping_error(&writer).await;
+    let error = writer.get_info().await.shipping_error;
     assert!(error.contains(missing), "{error}");
     machine.store.tamper(&key, file);
-    eventually("clearing the error", || async {
-        shipping_error(&writer).await.is_empty().then_some(())
-    })
-    .await;
+    wait_until("clearing the error", async || writer.get_info().await.shipping_error.is_empty())
+        .await;
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn long_deletion_stops_when_cluster_file_is_gone() {
     const CHUNKS: usize = 50;
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&SHORT_AGES).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&SHORT_AGES).await;
     for _ in 0..CHUNKS {
         writer.ship("a", "x").await;
     }
@@ -562,14 +548,14 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
         machine.store.fail_next(Call::Delete, Fault::Delay(Duration::from_secs(10)));
     }
     writer.delete_stream("a").await;
-    eventually("the first deletions", || async { (left() < CHUNKS).then_some(()) }).await;
+    wait_until("the first deletions", async || left() < CHUNKS).await;
     let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
     machine.store.lose(&key);
     sleep(Duration::from_secs(100)).await;
     assert!(left() > 0, "the chunks may belong to another Writer");
     machine.store.tamper(&key, file);
     machine.store.clear_faults();
-    eventually("the other deletions", || async { (left() == 0).then_some(()) }).await;
+    wait_until("the other deletions", async || left() == 0).await;
     writer.stop().await;
 }
 
@@ -592,7 +578,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
-        wait_for_error(&writer, "is not a cluster file of this cluster and format 2").await;
+        wait_for_error(&writer, "is not a format 2 cluster file for this cluster").await;
         assert_eq!(machine.store.objects(), objects);
         assert_eq!(writer.info("a").await.shipped_offset, next);
         machine.store.tamper(&key, good.clone());

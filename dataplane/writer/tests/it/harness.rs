@@ -317,26 +317,29 @@ impl Writer {
         self.put(name, pb::StreamSettings::default(), rights).await
     }
 
+    /// Sends one `PutStreams` request and returns the result for each stream.
+    pub(crate) async fn try_put(
+        &mut self,
+        streams: Vec<pb::PutStream>,
+    ) -> Vec<Result<(pb::StreamInfo, bool), Refusal>> {
+        let request = pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams };
+        let response = self.admin.put_streams(request).await.unwrap().into_inner();
+        let results = response.results.into_iter().map(|put| match put.result.unwrap() {
+            put_stream_result::Result::Stream(info) => Ok((info, put.created)),
+            put_stream_result::Result::Refused(refusal) => Err(refusal),
+        });
+        results.collect()
+    }
+
     async fn put(
         &mut self,
         name: &str,
         settings: pb::StreamSettings,
         rights: pb::StreamRights,
     ) -> pb::StreamInfo {
-        let put = pb::PutStream {
-            object: Some(object_ref(&format!("uid of {name}"), 1)),
-            name: name.to_owned(),
-            settings: Some(settings),
-            rights: Some(rights),
-            expected: None,
-        };
-        let request =
-            pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
-        let mut response = self.admin.put_streams(request).await.unwrap().into_inner();
-        match response.results.remove(0).result {
-            Some(put_stream_result::Result::Stream(info)) => info,
-            other => panic!("stream {name} was not put: {other:?}"),
-        }
+        let put =
+            pb::PutStream { settings: Some(settings), rights: Some(rights), ..declaration(name) };
+        self.try_put(vec![put]).await.remove(0).unwrap().0
     }
 
     pub(crate) async fn delete_subscription(&mut self, name: &str) {
@@ -350,21 +353,8 @@ impl Writer {
 
     /// Creates many streams in one request.
     pub(crate) async fn put_streams(&mut self, names: &[String]) {
-        let streams = names.iter().map(|name| pb::PutStream {
-            object: Some(object_ref(&format!("uid of {name}"), 1)),
-            name: name.clone(),
-            settings: Some(pb::StreamSettings::default()),
-            rights: None,
-            expected: None,
-        });
-        let streams = streams.collect();
-        let request = pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams };
-        let response = self.admin.put_streams(request).await.unwrap().into_inner();
-        let put = response
-            .results
-            .iter()
-            .filter(|result| matches!(result.result, Some(put_stream_result::Result::Stream(_))));
-        assert_eq!(put.count(), names.len());
+        let results = self.try_put(names.iter().map(|name| declaration(name)).collect()).await;
+        assert_eq!(results.iter().flatten().count(), names.len());
     }
 
     pub(crate) async fn session(&mut self) -> Session {
@@ -392,24 +382,15 @@ impl Writer {
         items.iter().flat_map(values).collect()
     }
 
-    pub(crate) async fn info(&mut self, stream: &str) -> pb::StreamInfo {
+    pub(crate) async fn info(&self, stream: &str) -> pb::StreamInfo {
         let request = pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
-        self.calls.get_stream(request).await.unwrap().into_inner()
+        self.calls.clone().get_stream(request).await.unwrap().into_inner()
     }
 
-    /// Waits until all of a stream is in the object store.
+    /// Waits until a whole stream is in the object store.
     pub(crate) async fn shipped(&mut self, stream: &str) -> pb::StreamInfo {
-        let started = Instant::now();
-        let all_shipped = async {
-            loop {
-                let info = self.info(stream).await;
-                if info.shipped_offset == info.next_offset {
-                    return info;
-                }
-                sleep(poll_interval(started)).await;
-            }
-        };
-        timeout(DEADLINE, all_shipped).await.expect("the stream is shipped")
+        let is_shipped = |info: &pb::StreamInfo| info.shipped_offset == info.next_offset;
+        eventually("shipping", async || Some(self.info(stream).await).filter(is_shipped)).await
     }
 
     pub(crate) async fn seal_only(&mut self, stream: &str) -> u64 {
@@ -425,6 +406,11 @@ impl Writer {
 
     pub(crate) async fn get_info(&self) -> pb::GetInfoResponse {
         self.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
+    }
+
+    /// Returns the number of streams that each KEK wraps.
+    pub(crate) async fn streams_per_kek(&self) -> Vec<u64> {
+        self.get_info().await.keks.iter().map(|kek| kek.stream_count).collect()
     }
 
     /// Seals a whole stream and waits until it is shipped.
@@ -450,6 +436,13 @@ pub(crate) async fn with_stream_a() -> (TestDir, Writer) {
 
 pub(crate) fn object_ref(uid: &str, generation: u64) -> pb::ObjectRef {
     pb::ObjectRef { uid: uid.to_owned(), generation, ..Default::default() }
+}
+
+/// Returns the declaration of a stream with default settings.
+pub(crate) fn declaration(name: &str) -> pb::PutStream {
+    let (object, settings) =
+        (object_ref(&format!("uid of {name}"), 1), Some(pb::StreamSettings::default()));
+    pb::PutStream { object: Some(object), name: name.to_owned(), settings, ..Default::default() }
 }
 
 pub(crate) fn append(stream: &str, values: &[&str]) -> pb::AppendRequest {
@@ -506,10 +499,13 @@ pub(crate) fn refusal(status: tonic::Status) -> Refusal {
 }
 
 /// Returns the parts of a refusal that a client acts on: reason, effect and retry flag.
-pub(crate) fn refusal_kind(response: Result<pb::Appended, Refusal>) -> (Reason, Effect, bool) {
-    let refusal = response.expect_err("the append is refused");
+pub(crate) fn kind_of(refusal: &Refusal) -> (Reason, Effect, bool) {
     assert!(!refusal.message.is_empty());
     (refusal.reason(), refusal.effect(), refusal.retry)
+}
+
+pub(crate) fn refusal_kind(response: Result<pb::Appended, Refusal>) -> (Reason, Effect, bool) {
+    kind_of(&response.expect_err("the append is refused"))
 }
 
 /// Returns the first and next offset of a successful append.
@@ -523,11 +519,13 @@ fn poll_interval(started: Instant) -> Duration {
     POLL_INTERVAL.max(started.elapsed() / 20)
 }
 
+/// Polls until `condition` holds. Panics after the deadline.
+pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    eventually(what, async || condition().await.then_some(())).await;
+}
+
 /// Polls until `poll` returns a value. Panics after the deadline.
-pub(crate) async fn eventually<T, F>(what: &str, mut poll: impl FnMut() -> F) -> T
-where
-    F: Future<Output = Option<T>>,
-{
+pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let started = Instant::now();
     let found = async {
         loop {

@@ -223,7 +223,7 @@ async fn stalled_readers_do_not_block_other_clients() {
 /// Row A17: maximum-size requests whose last byte never arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_requests_are_refused_and_use_only_received_bytes() {
-    /// Together they would need 400 MiB.
+    /// Together these calls would need 400 MiB.
     const CALLS: u32 = 100;
     let dir = TestDir::new();
     let process = WriterProcess::start(&dir).await;
@@ -529,7 +529,7 @@ impl WriterProcess {
 
     /// Runs an attack while the bystander appends and reads, and checks that it still can
     /// afterwards.
-    async fn under<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
+    async fn run_attack<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
         let rounds = AtomicU32::new(0);
         let attacked = AtomicU32::new(0);
         let using = async {
@@ -740,7 +740,7 @@ impl RawConnection {
 
     /// Waits until the server has closed the connection.
     async fn closed(&self) {
-        self.until("the end of the connection", Self::is_closed).await;
+        self.until("closing the connection", Self::is_closed).await;
     }
 
     /// Waits for a ping response, which proves that the server has processed all earlier frames.

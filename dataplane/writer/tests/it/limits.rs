@@ -14,13 +14,13 @@ use pyramid_writer::log::admission::Limits;
 use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
 use tokio::time::{sleep, timeout};
 
+use crate::authorization::{A, rights};
 use crate::harness::{
-    BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, POLL_INTERVAL, Session, TestDir, Writer, append,
-    object_ref, refusal, subscription,
+    BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, Session, TestDir, Writer, append, declaration,
+    kind_of, read, refusal, subscription, wait_until,
 };
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::rights::{A, rights};
 use crate::store::{HookedStore, Hooks, STORE_DOWN};
 
 /// Flags for a WAL budget that is smaller than one segment.
@@ -54,10 +54,7 @@ async fn refused_in_flight(writer: &mut Writer, value: &str, text: &str) -> Refu
 }
 
 fn assert_throttled(refusal: &Refusal) {
-    assert_eq!(
-        (refusal.reason(), refusal.effect(), refusal.retry),
-        (Reason::ResourceExhausted, Effect::NoEffect, true)
-    );
+    assert_eq!(kind_of(refusal), (Reason::ResourceExhausted, Effect::NoEffect, true));
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
 }
 
@@ -141,19 +138,14 @@ async fn filling_log_throttles_before_it_refuses() {
 }
 
 fn assert_wal_full(refusal: &Refusal) {
-    assert_eq!(
-        (refusal.reason(), refusal.effect(), refusal.retry),
-        (Reason::WalFull, Effect::NoEffect, true)
-    );
+    assert_eq!(kind_of(refusal), (Reason::WalFull, Effect::NoEffect, true));
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
     assert!(refusal.message.contains("--wal-bytes-max"), "no advice in {refusal:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn budget_below_one_segment_is_freed_by_shipping() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&SMALL_BUDGET).await;
-    writer.put_stream("a").await;
+    let (_machine, mut writer) = Machine::with_stream_a(&SMALL_BUDGET).await;
     let large = "x".repeat(250_000);
     // Append three times the budget.
     for _ in 0..36 {
@@ -191,14 +183,7 @@ async fn full_log_accepts_only_commands_that_free_space() {
     assert!(wal_percent(&mut writer).await >= 90);
     assert_wal_full(&writer.init_producer("a", "p", None).await.unwrap_err());
     assert_wal_full(&writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err());
-    let cluster_id = CLUSTER.to_vec().into();
-    let object = Some(object_ref("u", 1));
-    let stream = pb::PutStream { object, name: "c".into(), ..Default::default() };
-    let request = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };
-    match writer.admin.put_streams(request).await.unwrap().into_inner().results.remove(0).result {
-        Some(pb::put_stream_result::Result::Refused(refusal)) => assert_wal_full(&refusal),
-        other => panic!("{other:?}"),
-    }
+    assert_wal_full(&writer.try_put(vec![declaration("c")]).await.remove(0).unwrap_err());
     let request = pb::GetStreamRequest { stream: "c".into(), min_next_offset: None };
     let missing = refusal(writer.calls.get_stream(request).await.unwrap_err());
     assert_eq!(missing.reason(), Reason::NotFound);
@@ -340,7 +325,7 @@ fn spares(disk: &dyn Disk) -> usize {
 impl Hooks for SameVolume {
     fn before_put(&self, key: &ObjectKey) -> Result<(), Error> {
         if self.control.check().is_err() && spares(&*self.disk) > 0 {
-            return Err(Error::NoRoom { action: "put", key: key.to_string() });
+            return Err(Error::StorageFull { action: "put", key: key.to_string() });
         }
         Ok(())
     }
@@ -400,12 +385,8 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
         written += append_until_refused(&mut writer, 1).await;
     }
     control.set(Space::Enough);
-    let resumed = async {
-        while writer.session().await.append(append("a", &["x"])).await.is_err() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(DEADLINE, resumed).await.expect("appends are accepted again");
+    let is_accepted = async || writer.session().await.append(append("a", &["x"])).await.is_ok();
+    wait_until("accepting appends again", is_accepted).await;
     writer.stop().await;
 }
 
@@ -426,12 +407,7 @@ async fn spare_segments_are_released_for_a_chunk() {
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
-    let created = async {
-        while spares(&*disk) < 2 {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(DEADLINE, created).await.expect("the log has spare files");
+    wait_until("creating spare segments", async || spares(&*disk) >= 2).await;
     control.set(Space::None);
     assert_eq!(writer.seal("a").await.next_offset, 1);
     assert_eq!(spares(&*disk), 0);
@@ -457,9 +433,7 @@ async fn unresponsive_volume_delays_neither_info_nor_appends() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_drops_entry_blocked_by_full_volume() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     writer.append("a", &["x"]).await;
     // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;

@@ -49,6 +49,14 @@ impl Machine {
         Self::with_store(&Arc::default())
     }
 
+    /// Creates a machine and bootstraps a cluster on it, with the empty stream `a`.
+    pub(crate) async fn with_stream_a(flags: &[&str]) -> (Self, Writer) {
+        let machine = Self::new();
+        let mut writer = machine.bootstrap(flags).await;
+        writer.put_stream("a").await;
+        (machine, writer)
+    }
+
     /// Creates a machine whose object store may be shared with other machines.
     pub(crate) fn with_store(store: &Arc<MemoryStore>) -> Self {
         Self {

@@ -10,6 +10,7 @@
 mod admin;
 mod append;
 mod attach;
+mod authorization;
 mod bucket;
 mod harness;
 mod hostile;
@@ -20,7 +21,6 @@ mod process;
 mod read;
 mod recover;
 mod retention;
-mod rights;
 mod shipping;
 mod store;
 mod wal;

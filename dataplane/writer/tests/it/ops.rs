@@ -21,7 +21,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::harness::{
     CLUSTER, DEADLINE, OpsPort, TestDir, Writer, append, certificates, eventually, new_cluster,
-    records, subscription,
+    read, records, subscription, wait_until,
 };
 use crate::machine::Machine;
 use crate::store::STORE_DOWN;
@@ -72,7 +72,7 @@ pub(crate) async fn wait_for_metric(
     series: &str,
     expected: f64,
 ) -> BTreeMap<String, f64> {
-    eventually(&format!("{series} is {expected}"), || async {
+    eventually(&format!("{series} is {expected}"), async || {
         let all = scrape(writer).await;
         (all.get(series) == Some(&expected)).then_some(all)
     })
@@ -115,7 +115,7 @@ fn writer_service_request() -> HealthCheckRequest {
 
 /// Waits until gRPC clients get this status.
 async fn wait_for_status(client: &HealthClient<Channel>, expected: ServingStatus) {
-    eventually(expected.as_str_name(), || async {
+    eventually(expected.as_str_name(), async || {
         let response = client.clone().check(writer_service_request()).await.ok()?;
         (response.into_inner().status() == expected).then_some(())
     })
@@ -238,10 +238,10 @@ async fn age_of_unshipped_records_grows() {
     store.fail_next(Call::Put, Fault::Hang);
     writer.seal_only("a").await;
     wait_for_metric(&writer, "open_seals", 1.0).await;
-    eventually("reporting the ages", || async {
+    wait_until("reporting the ages", async || {
         let all = scrape(&writer).await;
         let ages = values(&all, ["open_seal_age_max_seconds", "unshipped_age_max_seconds"]);
-        ages.iter().all(|age| *age > 0.0).then_some(())
+        ages.iter().all(|age| *age > 0.0)
     })
     .await;
     // An unavailable store is not a reason to move clients or to restart the pod.
@@ -251,9 +251,7 @@ async fn age_of_unshipped_records_grows() {
 
 #[tokio::test(start_paused = true)]
 async fn clock_jump_does_not_age_open_seals() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     machine.store.fail_at_random(STORE_DOWN, 1);
     writer.append("a", &["x"]).await;
     writer.seal_only("a").await;
@@ -305,10 +303,8 @@ async fn closed_streams_are_listed_with_id_and_size() {
     let series = format!("closed_stream_bytes{{stream=\"a\",stream_id=\"{id}\"}}");
     wait_for_metric(&writer, &series, encoded_len(&["one", "two"])).await;
     writer.set_closed("a", false).await;
-    eventually("the stream is not listed", || async {
-        (!scrape(&writer).await.contains_key(&series)).then_some(())
-    })
-    .await;
+    wait_until("the stream is not listed", async || !scrape(&writer).await.contains_key(&series))
+        .await;
     writer.stop().await;
 }
 

@@ -33,7 +33,7 @@ use tonic::transport::Channel;
 
 use crate::harness::{
     BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, OpsPort, POLL_INTERVAL, Session, TestDir, Writer,
-    append, certificates, eventually, object_ref, offsets, read, subscription, values,
+    append, certificates, declaration, offsets, read, subscription, values, wait_until,
 };
 use crate::ops::get;
 
@@ -115,9 +115,7 @@ async fn invalid_object_store_url_is_reported() {
     let dir = TestDir::new();
     for url in ["gs://bucket", "file:"] {
         let (code, printed) = run_to_exit(program(&dir, &["--object-store", url])).await;
-        let expected = line(format_args!(
-            "--object-store {url}: give file:DIR with a directory for the objects, or s3://BUCKET"
-        ));
+        let expected = line(format_args!("--object-store {url}: expected file:DIR or s3://BUCKET"));
         assert_eq!((code, printed), (Some(78), expected));
     }
 }
@@ -282,7 +280,7 @@ async fn sigterm_shuts_down_cleanly() {
     assert!(ready.starts_with("ready writer=127.0.0.1:"), "{ready}");
     assert!(ready.contains(" admin=127.0.0.1:"), "{ready}");
     assert_eq!((code, printed.as_str()), (Some(0), ""));
-    let mut writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
+    let writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
     assert_eq!(writer.info("a").await.next_offset, 10);
     let info = writer.get_info().await;
     assert_eq!(info.data_state(), DataState::Member);
@@ -436,12 +434,7 @@ impl Pod {
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
         let rights =
             pb::StreamRights { appenders: every(), readers: every(), ..Default::default() };
-        let stream = pb::PutStream {
-            object: Some(object_ref("u", 1)),
-            name: "orders".into(),
-            rights: Some(rights),
-            ..Default::default()
-        };
+        let stream = pb::PutStream { rights: Some(rights), ..declaration("orders") };
         let put = pb::PutStreamsRequest { cluster_id: cluster_id.clone(), streams: vec![stream] };
         self.admin.put_streams(put).await.unwrap();
         let subscription =
@@ -478,7 +471,7 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     pod.found().await;
     let member = pod.info().await;
     assert_eq!((member.data_state(), member.leader), (DataState::Member, true));
-    eventually("readiness", || async { (pod.probes().await == [200; 3]).then_some(()) }).await;
+    wait_until("readiness", async || pod.probes().await == [200; 3]).await;
     let mut session = Session::open(&mut pod.user).await;
     assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
 
@@ -581,7 +574,7 @@ async fn sigterm_completes_open_calls() {
     // Every acknowledged record must have survived.
     let keks = format!("1 = {}\n2 = {}\n", "01".repeat(32), "02".repeat(32));
     fs::write(dir.path().join("kek"), keks).unwrap();
-    let mut writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
+    let writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
     assert!(writer.info("orders").await.next_offset >= responded);
     writer.stop().await;
 }
@@ -679,10 +672,7 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     writer.append("a", &[MARKER]).await;
     writer.seal_only("a").await;
     let log = || fs::read_to_string(dir.path().join("log")).unwrap();
-    eventually("a failed upload is logged", || async {
-        log().contains("chunk upload failed").then_some(())
-    })
-    .await;
+    wait_until("a failed upload is logged", async || log().contains("chunk upload failed")).await;
     drop(program);
 
     let kek = fs::read_to_string(dir.path().join("kek")).unwrap();

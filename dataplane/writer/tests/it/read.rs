@@ -14,7 +14,7 @@ use tonic::Streaming;
 use crate::harness::{DEADLINE, Writer, append, new_cluster, offsets, read, values, with_stream_a};
 use crate::machine::Machine;
 
-/// Nine records in four batches.
+/// The test data: nine records in four batches.
 const APPENDS: [&[&str]; 4] = [&["0", "1"], &["2"], &["3", "4", "5", "6"], &["7", "8"]];
 
 async fn filled(writer: &mut Writer) -> Vec<pb::Appended> {
@@ -45,6 +45,12 @@ pub(crate) fn refused(items: &[Item]) -> &Refusal {
         [Item::Refused(refusal)] => refusal,
         other => panic!("not refused: {other:?}"),
     }
+}
+
+#[track_caller]
+fn assert_refused(items: &[Item], reason: Reason, detail: Detail) {
+    let refusal = refused(items);
+    assert_eq!((refusal.reason(), &refusal.detail), (reason, &Some(detail)));
 }
 
 fn start_offset(items: &[Item]) -> u64 {
@@ -162,20 +168,12 @@ async fn read_of_unavailable_records_reports_the_reason() {
     filled(&mut writer).await;
     let id = writer.info("a").await.stream_id;
     let items = writer.read(read("a", 10)).await;
-    let refusal = refused(&items);
-    assert_eq!(
-        (refusal.reason(), refusal.detail.clone()),
-        (Reason::BeyondNext, Some(Detail::NextOffset(9)))
-    );
+    assert_refused(&items, Reason::BeyondNext, Detail::NextOffset(9));
     assert_eq!(writer.trim("a", 4).await, Ok(4));
     assert_eq!(writer.trim("a", 2).await, Ok(4), "a trim never moves backwards");
     assert_eq!(writer.trim("a", 10).await.unwrap_err().reason(), Reason::BeyondNext);
     let items = writer.read(read("a", 3)).await;
-    let refusal = refused(&items);
-    assert_eq!(
-        (refusal.reason(), refusal.detail.clone()),
-        (Reason::Trimmed, Some(Detail::FirstOffset(4)))
-    );
+    assert_refused(&items, Reason::Trimmed, Detail::FirstOffset(4));
     let whole = pb::ReadRequest { start: None, ..read("a", 0) };
     let items = writer.read(whole.clone()).await;
     assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(4));
@@ -194,11 +192,7 @@ async fn read_of_unavailable_records_reports_the_reason() {
     let new_id = writer.put_stream("a").await.stream_id;
     assert_ne!(new_id, id);
     let items = writer.read(pb::ReadRequest { stream_id: Some(id), ..read("a", 0) }).await;
-    let refusal = refused(&items);
-    assert_eq!(
-        (refusal.reason(), refusal.detail.clone()),
-        (Reason::StreamRecreated, Some(Detail::NewStreamId(new_id)))
-    );
+    assert_refused(&items, Reason::StreamRecreated, Detail::NewStreamId(new_id));
     writer.stop().await;
 }
 

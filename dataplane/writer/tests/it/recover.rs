@@ -27,7 +27,7 @@ use pyramid_writer::replica;
 use pyramid_writer::state::State;
 use tokio::sync::{Notify, watch};
 
-use crate::harness::{CLUSTER, Writer, eventually, read, subscription};
+use crate::harness::{CLUSTER, Writer, eventually, read, subscription, wait_until};
 use crate::machine::Machine;
 use crate::read::refused;
 use crate::store::{HookedStore, Hooks, names};
@@ -114,9 +114,9 @@ fn lose_snapshots_if(store: &MemoryStore, is_lost: impl Fn(&ObjectKey, &Snapshot
 async fn snapshot(writer: &Writer, store: &MemoryStore) {
     let info = writer.get_info().await;
     let applied = (info.epoch, info.applied_index);
-    eventually("a snapshot", || async {
+    wait_until("a snapshot", async || {
         let newest = snapshots(store).pop().map(|(_, name)| (name.epoch, name.index));
-        (newest >= Some(applied)).then_some(())
+        newest >= Some(applied)
     })
     .await;
 }
@@ -134,8 +134,23 @@ async fn ahead_of_its_snapshot(machine: &Machine) -> Writer {
     writer
 }
 
+/// Returns a machine whose Writer was killed in the state of [`ahead_of_its_snapshot`].
+async fn killed_ahead_of_its_snapshot() -> Machine {
+    let mut machine = Machine::new();
+    let writer = ahead_of_its_snapshot(&machine).await;
+    machine.kill(writer).await;
+    machine
+}
+
 fn values(values: &[&str]) -> Vec<(u64, String)> {
     (0..).zip(values).map(|(offset, value)| (offset, (*value).to_owned())).collect()
+}
+
+/// Starts a Writer on the machine and asserts that the stream `a` holds these values.
+async fn assert_serves(machine: &Machine, expected: &[&str]) {
+    let mut writer = machine.start(&FLAGS).await;
+    assert_eq!(writer.values("a", 0).await, values(expected));
+    writer.stop().await;
 }
 
 /// Returns the safe offset if a read at this position is refused, or `None` if the position is
@@ -192,17 +207,13 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     writer.ship("a", "new").await;
     snapshot(&writer, &machine.store).await;
     writer.stop().await;
-    let mut writer = machine.start(&FLAGS).await;
-    assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "new"]));
-    writer.stop().await;
+    assert_serves(&machine, &["0", "1", "2", "new"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn recovered_writer_can_be_recovered_again() {
     for lose_snapshots in [false, true] {
-        let mut machine = Machine::new();
-        let writer = ahead_of_its_snapshot(&machine).await;
-        machine.kill(writer).await;
+        let machine = killed_ahead_of_its_snapshot().await;
         let mut machine = replacement(&machine);
         recover(&machine, Options::default()).await.unwrap();
         let mut writer = machine.start(&FLAGS).await;
@@ -226,9 +237,7 @@ async fn recovered_writer_can_be_recovered_again() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_recovery_changes_no_object() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&FLAGS).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
     writer.ship("a", "0").await;
     let refusal = async |machine: &Machine, options: Options| {
         let objects = machine.store.objects();
@@ -279,9 +288,7 @@ async fn running_writer_is_fenced_only_with_takeover() {
     let config = machine.dir.config(&["--take-over"]);
     let refused = machine.try_start(config).await.map(drop).expect_err("the old Writer is refused");
     assert_eq!(error_chain(&refused), text);
-    let mut writer = next.start(&FLAGS).await;
-    assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "3", "4"]));
-    writer.stop().await;
+    assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
 }
 
 /// The recovery may have listed the objects before the chunk was stored.
@@ -308,9 +315,7 @@ async fn fenced_writer_commits_no_more_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn only_one_of_two_concurrent_recoveries_wins() {
-    let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
-    machine.kill(writer).await;
+    let machine = killed_ahead_of_its_snapshot().await;
     let (first, second) = (replacement(&machine), replacement(&machine));
     let recovered =
         tokio::join!(recover(&first, Options::default()), recover(&second, Options::default()));
@@ -319,9 +324,7 @@ async fn only_one_of_two_concurrent_recoveries_wins() {
         (Err(Error::Overtaken { .. }), Ok(_)) => second,
         other => panic!("{other:?}"),
     };
-    let mut writer = winner.start(&FLAGS).await;
-    assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
-    writer.stop().await;
+    assert_serves(&winner, &["0", "1", "2"]).await;
 }
 
 /// Requests a recovery through the Admin API, and waits until it has finished in this data state.
@@ -329,7 +332,7 @@ async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataStat
     let cluster_id = cluster_id.to_vec().into();
     let request = pb::RecoverRequest { cluster_id, release_streams: true };
     writer.admin.clone().recover(request).await.unwrap();
-    eventually("the end of the recovery", || async {
+    eventually("the end of the recovery", async || {
         let info = writer.get_info().await;
         let has_state = info.data_state() == data;
         info.recovery.filter(|recovery| has_state && recovery.step.is_empty())
@@ -339,9 +342,7 @@ async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataStat
 
 #[tokio::test(start_paused = true)]
 async fn empty_replica_recovers_on_operator_request() {
-    let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
-    machine.kill(writer).await;
+    let machine = killed_ahead_of_its_snapshot().await;
     let machine = replacement(&machine);
     let mut writer = machine.start(&FLAGS).await;
     let refused = recovered_by_call(&writer, [8; 16], DataState::Empty).await;
@@ -518,11 +519,11 @@ async fn streams_revert_to_snapshot_unless_name_was_reused() {
     let mut writer = machine.start(&["--url-life-seconds", "1"]).await;
     assert_eq!(writer.values("again", 0).await, values(&["new"]));
     // The first stream with that name is deleted permanently.
-    eventually("its objects are deleted", || async {
+    wait_until("its objects are deleted", async || {
         let keys = machine.store.objects().into_iter().map(|(key, _)| key);
         let streams: BTreeSet<StreamId> =
             keys.filter_map(|key| names().parse_key_object(&key)).collect();
-        (streams.len() == 3 && streams.contains(&id)).then_some(())
+        streams.len() == 3 && streams.contains(&id)
     })
     .await;
     writer.stop().await;
@@ -537,12 +538,7 @@ async fn newest_kek_suffices_after_rewrapping() {
     let new = Keks::generate("kek-2", &SystemEntropy);
     std::fs::write(&path, format!("{old}\n{}\n", new.lines().last().unwrap())).unwrap();
     let first = snapshots(&machine.store).remove(0).0;
-    let is_rewrapped = || async {
-        let counts =
-            writer.get_info().await.keks.iter().map(|kek| kek.stream_count).collect::<Vec<_>>();
-        (counts == [0, 1]).then_some(())
-    };
-    eventually("the new key wraps the stream", is_rewrapped).await;
+    wait_until("rewrapping", async || writer.streams_per_kek().await == [0, 1]).await;
     writer.append("a", &["4"]).await;
     snapshot(&writer, &machine.store).await;
     writer.ship("a", "5").await;
@@ -567,9 +563,7 @@ async fn newest_kek_suffices_after_rewrapping() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_tolerates_a_third_of_requests_failing() {
-    let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
-    machine.kill(writer).await;
+    let machine = killed_ahead_of_its_snapshot().await;
     let rates =
         FaultRates { fail_before: 150, timeout_after: 150, delay: 100, ..FaultRates::default() };
     for seed in 0..10 {
@@ -616,9 +610,7 @@ impl Hooks for Faults {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_killed_at_any_request_can_be_rerun() {
-    let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
-    machine.kill(writer).await;
+    let machine = killed_ahead_of_its_snapshot().await;
     for is_last_done in [false, true] {
         let mut calls = 0;
         loop {
@@ -637,9 +629,7 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
                 assert_eq!(ranges(&report), [("a", 0, 3, vec![])], "call {calls}");
             }
             if is_done || calls % 8 == 0 {
-                let mut writer = machine.start(&FLAGS).await;
-                assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
-                writer.stop().await;
+                assert_serves(&machine, &["0", "1", "2"]).await;
             }
             if is_done {
                 break;
@@ -673,15 +663,11 @@ async fn stale_listing_is_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn recovered_directory_is_durable() {
-    let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
-    machine.kill(writer).await;
+    let machine = killed_ahead_of_its_snapshot().await;
     let mut machine = replacement(&machine);
     recover(&machine, Options::default()).await.unwrap();
     machine.disk = machine.disk.after_power_cut(|_| false);
-    let mut writer = machine.start(&FLAGS).await;
-    assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
-    writer.stop().await;
+    assert_serves(&machine, &["0", "1", "2"]).await;
 }
 
 // A bucket with many streams and no snapshot.

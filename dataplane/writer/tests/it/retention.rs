@@ -8,12 +8,12 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::{Entropy, Offset, Records, SeededEntropy, StreamId, SystemEntropy};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{Call, Condition, Fault};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{CLUSTER, DEADLINE, Writer, eventually, offsets, read};
+use crate::harness::{CLUSTER, DEADLINE, Writer, append, offsets, read, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, names};
@@ -22,22 +22,11 @@ use crate::store::{chunk_bases, names};
 const FLAGS: [&str; 4] = ["--url-life-seconds", "2", "--orphan-age-seconds", "1"];
 
 async fn wait_for_bases(store: &MemoryStore, expected: &[u64]) {
-    eventually("deleting the trimmed chunks", || async {
-        (chunk_bases(store) == expected).then_some(())
-    })
-    .await;
+    wait_until("deleting the trimmed chunks", async || chunk_bases(store) == expected).await;
 }
 
 async fn wait_until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
-    eventually("old records are trimmed", || {
-        let mut calls = writer.calls.clone();
-        async move {
-            let request = pb::GetStreamRequest { stream: stream.into(), min_next_offset: None };
-            let info = calls.get_stream(request).await.unwrap().into_inner();
-            (info.first_offset == first_offset).then_some(())
-        }
-    })
-    .await;
+    wait_until("the trim", async || writer.info(stream).await.first_offset == first_offset).await;
 }
 
 /// Ships three chunks with one record each.
@@ -49,10 +38,8 @@ async fn three_chunks(writer: &mut Writer) {
 
 #[tokio::test(start_paused = true)]
 async fn trimmed_chunks_are_deleted_despite_store_faults() {
-    let machine = Machine::new();
+    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
     let store = &machine.store;
-    let mut writer = machine.bootstrap(&FLAGS).await;
-    writer.put_stream("a").await;
     three_chunks(&mut writer).await;
     assert_eq!(writer.trim("a", 2).await, Ok(2));
     let info = writer.info("a").await;
@@ -145,10 +132,7 @@ async fn closed_stream_is_exempt_from_retention() {
     writer.put_stream_with("a", keeps_one).await;
     writer.put_stream_with("b", keeps_one).await;
     // One round covers all streams, so once b is trimmed, a has been checked too.
-    eventually("the open one is trimmed", || async {
-        (chunk_bases(store).len() == 3).then_some(())
-    })
-    .await;
+    wait_until("the open one is trimmed", async || chunk_bases(store).len() == 3).await;
     assert_eq!((writer.info("a").await.first_offset, writer.info("b").await.first_offset), (0, 1));
     writer.stop().await;
 }
@@ -215,8 +199,7 @@ async fn orphaned_objects_are_deleted() {
     }
     // A trim triggers a snapshot, because its deletion has to wait for one.
     assert_eq!(writer.trim("a", 1).await, Ok(1));
-    eventually("deleting the orphans", || async { (!orphans.iter().any(exists)).then_some(()) })
-        .await;
+    wait_until("deleting the orphans", async || !orphans.iter().any(exists)).await;
     assert!(others.iter().all(exists));
     let values = writer.values("a", 1).await;
     assert_eq!(values, [(1, "y".to_owned()), (2, "z".to_owned())]);
@@ -246,12 +229,12 @@ async fn undeletable_object_does_not_block_others() {
     for stream in ["a", "b"] {
         assert_eq!(writer.trim(stream, 1).await, Ok(1));
     }
-    eventually("deleting all but the locked object", || async {
+    wait_until("deleting all but the locked object", async || {
         let has_orphan = store.objects().iter().any(|(key, _)| *key == orphan);
-        (chunk_bases(store).len() == 3 && !has_orphan).then_some(())
+        chunk_bases(store).len() == 3 && !has_orphan
     })
     .await;
-    store.mend();
+    store.clear_faults();
     wait_for_bases(store, &[1, 1]).await;
     writer.stop().await;
 }
@@ -295,20 +278,15 @@ async fn unavailable_store_gets_few_delete_requests() {
     sleep(Duration::from_secs(60)).await;
     let calls = store.faults_injected() - met;
     assert!((1..200).contains(&calls), "{calls} calls");
-    store.mend();
-    eventually("deleting all orphans", || async {
-        (store.objects().len() == objects).then_some(())
-    })
-    .await;
+    store.clear_faults();
+    wait_until("deleting all orphans", async || store.objects().len() == objects).await;
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn lost_chunk_is_reported_until_restored() {
-    let machine = Machine::new();
+    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
     let store = &machine.store;
-    let mut writer = machine.bootstrap(&FLAGS).await;
-    writer.put_stream("a").await;
     three_chunks(&mut writer).await;
     let is_second = |key: &ObjectKey| {
         names().parse_chunk(key).is_some_and(|chunk| chunk.base_offset.get() == 1)
@@ -425,7 +403,7 @@ async fn deletion_survives_restart_and_store_faults() {
     store.fail_next(Call::Delete, Fault::TimeoutAfter);
     assert!(objects_left(&mut writer, "a", a).await > 0);
     wait_until_deleted(&mut writer, "a", a).await;
-    assert_eq!(store.faults_met() - met, 4);
+    assert_eq!(store.faults_injected() - met, 4);
     assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
     writer.stop().await;
@@ -494,9 +472,9 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     std::fs::write(&path, format!("{keys}{}\n", second.lines().last().unwrap())).unwrap();
 
     sleep(WAIT).await;
-    eventually("the first key is unused", || async {
+    wait_until("the first key is unused", async || {
         let keks = writer.get_info().await.keks;
-        (keks.len() == 2 && keks[0].unused).then_some(())
+        keks.len() == 2 && keks[0].unused
     })
     .await;
     assert_eq!(objects_of(store, a), []);

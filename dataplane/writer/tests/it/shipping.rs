@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{StreamId, SystemEntropy};
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_store::{Call, Error, Fault, FaultRates};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
 };
@@ -25,14 +25,10 @@ use pyramid_writer::state::State;
 use pyramid_writer::state::view::Image;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets};
+use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{HookedStore, Hooks, chunk_bases, names};
-
-async fn open_seals(writer: &Writer) -> u64 {
-    writer.get_info().await.open_seals
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_chunk_is_sealed_and_rest_stays_live() {
@@ -48,12 +44,8 @@ async fn full_chunk_is_sealed_and_rest_stays_live() {
     for number in 0..5 {
         assert_eq!(offsets(session.response().await), (number, number + 1));
     }
-    let info = eventually("sealing by size", || async {
-        let request = pb::GetStreamRequest { stream: "a".into(), min_next_offset: None };
-        let info = writer.calls.clone().get_stream(request).await.unwrap().into_inner();
-        (info.shipped_offset == 4).then_some(info)
-    })
-    .await;
+    wait_until("sealing by size", async || writer.info("a").await.shipped_offset == 4).await;
+    let info = writer.info("a").await;
     assert_eq!((info.next_offset, info.chunk_count), (5, 2));
     assert_eq!(chunk_bases(&store), [0, 2]);
     writer.stop().await;
@@ -145,27 +137,25 @@ async fn store_faults_only_delay_shipping() {
         let info = writer.shipped(stream).await;
         assert!(info.chunk_count > 1, "too few chunks: {info:?}");
     }
-    assert!(store.faults_met() >= 5, "too few faults: {}", store.faults_met());
-    store.mend();
+    assert!(store.faults_injected() >= 5, "too few faults: {}", store.faults_injected());
+    store.clear_faults();
     for stream in ["a", "b", "c"] {
         assert_eq!(writer.values(stream, 0).await, expected);
     }
-    assert_eq!(open_seals(&writer).await, 0);
+    assert_eq!(writer.get_info().await.open_seals, 0);
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn retry_delay_requested_by_store_is_honored() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     writer.append("a", &["0"]).await;
     // This is ten times the shipper's own initial backoff.
     let wait = Duration::from_secs(1);
     machine.store.fail_next(Call::Put, Fault::Busy(wait));
     let started = Instant::now();
     writer.seal("a").await;
-    assert_eq!(machine.store.faults_met(), 1);
+    assert_eq!(machine.store.faults_injected(), 1);
     assert!(started.elapsed() >= wait, "{:?}", started.elapsed());
     writer.stop().await;
 }
@@ -187,21 +177,18 @@ async fn uploads_are_serialized_on_a_slow_link() {
     for stream in streams {
         assert_eq!(writer.shipped(stream).await.chunk_count, 1);
     }
-    assert!(machine.store.faults_met() >= 4, "all four uploads started concurrently");
+    assert!(machine.store.faults_injected() >= 4, "all four uploads started concurrently");
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_log_does_not_cause_a_second_upload() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
     machine.store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(1)));
     writer.seal_only("a").await;
-    eventually("the upload", || async { (machine.store.faults_injected() == 1).then_some(()) })
-        .await;
+    wait_until("the upload", async || machine.store.faults_injected() == 1).await;
     machine.disk.set_stalled(true);
     // This exceeds the timeout of any object store request.
     sleep(Duration::from_secs(400)).await;
@@ -226,7 +213,7 @@ async fn next_chunks_are_built_during_an_upload() {
 
     assert_eq!(writer.shipped("a").await.chunk_count, 3);
     assert_eq!(chunk_bases(&machine.store), [0, 1, 2]);
-    assert_eq!(machine.store.faults_met(), 0, "a stream has one upload at a time");
+    assert_eq!(machine.store.faults_injected(), 0, "a stream has one upload at a time");
     writer.stop().await;
 }
 
@@ -241,13 +228,13 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
     assert_eq!(writer.seal_only("a").await, 3);
     writer.append("a", &["3"]).await;
     assert_eq!(writer.seal_only("a").await, 4);
-    eventually("the hanging put", || async { (store.faults_met() == 1).then_some(()) }).await;
-    assert_eq!((open_seals(&writer).await, chunk_bases(&store)), (2, vec![0]));
+    wait_until("the hanging put", async || store.faults_injected() == 1).await;
+    assert_eq!((writer.get_info().await.open_seals, chunk_bases(&store)), (2, vec![0]));
     assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends are still accepted");
     writer.stop().await;
 
     let mut writer = dir.start_on(&store, &[]).await;
-    eventually("the uploads", || async { (open_seals(&writer).await == 0).then_some(()) }).await;
+    wait_until("the uploads", async || writer.get_info().await.open_seals == 0).await;
     assert_eq!(chunk_bases(&store), [0, 1, 3]);
     let expected: Vec<_> = (0..5).map(|n: u64| (n, n.to_string())).collect();
     assert_eq!(writer.values("a", 0).await, expected);
@@ -264,7 +251,7 @@ async fn deletion_does_not_wait_for_an_upload() {
     store.fail_next(Call::Put, Fault::FailBefore);
     writer.seal_only("a").await;
     writer.delete_stream("a").await;
-    assert_eq!(open_seals(&writer).await, 0);
+    assert_eq!(writer.get_info().await.open_seals, 0);
     writer.put_stream("a").await;
     writer.ship("a", "recreated").await;
     assert_eq!(writer.values("a", 0).await, [(0, "recreated".to_owned())]);
@@ -304,9 +291,7 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 
 #[tokio::test(start_paused = true)]
 async fn missing_kek_is_reported_and_does_not_stop_reads() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     writer.ship("a", "x").await;
     let path = machine.dir.path().join("kek");
     let key = fs::read(&path).unwrap();
@@ -322,9 +307,7 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn active_kek_cannot_be_removed_even_if_unused() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     // Wait until the active KEK is recorded in the log.
     sleep(READ_EVERY).await;
     writer.delete_stream("a").await;
@@ -333,13 +316,8 @@ async fn active_kek_cannot_be_removed_even_if_unused() {
     sleep(READ_EVERY).await;
     wait_for_metric(&writer, "key_file_refused", 1.0).await;
     writer.put_stream("b").await;
-    assert_eq!(wrapped(&writer).await, [1]);
+    assert_eq!(writer.streams_per_kek().await, [1]);
     writer.stop().await;
-}
-
-/// Returns the number of streams that each KEK wraps.
-async fn wrapped(writer: &Writer) -> Vec<u64> {
-    writer.get_info().await.keks.iter().map(|kek| kek.stream_count).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,14 +329,12 @@ async fn added_kek_rewraps_all_streams() {
     fs::write(directory.join("1"), [1; 32]).unwrap();
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
-    assert_eq!(wrapped(&writer).await, [1]);
+    assert_eq!(writer.streams_per_kek().await, [1]);
 
     fs::write(directory.join("2"), [2; 32]).unwrap();
     sleep(READ_EVERY).await;
-    eventually("rewrapping with the new KEK", || async {
-        (wrapped(&writer).await == [0, 1]).then_some(())
-    })
-    .await;
+    wait_until("rewrapping with the new KEK", async || writer.streams_per_kek().await == [0, 1])
+        .await;
     writer.stop().await;
 }
 
@@ -419,16 +395,13 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
     store.tamper(&orphan, bytes);
     for sweep in 0..3 {
         store.lose(&current);
-        eventually("the current key object is stored again", || async {
-            has_key_object(store, &current).then_some(())
+        wait_until("the current key object is stored again", async || {
+            has_key_object(store, &current)
         })
         .await;
         assert!(has_key_object(store, &orphan), "sweep {sweep} deleted the last readable one");
     }
-    eventually("the orphan is deleted", || async {
-        (!has_key_object(store, &orphan)).then_some(())
-    })
-    .await;
+    wait_until("the orphan is deleted", async || !has_key_object(store, &orphan)).await;
     assert!(has_key_object(store, &current));
     writer.stop().await;
 }
@@ -449,9 +422,9 @@ async fn last_readable_key_object_is_never_deleted() {
 
         // A new KEK causes a new key object to replace this one a second later.
         fs::write(directory.join("2"), [2; 32]).unwrap();
-        // The store loses or damages it each time after the Writer has read it back.
+        // The store loses or damages the new object after each read-back.
         for _ in 0..3 {
-            let (newest, _) = eventually("the second key object is stored", || async {
+            let (newest, _) = eventually("the second key object is stored", async || {
                 let mut objects = key_objects(store).into_iter();
                 objects.find(|(key, bytes)| *key != first && *bytes != damaged)
             })
@@ -463,10 +436,8 @@ async fn last_readable_key_object_is_never_deleted() {
                 store.tamper(&newest, damaged.clone());
             }
         }
-        eventually("the first key object is deleted", || async {
-            (!has_key_object(store, &first)).then_some(())
-        })
-        .await;
+        wait_until("the first key object is deleted", async || !has_key_object(store, &first))
+            .await;
 
         let (keks, objects) = (Keks::load(&directory).unwrap(), key_objects(store));
         let (key, bytes) = objects.first().expect("the second key object is there");
@@ -526,7 +497,7 @@ async fn fill(writer: &mut Writer, stream: &str, from: u64, count: u64) {
 async fn kill(writer: Writer, disk: &Weak<dyn Disk>) {
     writer.running.abort();
     drop(writer);
-    eventually("releasing the disk", || async { (disk.strong_count() == 0).then_some(()) }).await;
+    wait_until("releasing the disk", async || disk.strong_count() == 0).await;
 }
 
 /// Returns the numbers of all records, after checking that each equals its offset.
@@ -637,8 +608,8 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
         fill(&mut writer, stream, 0, 3).await;
     }
     writer.init_producer("a", "p", None).await.unwrap();
-    eventually("publishing a snapshot", || async {
-        store.objects().iter().any(|(key, _)| key.as_str().contains("/s/")).then_some(())
+    wait_until("publishing a snapshot", async || {
+        store.objects().iter().any(|(key, _)| key.as_str().contains("/s/"))
     })
     .await;
     fill(&mut writer, "a", 3, 2).await;
@@ -675,10 +646,8 @@ async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
     let names = names();
     let late = names.snapshot(0, 1_000_000, 1, 7);
     machine.store.tamper(&late, Bytes::from_static(b"a snapshot"));
-    eventually("deleting the late snapshot", || async {
-        (!snapshots(&machine.store).contains(&late)).then_some(())
-    })
-    .await;
+    wait_until("deleting the late snapshot", async || !snapshots(&machine.store).contains(&late))
+        .await;
     writer.stop().await;
     let mut writer = machine.start(&flags).await;
     assert_eq!(writer.values("a", 0).await.len(), 1);
@@ -698,7 +667,7 @@ async fn idle_writer_replaces_a_lost_snapshot() {
     sleep(Duration::from_secs(60)).await;
     assert_eq!(snapshots(&machine.store), before, "an idle Writer publishes nothing");
     machine.store.lose(before.last().expect("a snapshot is published"));
-    eventually("publishing another snapshot", || async {
+    eventually("publishing another snapshot", async || {
         snapshots(&machine.store).pop().filter(|newest| !before.contains(newest))
     })
     .await;

@@ -114,7 +114,7 @@ fn segment_matches_golden_file() {
 
 fn append(wal: &Wal, driver: &mut Driver, indexes: std::ops::RangeInclusive<u64>) {
     for index in indexes {
-        // Three of them fill a segment.
+        // Three such entries fill a segment.
         let payload = Bytes::from(vec![1; 7 << 10]);
         let entry = LogEntry { id: LogId { term: 1, index }, payload };
         wal.append(vec![entry], Box::new(|result| result.unwrap())).unwrap();

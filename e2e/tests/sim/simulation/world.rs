@@ -720,7 +720,7 @@ impl World {
         }
         let recovering = self.machine.recover()?;
         let report = self.meanwhile(RECOVERED_WITHIN, "it is recovered", recovering).await?;
-        self.machine.store.mend();
+        self.machine.store.clear_faults();
         ensure!(report.is_complete(), "something is missing in the object store: {report:?}");
         let mut loss = Loss::default();
         for stream in &report.streams {

@@ -48,7 +48,7 @@ pub(crate) enum Step {
         /// Whether the log accepts it only because of `--take-over`.
         take_over: bool,
     },
-    /// Write this incarnation, which is in the log, to `cluster.json`.
+    /// Write this incarnation, which is already in the log, to `cluster.json`.
     Write(Id),
     /// Log that `cluster.json` has the incarnation.
     Confirm(Incarnation),
@@ -231,8 +231,8 @@ mod tests {
         let almost = CHALLENGE_TIMEOUT.saturating_sub(Duration::from_millis(1));
         assert_eq!(challenged(copy, almost).next_step(Some(&open)), Ok(Step::Wait(id(8))));
         assert_eq!(challenged(copy, CHALLENGE_TIMEOUT).next_step(Some(&open)), generate(Some(1)));
-        // The holder has removed the challenge. Since then a third Writer may have written its own, or
-        // the holder may have stopped.
+        // The holder has removed the challenge. Since then a third Writer may have written its own,
+        // or the holder may have stopped.
         let other = ClusterFile { challenger: Some(id(9)), ..holder.clone() };
         let stopped = Holder { place: ELSEWHERE, running: false };
         let stopped = ClusterFile { holder: stopped, ..holder.clone() };

@@ -241,7 +241,7 @@ impl<'a> Planner<'a> {
         image.time_ms = times.max().unwrap_or(0).max(image.time_ms);
         image.streams.sort_unstable_by_key(|stream| stream.id);
         image.used_stream_ids.sort_unstable();
-        image.deleting_streams.sort_unstable_by_key(|one| one.stream_id);
+        image.deleting_streams.sort_unstable_by_key(|item| item.stream_id);
         image.cluster_id = cluster_id.to_vec().into();
         image.epoch = self.epoch;
         (image.entry_term, image.entry_number) = (term, 0);

@@ -14,7 +14,7 @@ use pyramid_storage::chunk::{self, Chunk};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, Listed, Object};
-use pyramid_storage::snapshot_object::{self, SnapshotPlace};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, StreamKey};
 
 use super::chain::Link;
@@ -119,20 +119,20 @@ impl Recovery {
     pub(super) async fn verify_key(&self) -> Result<String, Error> {
         let names = &self.chunks.names;
         let mut objects = Vec::new();
-        let take = |one: Listed| objects.extend(names.parse_key_object_name(&one.key));
-        self.list(&names.all_key_objects_prefix(), take).await?;
+        let visit = |item: Listed| objects.extend(names.parse_key_object_name(&item.key));
+        self.list(&names.all_key_objects_prefix(), visit).await?;
         let opened = objects.into_iter().map(|(stream_id, r)| self.key_object(stream_id, r));
         let mut opened = stream::iter(opened).buffer_unordered(GETS_MAX);
-        let mut refused = None;
+        let mut key_error = None;
         while let Some(opened) = opened.next().await {
             match opened? {
                 Ok(FoundKey { object, .. }) => {
                     return Ok(object.map(|object| object.kek_id).unwrap_or_default());
                 }
-                Err(error) => refused = Some(error),
+                Err(error) => key_error = Some(error),
             }
         }
-        Err(refused.map_or_else(|| Error::Empty { prefix: names.root_prefix() }, Error::Key))
+        Err(key_error.map_or_else(|| Error::Empty { prefix: names.root_prefix() }, Error::Key))
     }
 
     /// Opens the newest readable snapshot. A snapshot whose KEK is missing is skipped only with
@@ -140,26 +140,26 @@ impl Recovery {
     pub(super) async fn snapshots(&self, verified_kek: Option<&str>) -> Result<Snapshots, Error> {
         let names = &self.chunks.names;
         let mut listed = Vec::new();
-        let take =
-            |one: Listed| listed.extend(names.parse_snapshot(&one.key).map(|name| (name, one)));
-        self.list(&names.snapshots_prefix(), take).await?;
-        let (mut newest, mut closed) = (None, Vec::new());
+        let visit =
+            |item: Listed| listed.extend(names.parse_snapshot(&item.key).map(|name| (name, item)));
+        self.list(&names.snapshots_prefix(), visit).await?;
+        let (mut newest, mut unreadable_keys) = (None, Vec::new());
         for (name, object) in listed.iter().rev() {
             match self.open_snapshot(name, object).await? {
                 Ok(snapshot) => {
                     newest = Some(snapshot);
                     break;
                 }
-                Err(error) => closed.push((object.key.clone(), error)),
+                Err(error) => unreadable_keys.push((object.key.clone(), error)),
             }
         }
         let opened = newest.as_ref().map(|newest: &Snapshot| newest.kek_id.as_str());
         let verified_kek = opened.or(verified_kek);
-        let missing = closed.iter().find(|(_, error)| lacks_key(error, verified_kek));
+        let missing = unreadable_keys.iter().find(|(_, error)| lacks_key(error, verified_kek));
         if let Some((_, error)) = missing.filter(|_| !self.options.allow_lost_keys) {
             return Err(Error::Key(error.clone()));
         }
-        let unreadable = closed
+        let unreadable = unreadable_keys
             .into_iter()
             .map(|(key, error)| UnreadableSnapshot { key, reason: error.to_string() })
             .collect();
@@ -174,7 +174,7 @@ impl Recovery {
     ) -> Result<Result<Snapshot, OpenError>, Error> {
         let (key, cluster_id) = (&object.key, self.chunks.names.cluster_id());
         let (place, keks) =
-            (SnapshotPlace { index: name.index, term: name.term }, self.chunks.keks.current());
+            (SnapshotId { index: name.index, term: name.term }, self.chunks.keks.current());
         let mut reads = 1;
         loop {
             let bytes =
@@ -207,17 +207,17 @@ impl Recovery {
         let is_deleted = |id: StreamId| {
             snapshot.is_some_and(|state| state.stream(id).is_none() && state.is_id_used(id))
         };
-        let key_object = |one: Listed| {
-            if let Some((id, r)) = names.parse_key_object_name(&one.key)
+        let key_object = |item: Listed| {
+            if let Some((id, r)) = names.parse_key_object_name(&item.key)
                 && !is_deleted(id)
             {
                 streams.entry(id).or_default().key_objects.insert(r);
             }
         };
         self.list(&names.all_key_objects_prefix(), key_object).await?;
-        let chunk = |one: Listed| {
+        let chunk = |item: Listed| {
             if let Some(ChunkName { stream_id, base_offset, intent, r }) =
-                names.parse_chunk(&one.key)
+                names.parse_chunk(&item.key)
                 && !is_deleted(stream_id)
             {
                 let name = (base_offset.get(), intent, r);
@@ -283,7 +283,7 @@ impl Recovery {
         verified_kek: &str,
         key_objects: &BTreeSet<u64>,
     ) -> Result<Option<FoundKey>, Error> {
-        let mut refused = match known.map(|stream| self.chunks.stream_key(stream)) {
+        let mut key_error = match known.map(|stream| self.chunks.stream_key(stream)) {
             Some(Ok(key)) => return Ok(Some(FoundKey { key, object: None })),
             Some(Err(source)) => Some(Error::StreamKey { stream_id: id, source }),
             None => None,
@@ -292,12 +292,12 @@ impl Recovery {
             match self.key_object(id, *r).await? {
                 Ok(found) => return Ok(Some(found)),
                 Err(error) if lacks_key(&error, Some(verified_kek)) => {
-                    refused.get_or_insert(Error::Key(error));
+                    key_error.get_or_insert(Error::Key(error));
                 }
                 Err(_) => {}
             }
         }
-        match refused.filter(|_| !self.options.allow_lost_keys) {
+        match key_error.filter(|_| !self.options.allow_lost_keys) {
             Some(error) => Err(error),
             None => Ok(None),
         }
@@ -379,11 +379,11 @@ impl Recovery {
         }
     }
 
-    /// Passes each object under a prefix to `take`, in key order.
-    async fn list(&self, prefix: &str, mut take: impl FnMut(Listed)) -> Result<(), Error> {
+    /// Passes each object under a prefix to `visit`, in key order.
+    async fn list(&self, prefix: &str, mut visit: impl FnMut(Listed)) -> Result<(), Error> {
         let mut pages = Pages::new(&*self.chunks.store, prefix);
         while let Some(page) = pages.next().await.map_err(Error::Store)? {
-            page.into_iter().for_each(&mut take);
+            page.into_iter().for_each(&mut visit);
         }
         Ok(())
     }

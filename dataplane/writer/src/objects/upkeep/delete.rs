@@ -25,15 +25,13 @@ use pyramid_storage::{Keks, ObjectKey, StreamKey, object_store};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::log::appender::AppenderHandle;
 use crate::metrics::Metrics;
 use crate::objects::bucket::Bucket;
 use crate::objects::chunks::Chunks;
 use crate::objects::error::{Error, within_timeout};
-use crate::objects::handle::{RemainingObjects, ShipperHandle};
+use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
 use crate::objects::retry::{LogLimiter, Pages, retry_delay};
-use crate::state::view::View;
 use crate::state::{Deleting, Stream};
 
 /// The backoff between attempts to delete a stream's objects.
@@ -53,13 +51,11 @@ const PASSES_MAX: usize = 3;
 
 /// Deletes and restores objects, after verifying that this Writer owns the bucket.
 pub(crate) struct Deleter {
-    view: Arc<View>,
-    appender: AppenderHandle,
     pub(super) chunks: Chunks,
     bucket: Arc<Bucket>,
     entropy: Arc<dyn Entropy>,
     pub(super) metrics: Arc<Metrics>,
-    remaining: RemainingObjects,
+    handle: ShipperHandle,
     slots: Semaphore,
     log_limiter: Mutex<LogLimiter>,
 }
@@ -73,13 +69,11 @@ impl Deleter {
         metrics: &Arc<Metrics>,
     ) -> Self {
         Self {
-            view: Arc::clone(&handle.view),
-            appender: handle.appender.clone(),
             chunks,
             bucket: Arc::clone(bucket),
             entropy: Arc::clone(entropy),
             metrics: Arc::clone(metrics),
-            remaining: handle.remaining.clone(),
+            handle: handle.clone(),
             slots: Semaphore::new(CONCURRENT_STREAMS),
             log_limiter: Mutex::new(LogLimiter::new()),
         }
@@ -100,17 +94,17 @@ impl Deleter {
             }
             sleep(wait).await;
         }
-        self.remaining.forget(stream_id);
+        self.handle.remaining.forget(stream_id);
     }
 
     fn is_leader(&self) -> bool {
-        self.appender.log_time_ms().is_some()
+        self.handle.appender.log_time_ms().is_some()
     }
 
     async fn attempt(&self, stream_id: StreamId) -> Result<(), Error> {
         // The semaphore is never closed.
         let Ok(_slot) = self.slots.acquire().await else { return Ok(()) };
-        let deleting = self.view.read(|state, _| state.deleting(stream_id).copied());
+        let deleting = self.handle.view.read(|state, _| state.deleting(stream_id).copied());
         let Some(deleting) = deleting else { return Ok(()) };
         self.check_bucket().await?;
         let names = &self.chunks.names;
@@ -140,7 +134,7 @@ impl Deleter {
             stream_id: stream_id.get(),
         }))
         .await?;
-        self.remaining.forget(stream_id);
+        self.handle.remaining.forget(stream_id);
         tracing::info!(stream = %stream_id, "deleted all objects of a deleted stream");
         Ok(())
     }
@@ -177,7 +171,7 @@ impl Deleter {
     }
 
     pub(super) async fn commit(&self, command: Command) -> Result<(), Error> {
-        let (_, applied) = self.appender.command(command).await.map_err(Error::Log)?;
+        let (_, applied) = self.handle.appender.command(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 
@@ -245,7 +239,7 @@ impl Deleter {
             let done_before = deletions.done;
             let calls = keys.into_iter().map(|key| async move {
                 self.delete_object(key).await?;
-                self.remaining.decrement(stream_id, deleting);
+                self.handle.remaining.decrement(stream_id, deleting);
                 Ok(())
             });
             deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;

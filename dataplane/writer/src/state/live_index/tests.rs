@@ -317,7 +317,7 @@ fn index_matches_the_reference_index() {
             reference.compare(&live, &entropy);
             longest = longest.max(reference.of(stream).len());
         }
-        let memory_bytes: usize = live.streams.values().map(|one| one.memory_bytes()).sum();
+        let memory_bytes: usize = live.streams.values().map(|item| item.memory_bytes()).sum();
         assert_eq!(live.memory_bytes(), memory_bytes);
     }
     assert!(ships > 500 && deletes > 20 && longest > 500, "{ships} {deletes} {longest}");

@@ -271,24 +271,25 @@ impl Case {
         let last = model.incarnations.last().cloned();
         assert_eq!(held, last.map(|last| (last.incarnation, last.before)));
         let mut names: Vec<_> =
-            model.streams.iter().filter(|one| one.alive).map(|one| &one.name).collect();
+            model.streams.iter().filter(|item| item.alive).map(|item| &item.name).collect();
         names.sort();
         let listed = state.streams_by_name("", None).map(|stream| stream.name.to_string());
         assert!(listed.eq(names.into_iter().cloned()));
         let mut subscriptions = model.subscriptions.clone();
         subscriptions.sort_by(|a, b| a.name.cmp(&b.name));
-        assert!(state.subscriptions("").map(|one| &**one).eq(&subscriptions));
+        assert!(state.subscriptions("").map(|item| &**item).eq(&subscriptions));
         for stream in &model.streams {
             self.compare_stream(stream);
         }
-        let mut deleting: Vec<_> = state.all_deleting().map(|(id, one)| (id.get(), *one)).collect();
+        let mut deleting: Vec<_> =
+            state.all_deleting().map(|(id, item)| (id.get(), *item)).collect();
         deleting.sort_by_key(|(id, _)| *id);
         let mut expected: Vec<_> = model.streams.iter().filter_map(ModelStream::deleting).collect();
         expected.sort_by_key(|(id, _)| *id);
         assert_eq!(deleting, expected);
         let live = model.streams.iter().filter(|stream| stream.alive);
         let live =
-            live.flat_map(|one| one.batches.iter().filter(|batch| batch.base >= one.shipped()));
+            live.flat_map(|item| item.batches.iter().filter(|batch| batch.base >= item.shipped()));
         assert_eq!(
             self.live.len_bytes(),
             live.clone().map(|batch| u64::from(batch.len)).sum::<u64>()
@@ -323,16 +324,18 @@ impl Case {
         let left = model.seals.iter().filter(|seal| !seal.is_deleted);
         let (marked, left): (Vec<_>, Vec<_>) = left.partition(|seal| seal.marked.is_some());
         let actual = stream.marked.iter();
-        let actual = actual.map(|one| (one.base_offset, one.intent, Some((one.index, one.marked_ms))));
+        let actual =
+            actual.map(|item| (item.base_offset, item.intent, Some((item.index, item.marked_ms))));
         assert!(actual.eq(marked.iter().map(|seal| (seal.base, seal.intent, seal.marked))));
         let (done, open): (Vec<_>, Vec<_>) =
             left.into_iter().partition(|seal| seal.committed.is_some());
-        let chunks = stream.chunks.iter().map(|one| (one.base_offset, one.next_offset, one.intent));
+        let chunks =
+            stream.chunks.iter().map(|item| (item.base_offset, item.next_offset, item.intent));
         assert!(chunks.eq(done.iter().map(|seal| (seal.base, seal.next, seal.intent))));
-        let sealed = stream.chunks.iter().map(|one| one.sealed_running_ms);
+        let sealed = stream.chunks.iter().map(|item| item.sealed_running_ms);
         assert!(sealed.eq(done.iter().map(|seal| seal.sealed_ms)));
         let seals =
-            stream.open_seals.iter().map(|one| (one.base_offset, one.next_offset, one.intent));
+            stream.open_seals.iter().map(|item| (item.base_offset, item.next_offset, item.intent));
         assert!(seals.eq(open.iter().map(|seal| (seal.base, seal.next, seal.intent))));
         assert_eq!(stream.producers.len(), model.producers.len());
         for producer in &model.producers {
@@ -353,7 +356,10 @@ impl Case {
         for (actual, batch) in actual.iter().zip(&live) {
             let actual_position = (actual.index, actual.op, actual.time_ms, actual.len_bytes);
             assert_eq!(actual_position, (batch.index, batch.op, batch.time_ms, batch.len));
-            assert_eq!((actual.base.get(), u64::from(actual.record_count)), (batch.base, batch.count));
+            assert_eq!(
+                (actual.base.get(), u64::from(actual.record_count)),
+                (batch.base, batch.count)
+            );
         }
         let unsealed: Vec<_> = live.iter().filter(|batch| batch.base >= model.sealed()).collect();
         let actual = self.live.unsealed(id);

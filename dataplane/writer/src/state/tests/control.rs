@@ -337,8 +337,9 @@ fn subscriptions_are_put_by_generation_and_removed_by_name() {
     log.command(put_subscription(newer.clone()));
     assert_eq!(**log.state.subscription("s").unwrap(), newer);
     log.command(put_subscription(subscription("r", 1)));
-    let names =
-        |after| -> Vec<_> { log.state.subscriptions(after).map(|one| one.name.as_str()).collect() };
+    let names = |after| -> Vec<_> {
+        log.state.subscriptions(after).map(|item| item.name.as_str()).collect()
+    };
     assert_eq!((names(""), names("r"), names("s")), (vec!["r", "s"], vec!["s"], vec![]));
     let applied = log.control(remove("s"));
     assert_eq!(applied.control, Some(ControlOutcome::SubscriptionDeleted));
@@ -356,18 +357,18 @@ fn invalid_subscription_is_refused() {
     );
     let many = |count: usize| (0..count).map(|number| format!("{number:04}")).collect();
     let bad: [fn(&mut stored::Subscription); 12] = [
-        |one| one.object = None,
-        |one| one.name = String::new(),
-        |one| one.name = "n".repeat(257),
-        |one| one.streams = vec![],
-        |one| one.streams = (0..1025).map(|number| format!("{number:04}")).collect(),
-        |one| one.streams = vec!["b".into(), "a".into()],
-        |one| one.streams = vec!["a".into(), "a".into()],
-        |one| one.streams = vec![String::new()],
-        |one| one.service_accounts = vec!["y".into(), "x".into()],
-        |one| one.start_from = 0,
-        |one| one.mode = 0,
-        |one| one.mode = 3,
+        |item| item.object = None,
+        |item| item.name = String::new(),
+        |item| item.name = "n".repeat(257),
+        |item| item.streams = vec![],
+        |item| item.streams = (0..1025).map(|number| format!("{number:04}")).collect(),
+        |item| item.streams = vec!["b".into(), "a".into()],
+        |item| item.streams = vec!["a".into(), "a".into()],
+        |item| item.streams = vec![String::new()],
+        |item| item.service_accounts = vec!["y".into(), "x".into()],
+        |item| item.start_from = 0,
+        |item| item.mode = 0,
+        |item| item.mode = 3,
     ];
     for bad in bad {
         let mut subscription = subscription("s", 1);
@@ -464,7 +465,7 @@ fn stream_is_created_only_with_the_active_kek() {
 #[test]
 fn rewrap_completes_when_old_key_object_is_deleted() {
     let mut log = Log::with_orders(1);
-    let is_under = |log: &Log, kek: &str| log.orders().uses_only_kek(kek);
+    let uses_only_kek = |log: &Log, kek: &str| log.orders().uses_only_kek(kek);
     let needs = |log: &Log, kek: &str| log.orders().needs_kek(kek);
     assert!(uses_only_kek(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
     assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefused::OtherKeyObject);

@@ -208,8 +208,8 @@ fn trimmed(first: u64) -> ControlOutcome {
 /// Returns the base offsets of the marked chunks and of the remaining chunks.
 fn bases(log: &Log) -> (Vec<u64>, Vec<u64>) {
     let stream = log.orders();
-    let marked = stream.marked.iter().map(|one| one.base_offset).collect();
-    (marked, stream.chunks.iter().map(|one| one.base_offset).collect())
+    let marked = stream.marked.iter().map(|item| item.base_offset).collect();
+    (marked, stream.chunks.iter().map(|item| item.base_offset).collect())
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use Verdict::{Quarantines, RefusesOtherReplica, RefusesNewer, ServesAll, Truncates};
+use Verdict::{Quarantines, RefusesNewer, RefusesOtherReplica, ServesAll, Truncates};
 use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
 use pyramid_writer::log::disk::{Disk as _, SimDisk};

@@ -43,6 +43,19 @@ impl Log {
         self.next += 1;
     }
 
+    /// Appends one entry and runs the driver.
+    fn write(&mut self) {
+        self.append();
+        self.turn_at(0);
+    }
+
+    fn purge(&self, index: u64) {
+        let upto = LogId { term: 1, index };
+        self.wal.save_committed(upto).unwrap();
+        let purged = Purged { upto, complete_at: index };
+        self.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+    }
+
     fn turn_at(&mut self, ms: u64) -> Turn {
         self.driver.turn(Duration::from_millis(ms))
     }
@@ -58,8 +71,7 @@ fn full_disk_refuses_appends_and_is_retried() {
     disk.set_capacity(Some(24 << 10));
     let mut log = Log::open(&disk, config());
     assert!(!log.wal.usage().refuses_appends());
-    log.append();
-    log.turn_at(0);
+    log.write();
     assert_eq!(log.counts(), (1, 0), "the existing segment is still written");
     assert!(log.wal.usage().refuses_appends() && log.wal.usage().is_under_pressure());
     assert_eq!(disk.list("wal").unwrap(), ["0000000000000000.wal"], "no partial files");
@@ -99,8 +111,7 @@ fn enospc_while_creating_a_spare_is_not_fatal() {
         disk.fail_at(at, io::ErrorKind::StorageFull);
         let mut log = Log::open(&disk, config());
         log.append();
-        log.append();
-        log.turn_at(0);
+        log.write();
         assert_eq!(disk.failures_hit(), 1, "{operation:?}");
         assert_eq!(log.counts(), (1, 0), "{operation:?}");
         assert!(log.wal.usage().refuses_appends(), "{operation:?}");
@@ -117,13 +128,9 @@ fn enospc_while_creating_a_spare_is_not_fatal() {
 fn purge_three_segments(disk: &SimDisk, config: Config) -> (Log, usize) {
     let mut log = Log::open(disk, config);
     for _ in 1..=6 {
-        log.append();
-        log.turn_at(0);
+        log.write();
     }
-    let upto = LogId { term: 1, index: 5 };
-    log.wal.save_committed(upto).unwrap();
-    let purged = Purged { upto, complete_at: 5 };
-    log.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+    log.purge(5);
     let operations = disk.operations();
     log.turn_at(0);
     (log, operations)
@@ -164,13 +171,11 @@ fn startup_needs_no_free_space() {
     let disk = new_disk();
     let mut log = Log::open(&disk, config());
     for _ in 0..3 {
-        log.append();
-        log.turn_at(0);
+        log.write();
     }
     // Leave a torn block at the start of a new segment.
     disk.crash_at(disk.operations() + 3);
-    log.append();
-    log.turn_at(0);
+    log.write();
     assert!(disk.crashed());
     for kept in [false, true] {
         let disk = disk.after_power_cut(|_| kept);
@@ -178,8 +183,7 @@ fn startup_needs_no_free_space() {
         let mut log = Log::open(&disk, config());
         log.turn_at(0);
         assert_eq!(log.wal.entry(half(3)[0].id).unwrap(), half(3)[0]);
-        log.append();
-        log.turn_at(0);
+        log.write();
         assert_eq!(log.counts(), (1, 0), "kept {kept}");
     }
 }
@@ -194,8 +198,7 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     // An entry with its header needs half a segment, and so does the bootstrap block. So 4 + 4
     // segments hold 15 entries.
     for count in 1..=15 {
-        log.append();
-        log.turn_at(0);
+        log.write();
         assert_eq!(log.counts(), (count, 0));
         let usage = log.wal.usage();
         if usage.is_under_pressure() {
@@ -220,8 +223,7 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     // A restart with a larger budget is enough to recover.
     let mut log = Log::open(&disk.after_kill(), config());
     assert_eq!(log.next, 16);
-    log.append();
-    log.turn_at(0);
+    log.write();
     assert_eq!(log.counts(), (1, 0));
 }
 
@@ -237,20 +239,15 @@ fn write_without_space_releases_a_spare() {
     let disk = new_disk();
     disk.copy_on_write();
     let mut log = Log::open(&disk, config);
-    log.append();
-    log.turn_at(0);
+    log.write();
     assert!(!log.wal.usage().refuses_appends());
     fill_up(&disk);
-    log.append();
-    log.turn_at(0);
+    log.write();
     assert_eq!(log.counts(), (2, 0));
     assert!(log.wal.usage().refuses_appends());
 
     // A purged segment is deleted to free space, not kept as a spare.
-    let upto = LogId { term: 1, index: 1 };
-    log.wal.save_committed(upto).unwrap();
-    let purged = Purged { upto, complete_at: 1 };
-    log.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+    log.purge(1);
     log.turn_at(0);
     assert_eq!(disk.list("wal").unwrap(), ["0000000000006000.wal"]);
     assert!(!log.wal.usage().refuses_appends());
@@ -268,8 +265,7 @@ fn write_without_space_blocks_neither_start_nor_stop() {
         let disk = new_disk();
         disk.copy_on_write();
         let mut log = Log::open(&disk, config());
-        log.append();
-        log.turn_at(0);
+        log.write();
         fill_up(&disk);
         log.append();
         assert!(matches!(log.turn_at(0), Turn::Idle(Some(_))));
@@ -298,8 +294,7 @@ fn write_without_space_blocks_neither_start_nor_stop() {
 fn enospc_during_append_loses_nothing() {
     let append_four = |log: &mut Log| {
         for _ in 1..=4 {
-            log.append();
-            log.turn_at(0);
+            log.write();
         }
     };
     let whole = new_disk();
@@ -332,8 +327,7 @@ fn log_files_stay_within_budget() {
     let files = |disk: &SimDisk| disk.list("wal").unwrap().len();
     // An entry needs half a segment, and so does the bootstrap block. These fill three segments.
     for count in 1..=5 {
-        log.append();
-        log.turn_at(0);
+        log.write();
         assert_eq!(log.counts(), (count, 0));
         assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
     }
@@ -342,10 +336,7 @@ fn log_files_stay_within_budget() {
     assert!(log.wal.usage().refuses_appends(), "only commands that free space are accepted");
     assert_eq!(room.bytes, 24 << 10);
 
-    let upto = LogId { term: 1, index: 4 };
-    log.wal.save_committed(upto).unwrap();
-    let purged = Purged { upto, complete_at: 4 };
-    log.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+    log.purge(4);
     log.turn_at(0);
     assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
     assert!(log.wal.room().borrow().append_bytes >= 24 << 10, "there is space again");

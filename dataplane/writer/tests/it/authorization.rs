@@ -17,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::harness::{
-    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, Tenants, TestDir, Writer, append, object_ref,
-    offsets, read, refusal, refusal_kind, subscription, values,
+    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, Tenants, TestDir, Writer, append, declaration,
+    object_ref, offsets, read, refusal, refusal_kind, subscription, values,
 };
 use crate::machine::Machine;
 
@@ -40,20 +40,25 @@ fn subscription_of(name: &str, streams: &[&str], accounts: &[&str]) -> pb::PutSu
     pb::PutSubscription { service_accounts, ..subscription(name, 1, streams) }
 }
 
+async fn multi_tenant() -> (TestDir, Writer, Tenants) {
+    let dir = TestDir::new();
+    let (writer, tenants) = dir.bootstrap_with_tenants().await;
+    (dir, writer, tenants)
+}
+
 /// Starts a replica with a stream and a subscription named `a` that A may use.
-async fn with_a(dir: &TestDir) -> (Writer, Tenants) {
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+async fn with_a() -> (TestDir, Writer, Tenants) {
+    let (dir, mut writer, tenants) = multi_tenant().await;
     writer.put_rights("a", rights(&[A], &[], &[])).await;
     writer.put_subscription(subscription_of("a", &["a"], &[A])).await.unwrap();
-    (writer, tenants)
+    (dir, writer, tenants)
 }
 
 /// Row A8: for an outsider, every response about B's stream or subscription is byte for byte the
 /// same as before it existed. The responses differ for B, and for A once it is authorized.
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_stream_looks_nonexistent() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = with_a(&dir).await;
+    let (_dir, mut writer, tenants) = with_a().await;
     let (a, b) = (tenants.tenant(A), tenants.tenant(B));
     let of_b = || rights(&[B], &[B], &[B]);
     let old_id = writer.put_rights("b", of_b()).await.stream_id;
@@ -117,8 +122,7 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_name_is_hidden_from_previous_owner() {
     for (new, expected) in [(B, Reason::NotFound), (A, Reason::StreamRecreated)] {
-        let dir = TestDir::new();
-        let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+        let (_dir, mut writer, tenants) = multi_tenant().await;
         let mut a = tenants.tenant(A);
         let id = writer.put_rights("x", rights(&[A], &[A], &[A])).await.stream_id;
         let mut session = Session::open(&mut a.calls).await;
@@ -189,8 +193,7 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
 /// that.
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_service_is_restricted_to_the_operator() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = with_a(&dir).await;
+    let (_dir, writer, tenants) = with_a().await;
     for stranger in [A, B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
         assert_eq!(codes, [Code::PermissionDenied; 14], "{stranger}");
@@ -217,8 +220,7 @@ async fn init(tenant: &mut Tenant, stream: &str) -> Result<pb::InitProducerRespo
 /// Row A9: a refusal names the missing permission, and granting it makes the call succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_may_not_append_or_manage() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     writer.put_rights("a", rights(&[], &[], &[])).await;
     writer.put_subscription(subscription_of("s", &["a"], &[A])).await.unwrap();
     let mut a = tenants.tenant(A);
@@ -252,8 +254,7 @@ async fn reader_may_not_append_or_manage() {
 /// Row A9: a producer's name and id belong to the identity that created it.
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_are_scoped_by_identity() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     writer.put_rights("a", rights(&[A, B], &[], &[])).await;
     let (mut a, mut b) = (tenants.tenant(A), tenants.tenant(B));
     let of_a = init(&mut a, "a").await.unwrap();
@@ -310,24 +311,14 @@ async fn listing_shows_only_the_callers_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_grantees_are_refused() {
-    let dir = TestDir::new();
-    let (mut writer, _tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, _tenants) = multi_tenant().await;
     let odd = "spiffe://td/ns/*/sa/app";
     for list in 0..3 {
         let lists: Vec<Vec<&str>> =
             (0..3).map(|n| if n == list { vec![A, odd] } else { vec![A] }).collect();
-        let put = pb::PutStream {
-            object: Some(object_ref("u", 1)),
-            name: "a".into(),
-            rights: Some(rights(&lists[0], &lists[1], &lists[2])),
-            ..Default::default()
-        };
-        let request =
-            pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
-        let mut results = writer.admin.put_streams(request).await.unwrap().into_inner().results;
-        let Some(pb::put_stream_result::Result::Refused(refused)) = results.remove(0).result else {
-            panic!("the stream was accepted")
-        };
+        let rights = Some(rights(&lists[0], &lists[1], &lists[2]));
+        let put = pb::PutStream { rights, ..declaration("a") };
+        let refused = writer.try_put(vec![put]).await.remove(0).unwrap_err();
         let what = ["appenders", "readers", "managers"][list];
         assert_eq!(refused.reason(), Reason::Invalid);
         assert!(
@@ -346,8 +337,7 @@ async fn invalid_grantees_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_closes_after_refusals_for_256_streams() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     writer.put_rights("a", rights(&[A], &[], &[])).await;
     let mut a = tenants.tenant(A);
     for refused in [255, 256] {
@@ -593,8 +583,7 @@ fn reasons(reason: Reason) -> (Reason, Effect, bool) {
 /// other.
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_only_the_affected_calls() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     let mut a = tenants.tenant(A);
     for name in ["gone", "kept"] {
         writer.put_rights(name, rights(&[A], &[A], &[])).await;
@@ -656,8 +645,7 @@ async fn revocation_ends_only_the_affected_calls() {
 /// deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_subscription_ends_dependent_reads() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     let mut a = tenants.tenant(A);
     for name in ["r", "s", "t"] {
         writer.put_rights(name, rights(&[], &[], &[])).await;
@@ -683,8 +671,7 @@ async fn deleted_subscription_ends_dependent_reads() {
 /// Row A11: the subscription is unchanged, and the stream in another namespace revokes access.
 #[tokio::test(flavor = "multi_thread")]
 async fn cross_namespace_subscription_needs_stream_grant() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     let mut a = tenants.tenant(A);
     let listed = rights(&[], &["spiffe://td/ns/a/sa/*"], &[]);
     let id = writer.put_rights("bank/orders", listed).await.stream_id;
@@ -705,8 +692,7 @@ async fn cross_namespace_subscription_needs_stream_grant() {
 /// Row A11: a caller that keeps another permission learns which one was revoked.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_revocation_names_the_missing_permission() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     let mut a = tenants.tenant(A);
     writer.put_rights("x", rights(&[A], &[A], &[A])).await;
     let mut session = Session::open(&mut a.calls).await;
@@ -775,8 +761,7 @@ async fn pipelined(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, V
 #[tokio::test(flavor = "multi_thread")]
 async fn in_flight_appends_get_accurate_responses_on_revocation() {
     for revoke in [false, true] {
-        let dir = TestDir::new();
-        let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+        let (_dir, mut writer, tenants) = multi_tenant().await;
         let mut a = tenants.tenant(A);
         writer.put_rights("x", rights(&[A], &[], &[])).await;
         let (written, refused) = pipelined(&mut writer, &mut a, revoke).await;
@@ -801,8 +786,7 @@ async fn in_flight_appends_get_accurate_responses_on_revocation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_takes_effect_without_reconnecting() {
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     let mut a = tenants.tenant(A);
     writer.put_rights("x", rights(&[], &[], &[])).await;
     writer.append("x", &["first"]).await;
@@ -829,8 +813,7 @@ async fn grant_takes_effect_without_reconnecting() {
 #[tokio::test(flavor = "multi_thread")]
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const EVERY: &str = "spiffe://td/ns/a/sa/*";
-    let dir = TestDir::new();
-    let (mut writer, tenants) = dir.bootstrap_with_tenants().await;
+    let (_dir, mut writer, tenants) = multi_tenant().await;
     let (mut a, mut stranger) = (tenants.tenant(A), tenants.tenant(B));
     writer.put_rights("x", rights(&[EVERY], &[], &[])).await;
     writer.put_subscription(subscription_of("s", &["x"], &[EVERY])).await.unwrap();
