@@ -297,9 +297,9 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     /// The object store for chunks and snapshots.
     pub store: Arc<dyn ObjectStore>,
-    /// What wraps keys.
+    /// The key-encryption keys.
     pub keks: SharedKeks,
-    /// Wall clock.
+    /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// The source of randomness for ids, keys and elections.
     pub entropy: Arc<dyn Entropy>,
@@ -453,9 +453,9 @@ fn bootstrap(
     }
 }
 
-/// What a directory holds.
-struct Held {
-    /// Checkpoints; the newest one is where the state begins.
+/// The data that is loaded from a directory at startup.
+struct LoadedData {
+    /// The checkpoints on disk. The state starts from the newest one.
     checkpoints: checkpoint::CheckpointScan,
     wal: Wal,
     opened: wal::Opened,
@@ -541,7 +541,7 @@ async fn recover(
         };
         let causes = error_chain(&error);
         if !error.is_store_failure() {
-            tracing::error!(error = causes, "the recovery failed; remove the cause and restart");
+            tracing::error!(error = causes, "the recovery failed; fix the cause and restart");
             return pb::Recovery { error: causes, ..pb::Recovery::default() };
         }
         tracing::warn!(error = causes, "the recovery failed, retrying");

@@ -54,7 +54,7 @@ pub use segment::{DIR, create, create_after};
 
 use crate::log::disk::Volume;
 
-/// Whose directory it is.
+/// Identifies a replica, its volume and its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster id, which is chosen at bootstrap.

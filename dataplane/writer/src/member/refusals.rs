@@ -103,7 +103,7 @@ pub(crate) fn refusal(refused: Refused) -> Refusal {
             ),
         )
         .with_detail(Detail::NextOffset(next.get())),
-        Refused::Overflow => Refusal::new(Reason::Invalid, "the stream's offsets are used up"),
+        Refused::Overflow => Refusal::new(Reason::Invalid, "the stream has run out of offsets"),
     }
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
         ControlRefused::Voided => failure(Failure::Dropped),
         ControlRefused::Invalid { what } => invalid(*what),
         ControlRefused::NotBootstrapped => {
-            Refusal::new(Reason::Unavailable, "the cluster is not founded yet; retry")
+            Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
         }
         ControlRefused::OtherCluster => {
             Refusal::new(Reason::Foreign, "this replica belongs to another cluster")
@@ -243,8 +243,8 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefused::Overflow => invalid("a counter of the stream is used up"),
-        // Only the shipper sends commands that can be refused so, and it looks at them itself.
+        ControlRefused::Overflow => invalid("a counter of the stream is exhausted"),
+        // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefused::NotContiguous { .. }
         | ControlRefused::KeyNotStored
         | ControlRefused::OtherKeyObject

@@ -95,7 +95,8 @@ pub(super) struct Running {
     wal_task: JoinSet<()>,
     raft_thread: RaftThread,
     appender: tokio::task::JoinHandle<()>,
-    /// One, once it serves. It has something to do after all others.
+    /// The checkpoint task, which is joined separately because it writes a final checkpoint after
+    /// the other tasks have stopped.
     checkpointer: JoinSet<Checkpointer>,
     tasks: JoinSet<()>,
 }
@@ -174,8 +175,8 @@ impl Running {
         Ok(running)
     }
 
-    /// Starts what a replica does by itself.
-    fn begin_work(
+    /// Spawns the background tasks.
+    fn spawn_tasks(
         &mut self,
         parts: &Parts,
         kept: Vec<CheckpointInfo>,
@@ -185,7 +186,7 @@ impl Running {
         let member = Arc::clone(&self.member);
         let (keks, view) = (keks.clone(), Arc::clone(&member.view));
         self.tasks.spawn(keks.reload_periodically(view, *threads, shutdown.clone()));
-        self.tasks.spawn(Arc::clone(&member).follow_free_disk(*threads));
+        self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
         let (serving, leads) = (member.appender.serving(), self.consensus.clone());
         let attachments = member.attachments.clone();
         self.tasks.spawn(attachments.follow_terms(serving, leads, shutdown.clone()));

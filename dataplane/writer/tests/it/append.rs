@@ -692,8 +692,8 @@ async fn producer_limit_refusal_includes_advice() {
     }
     let refusal = writer.init_producer("a", "one more", None).await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::TooManyProducers);
-    assert!(refusal.message.contains("has 1024 producers, which is the most"), "{refusal:?}");
-    assert!(refusal.message.contains("; use their names again, or append without"), "{refusal:?}");
+    assert!(refusal.message.contains("its limit of 1024 producers"), "{refusal:?}");
+    assert!(refusal.message.contains("; reuse a producer name, or append without"), "{refusal:?}");
     assert!(writer.init_producer("a", "7", None).await.is_ok(), "an existing name still works");
     writer.append("a", &["without a producer"]).await;
     writer.stop().await;

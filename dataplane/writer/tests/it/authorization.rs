@@ -704,7 +704,7 @@ async fn partial_revocation_names_the_missing_permission() {
     writer.put_rights("x", rights(&[], &[], &[A])).await;
     let refused = follower.refused().await;
     assert_eq!(refused.reason(), Reason::Denied);
-    assert!(refused.message.contains("has not the right to read"), "{}", refused.message);
+    assert!(refused.message.contains("lacks the read permission"), "{}", refused.message);
     assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
     writer.append("x", &["second"]).await;
     assert_eq!(watch.receive().await, [("x".into(), Some(2))], "any permission allows watching");

@@ -130,7 +130,7 @@ async fn filling_log_throttles_before_it_refuses() {
     while wal_percent(&mut writer).await < 78 {
         writer.append("a", &[&"x".repeat(100_000)]).await;
     }
-    let refusal = refused_in_flight(&mut writer, &"x".repeat(5_000), "fills up").await;
+    let refusal = refused_in_flight(&mut writer, &"x".repeat(5_000), "filling up").await;
     assert_throttled(&refusal);
     assert!(wal_percent(&mut writer).await < 90);
     assert!(writer.append("a", &["a single append still works"]).await.first_offset.is_some());

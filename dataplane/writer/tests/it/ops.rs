@@ -105,7 +105,7 @@ async fn replica_is_ready_only_while_serving() {
     get(&writer.ops, "/healthz").await.unwrap();
     let stopping = writer.start_shutdown();
     let response = send_get(connection, "/readyz").await;
-    assert_eq!(response, Some((503, "no: it stops\n".to_owned())));
+    assert_eq!(response, Some((503, "no: shutting down\n".to_owned())));
     stopping.await;
 }
 

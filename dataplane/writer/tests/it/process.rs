@@ -163,7 +163,7 @@ async fn damaged_acknowledged_data_prevents_startup() {
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     assert_eq!(code, Some(75));
     let prefix = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
-    let end = "the files were left as they are; replace this replica, or restore the volume if it is \
+    let end = "the files were left untouched; replace this replica, or restore the volume if it is \
                the only one\n";
     assert!(printed.starts_with(prefix) && printed.ends_with(end), "{printed}");
     assert_eq!(printed.lines().count(), 1, "{printed}");

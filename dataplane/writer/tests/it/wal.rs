@@ -327,7 +327,8 @@ fn inline_append_completes_before_returning() {
     // The log's own thread may be busy writing, so allow several attempts.
     let is_inline = (1..=100).any(|index| {
         let (notify, flushed) = mpsc::channel();
-        wal.append_here(
+        wal.append_on(
+            wal::WriteOn::Caller,
             vec![varied_entry(index)],
             Box::new(move |done| notify.send(done).unwrap()),
         )
