@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Plants one bug after the other, and prints which test notices it. Fails if none does.
-# Usage: canaries.sh LOGS, the folder that gets what the tests say.
+# Injects each canary bug in turn and prints the test that detects it. Fails if a bug is missed.
+# Usage: canaries.sh LOGS, where LOGS is the directory for the test output.
 set -euo pipefail
 cargo=${CARGO:-cargo}
 mkdir -p "$1"
 logs=$(cd "$1" && pwd)
 cd "$(dirname "$0")/.."
 
-# run NUMBER TESTS...: with this bug planted; 0 is none.
+# run NUMBER TESTS...: runs the tests with this bug injected, or with none for 0.
 run() {
     PYRAMID_CANARY=$1 $cargo test --workspace --locked --features pyramid-protocol/canary \
         --lib --test it -- "${@:2}" </dev/null >"$logs/$1.log" 2>&1
 }
 
-# The tests that must notice a bug.
+# Prints the tests that must detect a bug.
 tests_for() {
     case $1 in
         AcknowledgesBeforeFlush) echo survives_power_cut ;;
@@ -23,7 +23,7 @@ tests_for() {
         ForgetsProducers) echo state::tests::images ;;
         IgnoresStreamId | SkipsAtFirstPush) echo negotiation::tests ;;
         *)
-            echo "no test is named here for the bug $1" >&2
+            echo "no test is listed for the bug $1" >&2
             return 1
             ;;
     esac
@@ -31,31 +31,31 @@ tests_for() {
 
 if ! run 0 survives_power_cut wal::damage checkpointer:: state::tests:: negotiation::tests; then
     tail -n 50 "$logs/0.log" >&2
-    echo "the suites fail without a planted bug" >&2
+    echo "the tests fail even without an injected bug" >&2
     exit 1
 fi
-echo "nothing is planted: all tests pass"
+echo "all tests pass without an injected bug"
 
 unnoticed=0
 while read -r number bug; do
     tests=$(tests_for "$bug")
     run "$number" "$tests" || true
     log=$logs/$number.log
-    # A build that fails has not noticed anything.
+    # A build failure does not count as a detection.
     test=$(sed -n 's/^---- \(.*\) stdout ----$/\1/p' "$log" | head -n 1)
     if [ -z "$test" ] && grep -q "process didn't exit successfully" "$log"; then
-        # A panic that ended the whole test program: no test is named.
+        # A panic aborted the test binary, so no test is named.
         test="panic at $(sed -n 's/^thread .* panicked at \(.*\):$/\1/p' "$log" | head -n 1)"
     fi
     suite=$(sed -n 's/^ *Running .*deps.\(.*\)-[0-9a-f]*)$/\1/p' "$log" | tail -n 1)
     if [ -z "$test" ]; then
         unnoticed=$((unnoticed + 1))
-        suite=nobody
+        suite=none
     fi
     printf '%s  %-24s %-16s %s\n' "$number" "$bug" "$suite" "$test"
 done < <(sed -n 's/^    \([A-Za-z]*\) = \([0-9]*\),$/\2 \1/p' dataplane/protocol/src/canary.rs)
 
 if [ "$unnoticed" -gt 0 ]; then
-    echo "$unnoticed planted bugs went unnoticed; see $logs" >&2
+    echo "$unnoticed injected bugs were not detected; see $logs" >&2
     exit 1
 fi

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Runs a test program of `make check`, unless it has passed before and nothing that it reads or starts has
-# changed since. Cargo calls it with the program and its arguments.
+# Cargo runner for `make check`. It skips a test binary that has passed before if none of its inputs
+# has changed. Cargo passes the binary and its arguments.
 set -euo pipefail
 program=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
 
-# Arguments, settings, and the files with their sizes and times. Rust sources are in the test program, but
-# the suite about the checkout reads them, too.
+# The fingerprint covers the arguments, the settings, and the size and time of each file. Rust
+# sources are already compiled into the binary, but the repository tests also read them.
 state() {
     printf '%s\n' "$@"
     env | grep '^PYRAMID_' | sort || true
@@ -17,7 +17,7 @@ state() {
         -o -name target \) -prune -o -type f "${names[@]}" -printf '%p %s %T@\n' | sort
 }
 
-# Taken before the run: what changes while tests run is tested the next time.
+# The fingerprint is taken before the run, so changes during the run are tested next time.
 now=$(state "$@" | cksum)
 if [ "$now" = "$(cat "$program.passed" 2>/dev/null)" ]; then
     echo "unchanged since it passed"

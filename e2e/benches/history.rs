@@ -1,20 +1,19 @@
-//! What history costs one Writer: disk, memory, and the time of a restart.
+//! Measures how disk usage, memory and restart time of a Writer grow with its history.
 //!
-//! `cargo bench -p pyramid-e2e --bench history` starts the published `pyramid-writer` on a temporary
-//! folder and appends 1, 2, 5 and 10 GB of records (unit: 10^9 bytes), in all. At each of them it
-//! prints the rate, the size of the write-ahead log and of the checkpoints, the memory of the
-//! process, and how long it takes from a start after kill -9, and after a clean stop, until requests
-//! are taken, as a table and as a line of JSON for `e2e/peers/plot.py`. At the end `pyramid verify`
-//! reads all that was stored.
+//! `cargo bench -p pyramid-e2e --bench history` starts the release `pyramid-writer` in a temporary
+//! directory and appends up to 1, 2, 5 and 10 GB of records (10^9 bytes each). At each step it
+//! prints the append rate, the size of the WAL and the checkpoints, the resident memory, and the
+//! restart time after SIGKILL and after a clean stop. The output is a table and JSON lines for
+//! `e2e/peers/plot.py`. Finally, `pyramid verify` reads everything that was stored.
 //!
-//! The records are lines of JSON that shrink to about a fifth; 4 GB of disk are used at most.
+//! The records are JSON lines that compress to about a fifth, so at most 4 GB of disk are used.
 
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
     clippy::cast_precision_loss,
     clippy::disallowed_methods,
-    reason = "a benchmark on this machine's clock that fails loudly"
+    reason = "a benchmark uses the real clock and panics on errors"
 )]
 
 use std::path::Path;
@@ -25,7 +24,7 @@ use pyramid_client::append::Options as SessionOptions;
 use pyramid_client::connection::Options;
 use pyramid_client::{AppendSession, Client};
 use pyramid_e2e::plain_writer;
-use pyramid_e2e::process::{Folder, Process, Recipe, published_program};
+use pyramid_e2e::process::{Process, ProcessSpec, TestDir, release_program};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
@@ -34,23 +33,23 @@ use tokio::task::JoinSet;
 const GB: u64 = 1_000_000_000;
 const STOPS: [u64; 4] = [GB, 2 * GB, 5 * GB, 10 * GB];
 
-/// Streams, each with a producer of its own.
+/// The number of streams, each with its own producer.
 const STREAMS: u64 = 4;
 
-/// Records of one append.
+/// The number of records per append.
 const RECORDS: u64 = 250;
 
-/// A budget that all of the history would exceed several times. Unit: bytes.
+/// A WAL budget that the whole history exceeds several times.
 const WAL_BYTES_MAX: &str = "2000000000";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let folder = Folder::new()?;
-    let recipe = plain_writer::recipe(&folder, &["--wal-bytes-max", WAL_BYTES_MAX])?;
-    let mut writer = recipe.start().await?;
-    let mut admin = plain_writer::found(&writer).await?;
+    let dir = TestDir::new()?;
+    let spec = plain_writer::spec(&dir, &["--wal-bytes-max", WAL_BYTES_MAX])?;
+    let mut writer = spec.start().await?;
+    let mut admin = plain_writer::bootstrap(&writer).await?;
     plain_writer::put_streams(&mut admin, (0..STREAMS).map(name)).await?;
-    println!("{} budget of the log, {STREAMS} streams", mb(WAL_BYTES_MAX.parse()?));
+    println!("{} WAL budget, {STREAMS} streams", mb(WAL_BYTES_MAX.parse()?));
     println!(
         "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
         "history", "rate", "log", "checkpoints", "memory", "after kill", "after stop"
@@ -63,13 +62,13 @@ async fn main() -> anyhow::Result<()> {
             sequence += 1;
         }
         let rate = (appended - before) as f64 / start.elapsed().as_secs_f64() / 1e6;
-        let (memory, _) = writer.memory_bytes()?;
+        let memory = writer.memory_bytes("VmRSS")?;
         let (log, checkpoints) =
-            (size(&folder.join("data/wal"))?, size(&folder.join("data/checkpoint"))?);
+            (size(&dir.join("data/wal"))?, size(&dir.join("data/checkpoint"))?);
         let after_kill;
-        (writer, after_kill) = restarted(&recipe, writer, true).await?;
+        (writer, after_kill) = restarted(&spec, writer, true).await?;
         let after_stop;
-        (writer, after_stop) = restarted(&recipe, writer, false).await?;
+        (writer, after_stop) = restarted(&spec, writer, false).await?;
         println!(
             "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
             mb(appended),
@@ -89,7 +88,7 @@ async fn main() -> anyhow::Result<()> {
         println!("{figures}");
     }
     writer.terminate(Duration::from_secs(60)).await?;
-    verify(&folder).await
+    verify(&dir).await
 }
 
 fn name(number: u64) -> String {
@@ -100,7 +99,7 @@ fn mb(bytes: u64) -> String {
     format!("{} MB", bytes / 1_000_000)
 }
 
-/// Appends about so many bytes of records to all streams; how many it were.
+/// Appends about `bytes` of records across all streams and returns the exact amount.
 async fn append(writer: &Process, bytes: u64, sequence: u64) -> anyhow::Result<u64> {
     let mut producers = JoinSet::new();
     for stream in 0..STREAMS {
@@ -130,17 +129,17 @@ async fn produce(client: Client, stream: u64, sequence: u64, bytes: u64) -> anyh
         };
         pending.push(session.append(request).await);
     }
-    for answer in pending {
-        answer.await.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
+    for response in pending {
+        response.await.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
     }
     Ok(appended)
 }
 
-/// About 1 KB that shrink like real events do.
+/// Generates a record of about 1 KB that compresses like a real event.
 fn record(number: u64) -> pb::Record {
     let mut value = String::with_capacity(1100);
     for item in 0..10 {
-        // A cheap hash: neighbouring records have little in common.
+        // A cheap hash keeps neighbouring records dissimilar.
         let mixed = (number * 10 + item).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         value += &format!(
             "{{\"order\":{number},\"item\":{item},\"customer\":\"c-{:x}\",\"amount\":{},\"currency\":\"EUR\"}}\n",
@@ -151,9 +150,9 @@ fn record(number: u64) -> pb::Record {
     pb::Record { value: value.into(), headers: vec![] }
 }
 
-/// Ends the Writer and starts it again; how long it took until it served.
+/// Restarts the Writer and returns it with the time that it needed to become ready.
 async fn restarted(
-    recipe: &Recipe,
+    spec: &ProcessSpec,
     writer: Process,
     kills: bool,
 ) -> anyhow::Result<(Process, Duration)> {
@@ -161,26 +160,26 @@ async fn restarted(
         writer.kill().await?;
     } else {
         let status = writer.terminate(Duration::from_secs(60)).await?;
-        ensure!(status.success(), "the Writer ended with {status}");
+        ensure!(status.success(), "the Writer exited with {status}");
     }
     let start = Instant::now();
-    Ok((recipe.start().await?, start.elapsed()))
+    Ok((spec.start().await?, start.elapsed()))
 }
 
-fn size(folder: &Path) -> anyhow::Result<u64> {
-    let files = std::fs::read_dir(folder)?;
-    // A file may go between the two calls.
+fn size(dir: &Path) -> anyhow::Result<u64> {
+    let files = std::fs::read_dir(dir)?;
+    // A file may be removed during the listing.
     let sizes = files.map(|file| Ok(file?.metadata().map_or(0, |file| file.len())));
     sizes.sum()
 }
 
-async fn verify(folder: &Folder) -> anyhow::Result<()> {
+async fn verify(dir: &TestDir) -> anyhow::Result<()> {
     let start = Instant::now();
-    let output = tokio::process::Command::new(published_program("pyramid")?)
+    let output = tokio::process::Command::new(release_program("pyramid")?)
         .args(["verify", "--object-store"])
-        .arg(format!("file:{}", folder.join("objects").display()))
+        .arg(format!("file:{}", dir.join("objects").display()))
         .arg("--kek-file")
-        .arg(folder.join("kek"))
+        .arg(dir.join("kek"))
         .output()
         .await?;
     print!(

@@ -1,10 +1,9 @@
-//! What many streams cost one Writer: their creation, memory, the time of a restart, and whether an
-//! append takes longer for them.
+//! Measures how the number of streams affects a Writer's creation rate, memory, restart time and
+//! append latency.
 //!
-//! `cargo bench --workspace --profile dev --bench streams` starts the published `pyramid-writer` on a
-//! temporary folder and creates 1 to 100,000 streams, in all. Each gets one record of 1 KiB. At each
-//! power of ten it prints the figures of that many, as a table and as a line of JSON for
-//! `e2e/peers/plot.py`.
+//! `cargo bench --workspace --profile dev --bench streams` starts the release `pyramid-writer` in a
+//! temporary directory and creates up to 100,000 streams with one 1 KiB record each. At each power
+//! of ten it prints the results, as a table and as JSON lines for `e2e/peers/plot.py`.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,7 +11,7 @@
     clippy::indexing_slicing,
     clippy::cast_precision_loss,
     clippy::disallowed_methods,
-    reason = "a benchmark on this machine's clock that fails loudly"
+    reason = "a benchmark uses the real clock and panics on errors"
 )]
 
 use std::time::{Duration, Instant};
@@ -21,55 +20,55 @@ use pyramid_client::append::Options as SessionOptions;
 use pyramid_client::connection::Options;
 use pyramid_client::{AppendSession, Client};
 use pyramid_e2e::plain_writer;
-use pyramid_e2e::process::{Folder, Process};
+use pyramid_e2e::process::{Process, TestDir};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
 
 const COUNTS: [usize; 6] = [1, 10, 100, 1_000, 10_000, 100_000];
 
-/// Streams of one call, and of one session.
+/// The number of streams per declaration call and per append session.
 const TOGETHER: usize = 1_000;
 
 const RECORD_BYTES: usize = 1024;
 
-/// Appends, one after the other, of which a latency is taken.
+/// The number of sequential appends whose latency is measured.
 const TIMED: usize = 500;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let folder = Folder::new()?;
-    let recipe = plain_writer::recipe(&folder, &[])?;
-    let mut writer = recipe.start().await?;
-    let mut admin = plain_writer::found(&writer).await?;
-    let (empty, _) = writer.memory_bytes()?;
+    let dir = TestDir::new()?;
+    let spec = plain_writer::spec(&dir, &[])?;
+    let mut writer = spec.start().await?;
+    let mut admin = plain_writer::bootstrap(&writer).await?;
+    let empty = writer.memory_bytes("VmRSS")?;
     println!(
         "{:>8} {:>12} {:>10} {:>10} {:>10} {:>10}",
         "streams", "created", "memory", "restart", "p50", "p99"
     );
     let mut there = 0;
     for count in COUNTS {
-        let begin = Instant::now();
+        let start = Instant::now();
         for first in (there..count).step_by(TOGETHER) {
             let names = (first..count.min(first + TOGETHER)).map(name);
             plain_writer::put_streams(&mut admin, names).await?;
         }
-        let created = (count - there) as f64 / begin.elapsed().as_secs_f64();
+        let created = (count - there) as f64 / start.elapsed().as_secs_f64();
         for first in (there..count).step_by(TOGETHER) {
             append_to_each(&writer, first..count.min(first + TOGETHER)).await?;
         }
         there = count;
-        let (memory, _) = writer.memory_bytes()?;
+        let memory = writer.memory_bytes("VmRSS")?;
         let mut latencies = one_after_the_other(&writer, count).await?;
         latencies.sort_unstable();
         let (p50, p99) = (latencies[TIMED / 2], latencies[TIMED * 99 / 100]);
 
         writer.kill().await?;
-        let begin = Instant::now();
-        writer = recipe.start().await?;
+        let start = Instant::now();
+        writer = spec.start().await?;
         append_to_each(&writer, 0..1).await?;
-        let restart = begin.elapsed();
-        admin = plain_writer::found(&writer).await?;
+        let restart = start.elapsed();
+        admin = plain_writer::bootstrap(&writer).await?;
 
         println!(
             "{count:>8} {created:>10.0}/s {:>7} MB {:>7.0} ms {:>7.2} ms {:>7.2} ms",
@@ -117,22 +116,22 @@ async fn append_to_each(writer: &Process, streams: std::ops::Range<usize>) -> an
     for stream in streams {
         pending.push(session.append(request(stream)?).await);
     }
-    for answer in pending {
-        answer.await.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
+    for response in pending {
+        response.await.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
     }
     Ok(())
 }
 
-/// To streams all over the range.
+/// Measures sequential appends that are spread over all streams.
 async fn one_after_the_other(writer: &Process, streams: usize) -> anyhow::Result<Vec<Duration>> {
     let session = session(writer)?;
     let mut latencies = Vec::new();
     for number in 0..TIMED {
         let request = request(number * 7919 % streams)?;
-        let begin = Instant::now();
-        let answer = session.append(request).await.await;
-        answer.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
-        latencies.push(begin.elapsed());
+        let start = Instant::now();
+        let response = session.append(request).await.await;
+        response.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
+        latencies.push(start.elapsed());
     }
     Ok(latencies)
 }

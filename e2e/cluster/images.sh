@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Builds the images of all programs, and the one that holds pods, and writes them as archives.
-# Usage: images.sh PROGRAMS ARCHIVES, the folder of programs and the folder that gets archives.
-# Static programs are the published ones: their images have nothing else inside, and a size limit.
-# Programs of a debug build are stripped, and their images have the libraries of this machine, too.
-# Needs buildah or docker, and a C compiler.
+# Builds the images of all programs and the pause image, and writes them as archives.
+# Usage: images.sh PROGRAMS ARCHIVES, the input and output directories.
+# Static release binaries get minimal images with a size limit. Debug binaries are stripped, and
+# their images include the shared libraries of this machine.
+# Requires buildah or docker, and a C compiler.
 set -euo pipefail
 programs=$1
 archives=$2
 checkout=$(cd "$(dirname "$0")/../.." && pwd)
 
-# The size of a published image on a node. A node pulls less, because registries compress layers.
-# Unit: bytes.
+# The size limit in bytes of an unpacked release image. Pulls are smaller, because registries
+# compress layers.
 size_max=$((35 * 1000 * 1000))
 authorities=/etc/ssl/certs/ca-certificates.crt
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$checkout/Cargo.toml" | head -1)
@@ -28,17 +28,17 @@ mkdir -p "$archives"
 context=$(mktemp -d)
 trap 'rm -rf "$context"' EXIT
 
-# libraries PROGRAM: the shared libraries that it loads; nothing for a static program.
+# libraries PROGRAM: prints the shared libraries of a program, or nothing if it is static.
 libraries() {
     ldd "$1" 2>/dev/null | grep -o '/[^ ]*' || true
 }
 
-# image NAME:TAG CONTAINERFILE: from the files in the context.
+# image NAME:TAG CONTAINERFILE: builds an image from the files in the context.
 image() {
     local name=localhost/$1 archive=$archives/${1%%:*}.tar
     if command -v buildah >/dev/null; then
         buildah build --quiet --isolation chroot --file "$2" --tag "$name" "$context" >/dev/null
-        # buildah adds to an archive that exists.
+        # buildah would append to an existing archive.
         rm -f "$archive.part"
         buildah push --quiet "$name" "docker-archive:$archive.part:$name"
         buildah rmi "$name" >/dev/null
@@ -49,7 +49,7 @@ image() {
     local size
     size=$(stat --format %s "$archive.part")
     if [ "$published" = yes ] && [ "$size" -ge "$size_max" ]; then
-        echo "$archive has $size bytes, not below $size_max" >&2
+        echo "$archive has $size bytes, the limit is $size_max" >&2
         exit 1
     fi
     mv "$archive.part" "$archive"
@@ -62,8 +62,8 @@ image pause:1 "$checkout/e2e/cluster/pause/Containerfile"
 rm "$context/pause"
 
 cp "$authorities" "$context"
-while read -r image program folder; do
-    containerfile=$checkout/$folder/Containerfile
+while read -r image program dir; do
+    containerfile=$checkout/$dir/Containerfile
     mapfile -t shared < <(libraries "$programs/$program")
     if [ ${#shared[@]} -gt 0 ]; then
         published=no

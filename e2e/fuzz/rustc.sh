@@ -1,7 +1,7 @@
 #!/bin/sh
-# Called by cargo in the place of rustc for our own crates. Those that end up in the fuzzer are told
-# to count the ways through their code, which is what libFuzzer goes by, and are optimised, with all
-# checks. Other packages are built as ever, so that they need not be built again.
+# Cargo's rustc wrapper for the workspace crates. Crates that end up in the fuzzer get coverage
+# instrumentation for libFuzzer and are optimised with all checks enabled. Other packages keep their
+# flags, so they need no rebuild.
 rustc=$1
 shift
 case " $* " in

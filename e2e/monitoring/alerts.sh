@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests the alerts as the chart renders them and that of the restore drill, and that each has a test and a
-# runbook.
+# Tests the alerts that the chart renders and the alert of the restore drill, and checks that each
+# has a test and a runbook.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 work="$(mktemp -d)"
@@ -16,7 +16,7 @@ for alert in $(sed -n 's/^ *- alert: //p' "$work/all.yaml"); do
     grep -qx "## $alert" docs/runbooks.md || { echo "$alert has no runbook" >&2; exit 1; }
 done
 
-# Texts are for people: promtool would want them word for word.
+# Annotations are ignored, because promtool would compare them verbatim.
 sed '/^ *annotations:/,/^ *runbook_url:/d' "$work/all.yaml" >"$work/rules.yaml"
 cp e2e/monitoring/alerts.yaml "$work/tests.yaml"
 .tools/promtool test rules "$work/tests.yaml"

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Runs every query of the dashboard on real metrics, and fails if one finds nothing.
+"""Runs every dashboard query against real metrics and fails if one returns nothing.
 
-They come from the real programs: `pyramid dev` with a producer and an application, and the operator
-with an API server that has no nodes, so that its Writer never gets a Pod. A real Prometheus collects
-them with the labels that the PodMonitors of the chart give, and loads the alerts as the chart renders
-them: of each alert every selector must find series. Then promtool judges all names.
+The metrics come from `pyramid dev` with a producer and an application, and from the operator on an
+API server without nodes, so its Writer never gets a Pod. Prometheus scrapes them with the labels of
+the chart's PodMonitors and loads the rendered alerts. Every selector of every alert must match a
+series. Finally, promtool checks the metric names.
 
-Usage: queries.py PROGRAMS, the folder with the programs. The other programs are in .tools.
+Usage: queries.py PROGRAMS, the directory of the binaries. Other tools are taken from .tools.
 """
 
 import json
@@ -29,49 +29,49 @@ EXAMPLES = ROOT / "docs/examples/kubernetes"
 TOOLS = ROOT / ".tools"
 NAMESPACE = "pyramid-system"
 LOOPBACK = "127.0.0.1"
-# For whatever is waited for. Unit: seconds.
+# The timeout of every wait, in seconds.
 WAIT = 90
 
 
 class Failed(Exception):
-    """What did not happen."""
+    """An expected condition was not met."""
 
 
 class Run:
-    """Programs that end with it, and a folder for what they keep and say."""
+    """The processes of a run, and a directory for their data and logs."""
 
-    def __init__(self, folder):
-        self.folder = Path(folder)
+    def __init__(self, directory):
+        self.directory = Path(directory)
         self.processes = []
 
     def start(self, name, *command, **environment):
-        with open(self.folder / f"{name}.out", "wb") as out, open(self.folder / f"{name}.log", "wb") as log:
+        with open(self.directory / f"{name}.out", "wb") as out, open(self.directory / f"{name}.log", "wb") as log:
             self.processes.append(subprocess.Popen(
-                list(map(str, command)), cwd=self.folder, env=environment,
+                list(map(str, command)), cwd=self.directory, env=environment,
                 stdin=subprocess.DEVNULL, stdout=out, stderr=log))
 
-    def until(self, what, ask):
-        """The first answer that counts as true."""
+    def until(self, what, request):
+        """Polls until the result is truthy and returns it."""
         end = time.monotonic() + WAIT
         while time.monotonic() < end:
             for process in self.processes:
                 if process.poll() is not None:
-                    raise Failed(f"{process.args[0]} has ended")
+                    raise Failed(f"{process.args[0]} has exited")
             try:
-                if answer := ask():
-                    return answer
+                if response := request():
+                    return response
             except OSError:
                 pass
             time.sleep(0.2)
         raise Failed(f"not within {WAIT} s: {what}")
 
     def line(self, name):
-        """The first line that a program says."""
-        file = self.folder / f"{name}.out"
+        """Returns the first line of a program's output."""
+        file = self.directory / f"{name}.out"
         return self.until(f"{name} is ready", lambda: re.match(".*\n", file.read_text())).group()
 
     def stop(self):
-        # Nobody outlives what it needs.
+        # Stop each process before those that it depends on.
         for process in reversed(self.processes):
             process.terminate()
             try:
@@ -88,8 +88,8 @@ def free_address():
 
 
 def get(address, path):
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as answer:
-        return answer.read().decode()
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as response:
+        return response.read().decode()
 
 
 def output(*command, **options):
@@ -97,7 +97,7 @@ def output(*command, **options):
 
 
 def start_dev(run, programs):
-    """Writer, pusher and application under load; where the first two tell metrics."""
+    """Starts a Writer, a pusher and an application under load, and returns the metrics addresses."""
     run.start("application", programs / "orders", "--listen", f"{LOOPBACK}:0", "--database", "orders.db")
     port = run.line("application").strip().rsplit(":")[-1]
     run.start("dev", programs / "pyramid", "dev", "--data-dir", "data", "--output", "json",
@@ -105,18 +105,18 @@ def start_dev(run, programs):
               "--subscribe", f"orders={port}", "--chunk-age-ms", 1000)
     dev = json.loads(run.line("dev"))
     run.start("producer", programs / "orders", "produce", "--endpoint", f"http://{dev['local']}", "--rate", 100)
-    # Something must be refused, too.
+    # Produce a refusal too.
     run.start("refused", "/bin/sh", "-c", f"while sleep 1; do {programs}/pyramid stream info none; done",
               PYRAMID_DATA_DIR="data", PATH="/usr/bin:/bin")
     return dev["ops"], dev["pusher_ops"]
 
 
 def start_operator(run, programs):
-    """The operator as the chart installs it, with a Stream and a Subscription; where it tells metrics."""
+    """Starts the chart's operator with a Stream and a Subscription, and returns its metrics address."""
     api, etcd, peer, ops = (free_address() for _ in range(4))
-    key = run.folder / "accounts.key"
+    key = run.directory / "accounts.key"
     output("openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", key)
-    (run.folder / "tokens.csv").write_text("token,admin,admin,system:masters\n")
+    (run.directory / "tokens.csv").write_text("token,admin,admin,system:masters\n")
     run.start("etcd", TOOLS / "etcd", "--data-dir", "etcd", "--unsafe-no-fsync", "--log-level", "warn",
               "--listen-client-urls", f"http://{etcd}", "--advertise-client-urls", f"http://{etcd}",
               "--listen-peer-urls", f"http://{peer}")
@@ -127,43 +127,43 @@ def start_operator(run, programs):
               "--service-account-issuer", "https://kubernetes.default.svc",
               "--service-account-key-file", key, "--service-account-signing-key-file", key)
 
-    config = run.folder / "kubeconfig"
+    config = run.directory / "kubeconfig"
     config.write_text(json.dumps({
         "clusters": [{"name": "api", "cluster": {
-            "server": f"https://{api}", "certificate-authority": str(run.folder / "certificates/apiserver.crt")}}],
+            "server": f"https://{api}", "certificate-authority": str(run.directory / "certificates/apiserver.crt")}}],
         "users": [{"name": "admin", "user": {"token": "token"}}],
         "contexts": [{"name": "admin", "context": {"cluster": "api", "user": "admin"}}],
         "current-context": "admin"}))
     kubectl = [TOOLS / "kubectl", "--kubeconfig", config]
 
     def ready():
-        answer = subprocess.run([*kubectl, "get", "--raw", "/readyz"], capture_output=True, text=True)
-        return answer.stdout == "ok"
+        response = subprocess.run([*kubectl, "get", "--raw", "/readyz"], capture_output=True, text=True)
+        return response.stdout == "ok"
 
     run.until("the API server is ready", ready)
     output(TOOLS / "helm", "install", "pyramid", CHART, "--kubeconfig", config, "--namespace", NAMESPACE,
            "--create-namespace", "--set", "defaultWriter.spec.objectStorage.bucket=events")
-    settings = run.folder / "settings.yaml"
+    settings = run.directory / "settings.yaml"
     settings.write_text(output(*kubectl, "get", "configmap", "pyramid-operator", "--namespace", NAMESPACE,
                                "--output", r"jsonpath={.data.settings\.yaml}"))
     output(*kubectl, "apply", "-f", EXAMPLES / "stream.yaml", "-f", EXAMPLES / "subscription.yaml")
     run.start("operator", programs / "pyramid-operator", "--settings", settings, "--namespace", NAMESPACE,
-              "--pod", "pyramid-operator-0", "--identity", run.folder / "identity", "--ops-listen", ops,
+              "--pod", "pyramid-operator-0", "--identity", run.directory / "identity", "--ops-listen", ops,
               "--webhook-listen", f"{LOOPBACK}:0", "--issuer-listen", f"{LOOPBACK}:0", KUBECONFIG=str(config))
     run.until("the operator is ready", lambda: get(ops, "/readyz"))
     return ops
 
 
 class Prometheus:
-    """Collects from pods, given as name: (address, whether its labels come first)."""
+    """Scrapes pods, given as name: (address, whether the pod's own labels take precedence)."""
 
     def __init__(self, run, pods):
         self.run, self.address = run, free_address()
         rules = output(TOOLS / "helm", "template", "pyramid", CHART, "--set", "monitoring.rules.enabled=true",
                        "--show-only", "templates/prometheusrule.yaml")
-        # What the Prometheus operator gives to Prometheus.
-        (run.folder / "alerts.yaml").write_text(textwrap.dedent(rules[rules.index("  groups:"):]))
-        (run.folder / "prometheus.yaml").write_text(json.dumps({
+        # This mirrors the configuration that the Prometheus operator generates.
+        (run.directory / "alerts.yaml").write_text(textwrap.dedent(rules[rules.index("  groups:"):]))
+        (run.directory / "prometheus.yaml").write_text(json.dumps({
             "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
             "rule_files": ["alerts.yaml"],
             "scrape_configs": [
@@ -173,17 +173,17 @@ class Prometheus:
         run.start("prometheus", TOOLS / "prometheus", "--config.file", "prometheus.yaml",
                   "--storage.tsdb.path", "series", "--web.listen-address", self.address)
 
-    def ask(self, path, **parameters):
+    def request(self, path, **parameters):
         return json.loads(get(self.address, f"/api/v1/{path}?{urllib.parse.urlencode(parameters)}"))["data"]
 
     def finds(self, query):
-        """Whether there is a value; of a quantile without observations there is none."""
-        result = self.ask("query", query=query)["result"]
+        """Checks for a value. A quantile without observations has none."""
+        result = self.request("query", query=query)["result"]
         return sum(not math.isnan(float(series["value"][1])) for series in result)
 
 
 def dashboard_queries(prometheus):
-    """Title and text of each, with what Grafana puts in for variables when all is chosen."""
+    """Returns the title and text of each query, with Grafana's variables set to "All"."""
     dashboard = json.loads((CHART / "dashboards/pyramid.json").read_text())
     values = {"$__rate_interval": "10s"}
 
@@ -195,8 +195,8 @@ def dashboard_queries(prometheus):
     for variable in dashboard["templating"]["list"]:
         if variable["type"] == "query":
             selector, label = re.fullmatch(r"label_values\((.+), (\w+)\)", fill(variable["query"])).groups()
-            ask = {"match[]": selector}
-            found = prometheus.run.until(f"values of {variable['name']}", lambda: prometheus.ask(f"label/{label}/values", **ask))
+            request = {"match[]": selector}
+            found = prometheus.run.until(f"values of {variable['name']}", lambda: prometheus.request(f"label/{label}/values", **request))
             values[f"${variable['name']}"] = "|".join(found)
     for panel in dashboard["panels"]:
         for target in panel.get("targets", []):
@@ -204,16 +204,16 @@ def dashboard_queries(prometheus):
 
 
 def alert_queries(prometheus):
-    """Name and text of each selector."""
-    groups = prometheus.run.until("alerts are loaded", lambda: prometheus.ask("rules")["groups"])
+    """Returns the alert name and text of each selector."""
+    groups = prometheus.run.until("alerts are loaded", lambda: prometheus.request("rules")["groups"])
     for rule in (rule for group in groups for rule in group["rules"]):
         for selector in re.findall(r"pyramid_\w+(?:{[^}]*})?", rule["query"]):
             yield rule["name"], selector
 
 
 def problems(page):
-    """What promtool has against the names of a page. It reads the older format, where counters are
-    described under their whole names."""
+    """Returns promtool's complaints about a metrics page. It reads the older format, where counters
+    are described under their full names."""
     counters = "|".join(re.findall("^# TYPE (.+) counter$", page, re.MULTILINE))
     page = re.sub(f"^(# (?:HELP|TYPE) (?:{counters})) ", r"\1_total ", page, flags=re.MULTILINE)
     page = re.sub("^# TYPE (.+) info$", r"# TYPE \1_info gauge", page, flags=re.MULTILINE)
@@ -223,7 +223,7 @@ def problems(page):
 
 
 def check(run, programs):
-    """How much is wrong."""
+    """Returns the number of problems."""
     writer, pusher = start_dev(run, programs)
     operator = start_operator(run, programs)
     pods = {"writer": (writer, False), "pusher": (pusher, False), "operator": (operator, True)}
@@ -250,14 +250,14 @@ def check(run, programs):
 
 
 def main():
-    # So that the programs are ended.
+    # Exit normally on SIGTERM, so that the child processes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="pyramid-queries-") as folder:
-        run = Run(folder)
+    with tempfile.TemporaryDirectory(prefix="pyramid-queries-") as directory:
+        run = Run(directory)
         try:
             return check(run, Path(sys.argv[1]).resolve())
         except (Failed, subprocess.CalledProcessError) as error:
-            for log in sorted(run.folder.glob("*.log")):
+            for log in sorted(run.directory.glob("*.log")):
                 print(f"--- {log.name}\n{log.read_text()[-2000:]}", file=sys.stderr)
             return str(error)
         finally:

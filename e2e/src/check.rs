@@ -1,24 +1,24 @@
-//! The exact checker of a log's history.
+//! The history checker.
 //!
-//! After all faults have ended, one complete read of each stream gives the final log. Content
-//! identifies appends, so the final log fixes the order of all of them, and each rule below is a
-//! comparison with it: nothing is guessed, no search is made, and the cost is O(n log n).
+//! After all faults have ended, one complete read of each stream yields the final log. Appends are
+//! identified by their content, so the final log determines their order, and each rule below is a
+//! comparison with that log. The checker needs no search and runs in O(n log n).
 //!
-//! | rule | what must hold |
+//! | rule | invariant |
 //! |---|---|
-//! | [`Rule::Complete`] (C1) | the final log is 0..n, and every way of reading gives the same |
+//! | [`Rule::Complete`] (C1) | the final log is 0..n, and every read path returns the same log |
 //! | [`Rule::Acknowledged`] (C2) | an acknowledged append is in the log once, at its offset |
-//! | [`Rule::NotMore`] (C3) | each record belongs to an append that was asked for and not refused |
-//! | [`Rule::Prefix`] (C4) | every read ever made is a cut of the final log |
-//! | [`Rule::Batch`] (C5) | the records of one append stand together, all or none |
-//! | [`Rule::RealTime`] (C6) | appends and questions for the end are done as if one at a time |
-//! | [`Rule::Session`] (C7) | a session never goes back and sees its own appends |
-//! | [`Rule::Producer`] (C8) | sequence order is offset order, without gaps, once, and fenced |
-//! | [`Rule::Push`] (C9) | pushes that were accepted follow each other without gap or repeat |
-//! | [`Rule::Effects`] (C10) | what the application stored is the log up to its position |
+//! | [`Rule::NoExtraRecords`] (C3) | each record was sent and was not refused |
+//! | [`Rule::Prefix`] (C4) | every read returns a slice of the final log |
+//! | [`Rule::Batch`] (C5) | the records of one append are contiguous, and all or none are present |
+//! | [`Rule::RealTime`] (C6) | appends and tail queries are linearizable |
+//! | [`Rule::Session`] (C7) | a session has monotonic reads and reads its own writes |
+//! | [`Rule::Producer`] (C8) | sequences are written once, in order, and old epochs are fenced |
+//! | [`Rule::Push`] (C9) | accepted pushes follow each other without gaps or repeats |
+//! | [`Rule::Effects`] (C10) | the application has stored exactly the log up to its position |
 //!
-//! A run in which little happened proves little, so [`Report::too_quiet`] names what was missing, and
-//! [`Report::verdict`] fails for it too.
+//! A run with little activity proves little, so [`Report::verdict`] also fails if the run falls
+//! short of the required [`MinActivity`].
 
 mod loss;
 mod operations;
@@ -34,13 +34,13 @@ use crate::history::{Event, Fault, Line, Phase};
 pub use loss::Loss;
 pub use operations::Malformed;
 use operations::{FinalLogs, Operations};
-pub use report::{Counts, Least, Report, Rule, Violation};
+pub use report::{Counts, MinActivity, Report, Rule, Violation};
 
-/// Judges a history.
+/// Checks a history against all rules.
 ///
 /// # Errors
-/// The lines are no history, such as an end without a begin. That is a defect of who recorded it.
-pub fn check(lines: &[Line], least: &Least) -> Result<Report, Malformed> {
+/// Fails if the history is malformed, which indicates a bug in the code that recorded it.
+pub fn check(lines: &[Line], minimum: &MinActivity) -> Result<Report, Malformed> {
     let operations = Operations::collect(lines)?;
     let mut report = Report::default();
     let logs = FinalLogs::collect(&operations, &mut report);
@@ -52,12 +52,12 @@ pub fn check(lines: &[Line], least: &Least) -> Result<Report, Malformed> {
     rules::check_pushes(&operations, &logs, &mut report);
     rules::check_effects(&operations, &logs, &mut report);
     count_faults(lines, &mut report);
-    find_quiet(least, &mut report);
+    check_activity(minimum, &mut report);
     Ok(report)
 }
 
 fn count_faults(lines: &[Line], report: &mut Report) {
-    // By id, so that a fault that is confirmed twice counts once.
+    // The set is keyed by id, so a fault that is confirmed twice counts once.
     let confirmed: BTreeSet<(Fault, u64)> = lines
         .iter()
         .filter_map(|line| {
@@ -72,19 +72,19 @@ fn count_faults(lines: &[Line], report: &mut Report) {
     }
 }
 
-fn find_quiet(least: &Least, report: &mut Report) {
+fn check_activity(minimum: &MinActivity, report: &mut Report) {
     let counts = &report.counts;
     let mut quiet = Vec::new();
-    let mut need = |what: String, is: u64, least: u64| {
-        if is < least {
-            quiet.push(format!("{is} {what}, at least {least} are needed"));
+    let mut need = |what: String, actual: u64, minimum: u64| {
+        if actual < minimum {
+            quiet.push(format!("{actual} {what}, expected at least {minimum}"));
         }
     };
-    need("acknowledged records".into(), counts.acknowledged, least.acknowledged_records);
-    need("sealed chunks".into(), counts.sealed_chunks, least.sealed_chunks);
-    for (fault, least) in &least.faults {
-        let is = counts.faults.get(fault).copied().unwrap_or(0);
-        need(format!("confirmed faults {fault:?}"), is, *least);
+    need("acknowledged records".into(), counts.acknowledged, minimum.acknowledged_records);
+    need("sealed chunks".into(), counts.sealed_chunks, minimum.sealed_chunks);
+    for (fault, minimum) in &minimum.faults {
+        let actual = counts.faults.get(fault).copied().unwrap_or(0);
+        need(format!("confirmed faults {fault:?}"), actual, *minimum);
     }
     report.too_quiet = quiet;
 }

@@ -1,33 +1,23 @@
-//! A real Kubernetes of three nodes on this machine, without an image registry.
+//! A real three-node Kubernetes cluster on this machine that needs no image registry.
 //!
-//! All of a cluster lies in one state directory, and follows from it: names, addresses, certificates,
-//! data, logs. The control plane, the object store and each node are [`unit`](mod@unit)s, which the kernel ends
-//! as a whole; their [`network`] has no way out. `pyramid-cluster up` leaves a cluster running for
-//! people, [`Cluster::start`] binds one to a test, and both are taken down by what the state
-//! directory says.
+//! A cluster lives in one state directory, which holds its certificates, data and logs and
+//! determines its names and addresses. The control plane, the object store and each node are
+//! [`unit`](mod@unit)s that the kernel kills as a whole. Their network (see [`host`]) has no route
+//! to the outside. `pyramid-cluster up` leaves a cluster running for interactive use, and
+//! [`Cluster::start`] ties one to a test. Both are torn down using only the state directory.
 //!
-//! What the programs need, found by trying Kubernetes 1.35 with containerd 1.6:
+//! These constraints were found with Kubernetes 1.35 and containerd 1.6:
 //!
-//! - A namespace of the network is entered with `nsenter`: `ip netns exec` mounts another `/sys`, and
-//!   the control groups are gone.
-//! - Kubelets set limits of the machine's kernel. They are written down before and restored.
+//! - Network namespaces are entered with `nsenter`, because `ip netns exec` remounts `/sys` and
+//!   hides the cgroups.
+//! - Kubelets change sysctls of the host, so these are saved first and restored afterwards.
 //!
-//! Nodes and Pods have IPv4 and IPv6 addresses, and Services have IPv4 unless they name a family. With
-//! `PYRAMID_IPV6_ONLY=1` in the environment, a cluster starts with IPv6 alone.
+//! Nodes and Pods are dual-stack, and Services use IPv4 unless they name a family. With
+//! `PYRAMID_IPV6_ONLY=1` in the environment, a cluster starts with IPv6 only.
 //!
-//! What needs no nodes has an [`ApiServer`] alone, on loopback, which any user may start.
+//! Tests that need no nodes use a standalone [`ApiServer`] on loopback, which does not need root.
 //!
-//! Absent on purpose: network policies, which the plugins do not enforce; load balancers; Ingress.
-//!
-//! The chart, as the quickstart installs it: commands for [`Cluster::shell`](super::Cluster::shell).
-//!
-//! What users do: kubectl and helm, as their own processes.
-//!
-//! Pods that die without a word to Kubernetes.
-//!
-//! What tells why something failed, collected before it is gone.
-//!
-//! What a cluster leaves on the machine while it runs, so that a test can look for it afterwards.
+//! Load balancers, Ingress and the enforcement of network policies are deliberately absent.
 
 mod api_server;
 mod audit;
@@ -54,82 +44,77 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub use self::api_server::ApiServer;
 pub use self::audit::{Call, Grant};
-use self::host::Keeper;
+use self::host::CleanupProcess;
 use self::layout::Layout;
 pub use self::layout::{NODES, node_name};
 pub use self::s3::{BUCKET, ENDPOINT, S3};
 use self::tools::Tools;
 use self::unit::Process;
 use crate::metrics;
-use crate::process::{DEADLINE, finish, run, said, tell};
+use crate::process::{CommandOutput, DEADLINE, stdout_of, log_line, output_of, run};
 use crate::seaweed::Credentials;
 
-/// What every cluster has.
+/// The objects that every cluster starts with.
 const BASE: &str = include_str!("../cluster/manifests/base.yaml");
-/// One volume of a node.
+/// The manifest template for one local volume of a node.
 const VOLUME: &str = include_str!("../cluster/manifests/volume.yaml");
 
-/// A cluster that runs.
+/// A handle to a cluster.
 #[derive(Debug)]
 pub struct Cluster {
     layout: Layout,
     tools: Tools,
-    /// Of a cluster that ends with this.
-    keeper: Option<Keeper>,
+    /// Tears the cluster down when this value is dropped. Only [`Self::start`] sets it.
+    cleanup: Option<CleanupProcess>,
 }
 
 impl Cluster {
-    /// Starts a cluster that goes on after this process. If it runs already, it gets the images as
-    /// they are now. What is left of an earlier one is removed first.
+    /// Starts a cluster that outlives this process, after removing the remains of an earlier one.
+    /// If the cluster is already running, this only imports the current images.
     ///
     /// # Errors
-    /// Something is missing, which the error tells how to get; or a part does not serve: logs are
-    /// kept and named.
+    /// Fails if a tool is missing or a component does not start. The error explains how to install
+    /// the tool or where the logs are.
     pub async fn up(state: &Path) -> anyhow::Result<Self> {
         let mut cluster = Self::new(state)?;
-        if cluster.runs() {
+        if cluster.is_running() {
             cluster.import_images(&cluster.tools.images()?).await?;
             return Ok(cluster);
         }
-        if let Err(error) = cluster.begin().await {
-            let folder = tempfile::Builder::new().prefix("pyramid-cluster-").tempdir()?.keep();
-            cluster.collect(&folder).await?;
+        if let Err(error) = cluster.boot().await {
+            let dir = tempfile::Builder::new().prefix("pyramid-cluster-").tempdir()?.keep();
+            cluster.collect(&dir).await?;
             Self::down(state).await?;
-            return Err(error.context(format!("logs are in {}", folder.display())));
+            return Err(error.context(format!("logs are in {}", dir.display())));
         }
         Ok(cluster)
     }
 
-    /// Starts a cluster that ends with this process, or when it is dropped. If the test panics,
-    /// logs and descriptions are kept and their folder is named.
-    ///
-    /// # Errors
-    /// As [`Self::up`].
+    /// Starts a cluster that is torn down when it is dropped or this process exits. If the test
+    /// panics, logs and object descriptions are kept and their directory is printed.
     pub async fn start(state: &Path) -> anyhow::Result<Self> {
         let mut cluster = Self::new(state)?;
-        ensure!(!cluster.runs(), "a cluster runs in {} already", state.display());
-        cluster.keeper = Some(Keeper::start(cluster.layout.state())?);
-        if let Err(error) = cluster.begin().await {
-            let folder = cluster.fail()?;
-            return Err(error.context(format!("logs are in {}", folder.display())));
+        ensure!(!cluster.is_running(), "a cluster is already running in {}", state.display());
+        cluster.cleanup = Some(CleanupProcess::start(cluster.layout.state())?);
+        if let Err(error) = cluster.boot().await {
+            let dir = cluster.collect_on_teardown()?;
+            return Err(error.context(format!("logs are in {}", dir.display())));
         }
         Ok(cluster)
     }
 
-    /// The cluster that runs in this directory.
-    ///
-    /// # Errors
-    /// None does.
+    /// Opens the running cluster in this state directory.
     pub fn open(state: &Path) -> anyhow::Result<Self> {
         let cluster = Self::new(state)?;
-        ensure!(cluster.runs(), "no cluster runs in {}; start it first", state.display());
+        ensure!(
+            cluster.is_running(),
+            "no cluster is running in {}; start it first",
+            state.display()
+        );
         Ok(cluster)
     }
 
-    /// The cluster of this directory, whether it runs or not.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Opens the cluster in this state directory, whether or not it is running.
     pub fn attach(state: &Path) -> anyhow::Result<Self> {
         ensure!(state.exists(), "there is no cluster in {}", state.display());
         let cluster = Self::new(state)?;
@@ -137,10 +122,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Ends what runs in this directory and removes all that belongs to it.
-    ///
-    /// # Errors
-    /// Something does not go away.
+    /// Stops the cluster in this state directory and removes everything that belongs to it.
     pub async fn down(state: &Path) -> anyhow::Result<()> {
         if !state.exists() {
             return Ok(());
@@ -150,10 +132,10 @@ impl Cluster {
             return Ok(());
         }
         for unit in unit::recorded(&layout)? {
-            unit::end(&layout, &unit).await?;
+            unit::stop(&layout, &unit).await?;
         }
         for namespace in host::namespaces(&layout) {
-            unit::end_all_in(&namespace).await?;
+            unit::kill_all_in(&namespace).await?;
         }
         host::remove_network(&layout).await?;
         for number in 1..=NODES {
@@ -163,27 +145,24 @@ impl Cluster {
         layout.remove()
     }
 
-    /// Waits until the owner of this process has closed our standard input, and takes the cluster
-    /// of this directory down.
-    ///
-    /// # Errors
-    /// Something does not go away.
+    /// Waits until the parent process closes standard input, then tears the cluster down.
     pub async fn keep(state: &Path) -> anyhow::Result<()> {
-        let folder = tokio::task::spawn_blocking(host::wait_for_the_owner).await??;
-        if let Some(folder) = folder {
-            Self::new(state)?.collect(&folder).await?;
+        let dir = tokio::task::spawn_blocking(host::wait_for_parent).await??;
+        if let Some(dir) = dir {
+            Self::new(state)?.collect(&dir).await?;
         }
         Self::down(state).await
     }
 
     fn new(state: &Path) -> anyhow::Result<Self> {
         let tools = Tools::find()?;
-        Ok(Self { layout: Layout::of(state)?, tools, keeper: None })
+        Ok(Self { layout: Layout::of(state)?, tools, cleanup: None })
     }
 
-    /// Whether it was started wholly, and all units run.
-    fn runs(&self) -> bool {
-        self.layout.has_served() && self.units().iter().all(|unit| unit::runs(&self.layout, unit))
+    /// Returns whether startup completed and all units are still running.
+    fn is_running(&self) -> bool {
+        self.layout.is_started()
+            && self.units().iter().all(|unit| unit::is_running(&self.layout, unit))
     }
 
     fn units(&self) -> Vec<String> {
@@ -192,20 +171,21 @@ impl Cluster {
         units
     }
 
-    /// Each unit, and whether it runs.
+    /// Returns the name of each unit and whether it is running.
     #[must_use]
     pub fn status(&self) -> Vec<(String, bool)> {
         let status = |unit: String| {
-            let runs = unit::runs(&self.layout, &unit);
-            (unit, runs)
+            let is_running = unit::is_running(&self.layout, &unit);
+            (unit, is_running)
         };
         self.units().into_iter().map(status).collect()
     }
 
-    async fn begin(&mut self) -> anyhow::Result<()> {
+    async fn boot(&mut self) -> anyhow::Result<()> {
         let images = self.tools.images()?;
         Self::down(self.layout.state()).await?;
-        // The directory went with the cluster before, which may have had other IP families.
+        // The directory was removed with the previous cluster, which may have used other IP
+        // families.
         self.layout = Layout::of(self.layout.state())?;
         let layout = &self.layout;
         layout.mark()?;
@@ -216,16 +196,16 @@ impl Cluster {
         for number in 1..=NODES {
             node::unit(layout, &self.tools, number)?.start(layout).await?;
         }
-        let (serves, store, imported) = tokio::join!(
-            self.wait_until_it_serves(),
+        let (ready, store, imported) = tokio::join!(
+            self.wait_until_ready(),
             async { self.s3().start().await },
             self.import_images(&images),
         );
-        serves.and(store).and(imported)?;
-        layout.note_served()
+        ready.and(store).and(imported)?;
+        layout.mark_started()
     }
 
-    async fn wait_until_it_serves(&self) -> anyhow::Result<()> {
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
         self.wait_for("the API server is ready", DEADLINE, async || {
             Ok(self.kubectl(&["get", "--raw", "/readyz"]).await? == "ok")
         })
@@ -262,20 +242,14 @@ impl Cluster {
         manifests
     }
 
-    /// How many nodes are ready.
-    ///
-    /// # Errors
-    /// The API server does not answer.
+    /// Returns the number of ready nodes.
     pub async fn ready_nodes(&self) -> anyhow::Result<usize> {
         let jsonpath = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
         let states = self.kubectl(&["get", "nodes", "-o", jsonpath]).await?;
         Ok(states.split_whitespace().filter(|state| *state == "True").count())
     }
 
-    /// Gives the images of these archives to every node.
-    ///
-    /// # Errors
-    /// A node does not take one.
+    /// Imports the images in these archives into every node.
     pub async fn import_images(&self, archives: &[PathBuf]) -> anyhow::Result<()> {
         let nodes = (1..=NODES).map(|number| async move {
             let node = Node { cluster: self, number };
@@ -287,10 +261,7 @@ impl Cluster {
         try_join_all(nodes).await.map(drop)
     }
 
-    /// Gives an image that every node has one more name.
-    ///
-    /// # Errors
-    /// A node has no such image.
+    /// Adds the tag `name` to an image on every node.
     pub async fn tag_image(&self, image: &str, name: &str) -> anyhow::Result<()> {
         for number in 1..=NODES {
             let socket = node::socket(&self.layout, number).display().to_string();
@@ -300,65 +271,57 @@ impl Cluster {
         Ok(())
     }
 
-    /// A node, from 1 on.
-    ///
-    /// # Errors
-    /// There is none of this number.
+    /// Returns the node with this number, counting from 1.
     pub fn node(&self, number: u8) -> anyhow::Result<Node<'_>> {
-        ensure!((1..=NODES).contains(&number), "there are {NODES} nodes, and no {number}");
+        ensure!((1..=NODES).contains(&number), "node {number} does not exist; there are {NODES}");
         Ok(Node { cluster: self, number })
     }
 
-    /// The node of this name.
-    ///
-    /// # Errors
-    /// There is none of this name.
+    /// Returns the node with this name.
     pub fn node_named(&self, name: &str) -> anyhow::Result<Node<'_>> {
         let number = (1..=NODES).find(|number| node_name(*number) == name);
         self.node(number.with_context(|| format!("there is no node {name}"))?)
     }
 
-    /// The calls since the cluster was started, oldest first.
-    ///
-    /// # Errors
-    /// The log cannot be read, or its begin is not kept any more.
+    /// Returns all logged calls, oldest first. Fails if the start of the log was rotated away.
     pub fn calls(&self) -> anyhow::Result<Vec<Call>> {
         audit::read_calls(&self.layout)
     }
 
     /// Returns the RBAC grants that name a service account of this namespace.
-    ///
-    /// # Errors
-    /// The server did not answer, or a role is not as expected.
     pub async fn grants(&self, namespace: &str) -> anyhow::Result<Vec<Grant>> {
         let kinds = "clusterroles,clusterrolebindings,roles,rolebindings";
         let listed = self.kubectl_json(&["get", kinds, "--all-namespaces"]).await?;
         let items = listed.get("items").cloned().unwrap_or_default();
-        Ok(audit::granted(&serde_json::from_value::<Vec<audit::Access>>(items)?, namespace))
+        Ok(audit::collect_grants(
+            &serde_json::from_value::<Vec<audit::RbacObject>>(items)?,
+            namespace,
+        ))
     }
 
-    /// The object store.
+    /// Returns the cluster's object store.
     #[must_use]
     pub fn s3(&self) -> S3<'_> {
         S3 { layout: &self.layout }
     }
 
-    /// Where the API server, and nothing else of the cluster, finds servers of this process.
+    /// Returns the address at which the API server, and only the API server, can reach this
+    /// process.
     #[must_use]
     pub fn host(&self) -> Ipv4Addr {
         self.layout.host()
     }
 
-    /// How kubectl and helm reach it.
+    /// Returns the path of the administrator's kubeconfig.
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
         self.layout.kubeconfig("admin")
     }
 
-    /// The line that gives a shell kubectl and helm.
+    /// Returns a shell command that exports the environment for kubectl, helm and the object store.
     #[must_use]
     pub fn shell_line(&self) -> String {
-        let (config, tools) = (self.kubeconfig(), self.tools.folder());
+        let (config, tools) = (self.kubeconfig(), self.tools.dir());
         let Credentials { access_key, secret_key } = Credentials::admin();
         format!(
             "export KUBECONFIG={} PATH={}:$PATH S3_ENDPOINT={ENDPOINT} S3_BUCKET={BUCKET} \
@@ -368,199 +331,68 @@ impl Cluster {
         )
     }
 
-    /// Has the keeper collect what tells why this failed.
-    fn fail(&mut self) -> anyhow::Result<PathBuf> {
-        let folder = tempfile::Builder::new().prefix("pyramid-cluster-").tempdir()?.keep();
-        if let Some(keeper) = &mut self.keeper {
-            keeper.collect_into(&folder);
+    /// Instructs the cleanup process to collect diagnostics and returns their directory.
+    fn collect_on_teardown(&mut self) -> anyhow::Result<PathBuf> {
+        let dir = tempfile::Builder::new().prefix("pyramid-cluster-").tempdir()?.keep();
+        if let Some(cleanup) = &mut self.cleanup {
+            cleanup.collect_into(&dir);
         }
-        Ok(folder)
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if self.keeper.is_some() && std::thread::panicking() {
-            match self.fail() {
-                Ok(folder) => tell(&format!("logs of the cluster: {}", folder.display())),
-                Err(error) => tell(&format!("logs of the cluster are not kept: {error}")),
-            }
-        }
-    }
-}
-
-/// A node of a cluster.
-#[derive(Clone, Copy, Debug)]
-pub struct Node<'a> {
-    cluster: &'a Cluster,
-    number: u8,
-}
-
-impl Node<'_> {
-    /// Its name in Kubernetes.
-    #[must_use]
-    pub fn name(&self) -> String {
-        node_name(self.number)
+        Ok(dir)
     }
 
-    /// Kills it as a power cut does: kubelet, containerd and the processes of its pods. What is on
-    /// its disk stays.
-    ///
-    /// # Errors
-    /// Its processes do not go.
-    pub async fn kill(&self) -> anyhow::Result<()> {
-        let layout = &self.cluster.layout;
-        let containers = node::containers(layout, self.number)?;
-        unit::end(layout, &self.name()).await?;
-        unit::remove_cgroups(&containers).await
-    }
-
-    /// Starts it after [`Self::kill`].
-    ///
-    /// # Errors
-    /// It cannot be started.
-    pub async fn start(&self) -> anyhow::Result<()> {
-        let Cluster { layout, tools, .. } = self.cluster;
-        ensure!(!unit::runs(layout, &self.name()), "{} runs already", self.name());
-        node::unit(layout, tools, self.number)?.start(layout).await
-    }
-
-    /// Cuts it off from everything but its own pods.
-    ///
-    /// # Errors
-    /// The kernel's answer.
-    pub async fn cut(&self) -> anyhow::Result<()> {
-        host::set_link(&self.cluster.layout, self.number, false).await
-    }
-
-    /// Connects it again after [`Self::cut`].
-    ///
-    /// # Errors
-    /// The kernel's answer.
-    pub async fn join(&self) -> anyhow::Result<()> {
-        host::set_link(&self.cluster.layout, self.number, true).await
-    }
-
-    /// Gives it the images of an archive.
-    ///
-    /// # Errors
-    /// It does not take them.
-    pub async fn import_image(&self, archive: &Path) -> anyhow::Result<()> {
-        let socket = node::socket(&self.cluster.layout, self.number).display().to_string();
-        self.cluster
-            .wait_for("containerd serves", DEADLINE, async || {
-                Ok(run("ctr", &["-a", &socket, "version"]).await.is_ok())
-            })
-            .await?;
-        let archive = archive.display().to_string();
-        let import = ["-a", &socket, "-n", "k8s.io", "images", "import", &archive];
-        run("ctr", &import).await.map(drop)
-    }
-}
-
-/// What the chart needs.
-pub const PREPARE: &str = r#"
-kubectl create namespace pyramid-system
-kubectl --namespace pyramid-system create secret generic bucket \
-  --from-literal=accessKeyId="$S3_ACCESS_KEY" --from-literal=secretAccessKey="$S3_SECRET_KEY"
-"#;
-
-/// Installs it; more values can be set behind it.
-pub const INSTALL: &str = r#"
-helm install pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \
-  --set defaultWriter.spec.objectStorage.bucket="$S3_BUCKET" \
-  --set defaultWriter.spec.objectStorage.endpoint="$S3_ENDPOINT" \
-  --set defaultWriter.spec.objectStorage.credentialsSecretRef.name=bucket"#;
-
-/// Pause between two questions for a condition, at least and at most.
-const ASK_PERIOD: Duration = Duration::from_millis(250);
-const ASK_PERIOD_MAX: Duration = Duration::from_secs(2);
-
-/// How a program ended that was expected to fail or not.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
-    pub success: bool,
-    pub stdout: String,
-    pub stderr: String,
-}
-
-impl Cluster {
-    /// Runs `kubectl` as the administrator; its standard output.
-    ///
-    /// # Errors
-    /// It failed; the error has what it said.
+    /// Runs `kubectl` as the administrator and returns its standard output.
     pub async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        said(self.kubectl_command().args(arguments), None).await
+        stdout_of(self.kubectl_command().args(arguments), None).await
     }
 
-    /// Runs `kubectl`, which may fail: what users see.
-    ///
-    /// # Errors
-    /// It could not be started.
+    /// Runs `kubectl` and returns its output, even if it exits with an error.
     pub async fn try_kubectl(
         &self,
         arguments: &[&str],
         input: Option<&str>,
-    ) -> anyhow::Result<Ended> {
-        let output = finish(self.kubectl_command().args(arguments), input).await?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ok(Ended {
-            success: output.status.success(),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
-        })
+    ) -> anyhow::Result<CommandOutput> {
+        output_of(self.kubectl_command().args(arguments), input).await
     }
 
-    /// Runs `kubectl … -o json`; what it printed.
-    ///
-    /// # Errors
-    /// It failed, or printed no JSON.
+    /// Runs `kubectl` with `-o json` and parses its output.
     pub async fn kubectl_json(&self, arguments: &[&str]) -> anyhow::Result<Value> {
-        let text = said(self.kubectl_command().args(arguments).args(["-o", "json"]), None).await?;
+        let text =
+            stdout_of(self.kubectl_command().args(arguments).args(["-o", "json"]), None).await?;
         serde_json::from_str(&text).with_context(|| format!("kubectl printed {text:?}"))
     }
 
-    /// `kubectl apply` of these documents.
-    ///
-    /// # Errors
-    /// The server refused one; the error has its message.
+    /// Runs `kubectl apply` on these YAML documents.
     pub async fn apply(&self, yaml: &str) -> anyhow::Result<String> {
-        said(self.kubectl_command().args(["apply", "-f", "-"]), Some(yaml)).await
+        stdout_of(self.kubectl_command().args(["apply", "-f", "-"]), Some(yaml)).await
     }
 
-    /// Runs `helm`; its standard output.
-    ///
-    /// # Errors
-    /// It failed; the error has what it said.
+    /// Runs `helm` and returns its standard output.
     pub async fn helm(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut helm = self.command("helm");
-        for (name, folder) in [("CACHE", "cache"), ("CONFIG", "config"), ("DATA", "data")] {
-            helm.env(format!("HELM_{name}_HOME"), self.layout.path("helm").join(folder));
+        for (name, dir) in [("CACHE", "cache"), ("CONFIG", "config"), ("DATA", "data")] {
+            helm.env(format!("HELM_{name}_HOME"), self.layout.path("helm").join(dir));
         }
-        said(helm.args(arguments), None).await
+        stdout_of(helm.args(arguments), None).await
     }
 
-    /// Runs lines of a shell as a user does who has evaluated the line that `up` printed, in the
-    /// checkout; what they wrote to standard output.
-    ///
-    /// # Errors
-    /// One failed; the error has what it said.
+    /// Runs a bash script in the checkout with the environment of [`Self::shell_line`], and returns
+    /// its standard output.
     pub async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let mut shell = Command::new("bash");
         let script = format!("set -euo pipefail\n{}\n{lines}", self.shell_line());
         shell.args(["-c", &script]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         without_proxies(&mut shell);
-        said(&mut shell, None).await
+        stdout_of(&mut shell, None).await
     }
 
-    /// Asks again and again until the answer is yes. A question that fails is asked again, too:
-    /// much fails while nodes and servers die and come back.
+    /// Polls `condition` until it returns true. Errors are retried too, because many requests fail
+    /// while nodes and servers restart.
     ///
-    /// The pauses are as long as the questions: most of those start a program, which a busy machine
-    /// runs in the place of what they wait for.
+    /// Each pause is as long as the preceding poll. Most polls start a process, which on a busy
+    /// machine takes CPU time from the work being waited for.
     ///
     /// # Errors
-    /// The answer was not yes within the time; the error has the last failure.
+    /// Fails on timeout, with the last error of `condition` as the cause.
     pub async fn wait_for(
         &self,
         what: &str,
@@ -568,33 +400,33 @@ impl Cluster {
         mut condition: impl AsyncFnMut() -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
         let mut last = None;
-        let asking = async {
+        let polling = async {
             loop {
-                let asked = Instant::now();
+                let poll_start = Instant::now();
                 match condition().await {
                     Ok(true) => return,
                     Ok(false) => last = None,
                     Err(error) => last = Some(error),
                 }
-                sleep(asked.elapsed().clamp(ASK_PERIOD, ASK_PERIOD_MAX)).await;
+                sleep(poll_start.elapsed().clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
             }
         };
-        let outcome = timeout(within, asking).await;
+        let outcome = timeout(within, polling).await;
         outcome.map_err(|_elapsed| {
             let why = anyhow!("{what}: not within {within:?}");
             last.map_or(why, |last| last.context(format!("{what}: not within {within:?}")))
         })
     }
 
-    /// Lists objects with `kubectl get --watch` until a line is as wanted: `get` is what to list,
-    /// and how to print one object as one line. Each object is printed as it is now and after each
-    /// change, so no state is missed, however short it is.
+    /// Runs `kubectl get --watch` until a line satisfies `is_wanted`. `get` selects the objects and
+    /// prints each one as a single line. Objects are printed initially and after every change, so
+    /// even short-lived states are observed.
     ///
-    /// Name a single object by a field selector, not by its name: kubectl may miss a change between
-    /// reading it and watching it.
+    /// Select a single object with a field selector instead of its name. Otherwise kubectl may miss
+    /// a change between reading the object and watching it.
     ///
     /// # Errors
-    /// No line was as wanted within the time; the error has the last one.
+    /// Fails on timeout, with the last line in the error.
     pub async fn wait_for_line(
         &self,
         what: &str,
@@ -609,7 +441,7 @@ impl Cluster {
                 kubectl.arg("get").args(get).arg("--watch").kill_on_drop(true);
                 kubectl.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
                 let mut child = kubectl.spawn().context("start kubectl")?;
-                let output = child.stdout.take().context("standard output is a pipe")?;
+                let output = child.stdout.take().context("standard output is not piped")?;
                 let mut lines = BufReader::new(output).lines();
                 while let Some(line) = lines.next_line().await? {
                     if is_wanted(&line) {
@@ -617,14 +449,14 @@ impl Cluster {
                     }
                     last = line;
                 }
-                // The API server does not answer, or has ended the watch.
-                let ended = child.wait_with_output().await?;
-                last = String::from_utf8_lossy(&ended.stderr).into_owned();
-                sleep(ASK_PERIOD).await;
+                // The API server is unreachable or has closed the watch.
+                let output = child.wait_with_output().await?;
+                last = String::from_utf8_lossy(&output.stderr).into_owned();
+                sleep(POLL_INTERVAL).await;
             }
         };
         let outcome = timeout(within, watching).await;
-        outcome.with_context(|| format!("{what}: not within {within:?}; the last was {last:?}"))?
+        outcome.with_context(|| format!("{what}: not within {within:?}; last line was {last:?}"))?
     }
 
     fn kubectl_command(&self) -> Command {
@@ -639,113 +471,45 @@ impl Cluster {
         without_proxies(&mut command);
         command
     }
-}
 
-/// Nothing but the cluster is asked, whatever the machine uses to get out.
-fn without_proxies(command: &mut Command) {
-    for variable in ["HTTPS_PROXY", "HTTP_PROXY", "https_proxy", "http_proxy"] {
-        command.env_remove(variable);
-    }
-}
-
-impl Cluster {
-    /// Kills all processes of a Pod at once: no hook of it runs, and no signal comes before. Its node
-    /// soon starts them again, unless the Pod is deleted meanwhile.
+    /// Sends SIGKILL to all processes of a Pod, without running hooks or sending SIGTERM first. The
+    /// kubelet restarts them unless the Pod is deleted.
     ///
     /// # Errors
-    /// Nothing of it runs, it shares the network of its node, or the kernel's answer.
+    /// Fails if the Pod is not running or uses the host network.
     pub async fn kill_pod(&self, namespace: &str, pod: &str) -> anyhow::Result<()> {
         let found = self.kubectl_json(&["get", "pod", pod, "--namespace", namespace]).await?;
-        let shares = found.pointer("/spec/hostNetwork").and_then(Value::as_bool);
-        ensure!(shares != Some(true), "{namespace}/{pod} shares the network of its node");
+        let host_network = found.pointer("/spec/hostNetwork").and_then(Value::as_bool);
+        ensure!(host_network != Some(true), "{namespace}/{pod} uses the host network");
         for group in unit::cgroup_dirs(&containers(&found))? {
-            // What holds the Pod together is in none of its containers, but in their network.
+            // The sandbox process is in no container, but it shares their network namespace.
             if let Some(process) = unit::cgroup_processes(&group)?.first() {
-                return unit::kill_all_beside(*process)
+                return unit::kill_network_of(*process)
                     .with_context(|| format!("kill {namespace}/{pod}"));
             }
         }
-        Err(anyhow::anyhow!("nothing of {namespace}/{pod} runs"))
+        Err(anyhow!("{namespace}/{pod} has no running process"))
     }
-}
 
-/// The ids of a Pod's containers, as containerd knows them.
-fn containers(pod: &Value) -> Vec<String> {
-    let lists = ["initContainerStatuses", "containerStatuses"];
-    let states = lists
-        .iter()
-        .filter_map(|list| pod.pointer(&format!("/status/{list}"))?.as_array())
-        .flatten();
-    let ids = states.filter_map(|state| state["containerID"].as_str());
-    ids.filter_map(|id| id.strip_prefix("containerd://")).map(str::to_owned).collect()
-}
-
-/// What is asked of the API server, and the file that gets the answer.
-const QUESTIONS: [(&str, &[&str]); 6] = [
-    ("objects.txt", &["get", "all,pv,pvc,configmaps,pyramid", "-A", "-o", "wide"]),
-    ("events.txt", &["get", "events", "-A", "--sort-by=.lastTimestamp"]),
-    ("pods.txt", &["describe", "pods", "-A"]),
-    ("nodes.txt", &["describe", "nodes"]),
-    ("pods.yaml", &["get", "pods", "-A", "-o", "yaml"]),
-    ("pyramid.yaml", &["get", "pyramid", "-A", "-o", "yaml"]),
-];
-
-impl Cluster {
-    /// Writes what the API server, the programs and the pods said into a folder.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
-    pub async fn collect(&self, folder: &Path) -> anyhow::Result<()> {
-        std::fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
-        for (file, question) in QUESTIONS {
-            let mut question = question.to_vec();
-            question.push("--request-timeout=10s");
-            let ended = self.try_kubectl(&question, None).await?;
-            std::fs::write(folder.join(file), ended.stdout + &ended.stderr)?;
+    /// Writes the cluster's objects and the logs of all components and Pods into a directory.
+    pub async fn collect(&self, dir: &Path) -> anyhow::Result<()> {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        for (file, arguments) in DIAGNOSTICS {
+            let mut arguments = arguments.to_vec();
+            arguments.push("--request-timeout=10s");
+            let output = self.try_kubectl(&arguments, None).await?;
+            std::fs::write(dir.join(file), output.stdout + &output.stderr)?;
         }
-        copy(&self.layout.logs(), &folder.join("logs"))?;
+        copy(&self.layout.logs(), &dir.join("logs"))?;
         for node in 1..=NODES {
             let pods = self.layout.node(node).join("var-log/pods");
-            copy(&pods, &folder.join(node_name(node)))?;
+            copy(&pods, &dir.join(node_name(node)))?;
         }
         Ok(())
     }
-}
 
-/// Copies a folder with all in it. One that is not there is not copied.
-fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let Ok(entries) = std::fs::read_dir(from) else { return Ok(()) };
-    std::fs::create_dir_all(to)?;
-    for entry in entries {
-        let (from, to) = match entry {
-            Ok(entry) => (entry.path(), to.join(entry.file_name())),
-            Err(error) => return Err(error.into()),
-        };
-        if from.is_dir() {
-            copy(&from, &to)?;
-        } else if let Err(error) = std::fs::copy(&from, &to)
-            // The log of a container that is removed meanwhile.
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(error.into());
-        }
-    }
-    Ok(())
-}
-
-/// Processes, and places that the machine shares, of a cluster that ran.
-#[derive(Clone, Debug)]
-pub struct Traces {
-    processes: Vec<Process>,
-    places: Vec<PathBuf>,
-}
-
-impl Cluster {
-    /// What it has on the machine now.
-    ///
-    /// # Errors
-    /// The kernel does not tell.
-    pub fn traces(&self) -> anyhow::Result<Traces> {
+    /// Records the processes and paths that the cluster currently occupies.
+    pub fn footprint(&self) -> anyhow::Result<Footprint> {
         let layout = &self.layout;
         let mut processes = unit::processes(layout)?;
         let mut containers = Vec::new();
@@ -756,27 +520,164 @@ impl Cluster {
         for group in &groups {
             processes.extend(unit::cgroup_processes(group)?);
         }
-        let places = places(layout).into_iter().chain(groups).filter(|place| place.exists());
-        Ok(Traces { processes, places: places.collect() })
+        let paths = paths(layout).into_iter().chain(groups).filter(|path| path.exists());
+        Ok(Footprint { processes, paths: paths.collect() })
     }
 }
 
-fn places(layout: &Layout) -> Vec<PathBuf> {
-    let mut places =
-        vec![layout.state().to_owned(), PathBuf::from("/sys/class/net").join(layout.host_link())];
-    let namespaces = host::namespaces(layout);
-    places.extend(namespaces.iter().map(|name| PathBuf::from("/run/netns").join(name)));
-    places
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if self.cleanup.is_some() && std::thread::panicking() {
+            match self.collect_on_teardown() {
+                Ok(dir) => log_line(&format!("cluster logs are kept in {}", dir.display())),
+                Err(error) => log_line(&format!("failed to keep the cluster logs: {error}")),
+            }
+        }
+    }
 }
 
-impl Traces {
-    /// What of it is there now, one word each.
+/// A node of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Node<'a> {
+    cluster: &'a Cluster,
+    number: u8,
+}
+
+impl Node<'_> {
+    /// Returns the name of the Kubernetes Node.
     #[must_use]
-    pub fn left(&self) -> Vec<String> {
-        let processes = self.processes.iter().filter(|process| process.runs());
-        let places = self.places.iter().filter(|place| place.exists());
+    pub fn name(&self) -> String {
+        node_name(self.number)
+    }
+
+    /// Kills the kubelet, containerd and all Pods of the node, like a power failure. Files are
+    /// kept.
+    pub async fn kill(&self) -> anyhow::Result<()> {
+        let layout = &self.cluster.layout;
+        let containers = node::containers(layout, self.number)?;
+        unit::stop(layout, &self.name()).await?;
+        unit::remove_cgroups(&containers).await
+    }
+
+    /// Restarts the node after [`Self::kill`].
+    pub async fn start(&self) -> anyhow::Result<()> {
+        let Cluster { layout, tools, .. } = self.cluster;
+        ensure!(!unit::is_running(layout, &self.name()), "{} is already running", self.name());
+        node::unit(layout, tools, self.number)?.start(layout).await
+    }
+
+    /// Partitions the node from everything except its own Pods.
+    pub async fn cut(&self) -> anyhow::Result<()> {
+        host::set_link(&self.cluster.layout, self.number, false).await
+    }
+
+    /// Reconnects the node after [`Self::cut`].
+    pub async fn join(&self) -> anyhow::Result<()> {
+        host::set_link(&self.cluster.layout, self.number, true).await
+    }
+
+    /// Imports the images in an archive.
+    pub async fn import_image(&self, archive: &Path) -> anyhow::Result<()> {
+        let socket = node::socket(&self.cluster.layout, self.number).display().to_string();
+        self.cluster
+            .wait_for("containerd is ready", DEADLINE, async || {
+                Ok(run("ctr", &["-a", &socket, "version"]).await.is_ok())
+            })
+            .await?;
+        let archive = archive.display().to_string();
+        let import = ["-a", &socket, "-n", "k8s.io", "images", "import", &archive];
+        run("ctr", &import).await.map(drop)
+    }
+}
+
+/// Shell commands that create the namespace and the Secret that the chart needs.
+pub const PREPARE: &str = r#"
+kubectl create namespace pyramid-system
+kubectl --namespace pyramid-system create secret generic bucket \
+  --from-literal=accessKeyId="$S3_ACCESS_KEY" --from-literal=secretAccessKey="$S3_SECRET_KEY"
+"#;
+
+/// The shell command that installs the chart as the quickstart does. More flags can be appended.
+pub const INSTALL: &str = r#"
+helm install pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \
+  --set defaultWriter.spec.objectStorage.bucket="$S3_BUCKET" \
+  --set defaultWriter.spec.objectStorage.endpoint="$S3_ENDPOINT" \
+  --set defaultWriter.spec.objectStorage.credentialsSecretRef.name=bucket"#;
+
+/// The minimum and maximum interval between two polls of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
+/// Removes the host's proxy settings, so that requests go directly to the cluster.
+fn without_proxies(command: &mut Command) {
+    for variable in ["HTTPS_PROXY", "HTTP_PROXY", "https_proxy", "http_proxy"] {
+        command.env_remove(variable);
+    }
+}
+
+/// Returns the containerd ids of a Pod's containers.
+fn containers(pod: &Value) -> Vec<String> {
+    let lists = ["initContainerStatuses", "containerStatuses"];
+    let states = lists
+        .iter()
+        .filter_map(|list| pod.pointer(&format!("/status/{list}"))?.as_array())
+        .flatten();
+    let ids = states.filter_map(|state| state["containerID"].as_str());
+    ids.filter_map(|id| id.strip_prefix("containerd://")).map(str::to_owned).collect()
+}
+
+/// The diagnostic files and the kubectl arguments that produce them.
+const DIAGNOSTICS: [(&str, &[&str]); 6] = [
+    ("objects.txt", &["get", "all,pv,pvc,configmaps,pyramid", "-A", "-o", "wide"]),
+    ("events.txt", &["get", "events", "-A", "--sort-by=.lastTimestamp"]),
+    ("pods.txt", &["describe", "pods", "-A"]),
+    ("nodes.txt", &["describe", "nodes"]),
+    ("pods.yaml", &["get", "pods", "-A", "-o", "yaml"]),
+    ("pyramid.yaml", &["get", "pyramid", "-A", "-o", "yaml"]),
+];
+
+/// Copies a directory recursively. A missing source directory is ignored.
+fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let Ok(entries) = std::fs::read_dir(from) else { return Ok(()) };
+    std::fs::create_dir_all(to)?;
+    for entry in entries {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy(&from, &to)?;
+        } else if let Err(error) = std::fs::copy(&from, &to)
+            // A container's log may be removed concurrently.
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
+
+/// The processes and paths that a cluster occupies on the host, for detecting leaks.
+#[derive(Clone, Debug)]
+pub struct Footprint {
+    processes: Vec<Process>,
+    paths: Vec<PathBuf>,
+}
+
+fn paths(layout: &Layout) -> Vec<PathBuf> {
+    let mut paths =
+        vec![layout.state().to_owned(), PathBuf::from("/sys/class/net").join(layout.host_link())];
+    let namespaces = host::namespaces(layout);
+    paths.extend(namespaces.iter().map(|name| PathBuf::from("/run/netns").join(name)));
+    paths
+}
+
+impl Footprint {
+    /// Describes each recorded process and path that still exists.
+    #[must_use]
+    pub fn remaining(&self) -> Vec<String> {
+        let processes = self.processes.iter().filter(|process| process.is_running());
+        let paths = self.paths.iter().filter(|path| path.exists());
         let processes = processes.map(|process| format!("process {}", process.id));
-        processes.chain(places.map(|place| place.display().to_string())).collect()
+        processes.chain(paths.map(|path| path.display().to_string())).collect()
     }
 }
 
@@ -787,7 +688,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_are_told_by_the_ids_that_containerd_knows() {
+    fn containerd_ids_are_extracted_from_pod_status() {
         let pod = json!({"status": {
             "initContainerStatuses": [{"containerID": "containerd://a"}],
             "containerStatuses": [{"name": "waits"}, {"containerID": "containerd://b"}],

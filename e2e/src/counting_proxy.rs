@@ -1,4 +1,4 @@
-//! A TCP proxy that counts what goes through it.
+//! A TCP proxy that counts the bytes in each direction.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// Bytes of one read. Unit: bytes.
-const PIECE_BYTES: usize = 64 << 10;
+/// The size of the read buffer.
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Forwards connections until it is dropped.
 #[derive(Debug)]
@@ -26,10 +26,7 @@ struct Counts {
 }
 
 impl CountingProxy {
-    /// A proxy of `server` on a port of its own.
-    ///
-    /// # Errors
-    /// No port is free.
+    /// Starts a proxy for `server` on a free port.
     pub async fn start(server: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (address, counts) = (listener.local_addr()?, Arc::new(Counts::default()));
@@ -38,19 +35,19 @@ impl CountingProxy {
         Ok(Self { address, counts, _forwarding: forwarding })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What clients have sent. Unit: bytes.
+    /// Returns the number of bytes that clients have sent.
     #[must_use]
     pub fn sent_by_clients(&self) -> u64 {
         self.counts.to_server.load(Ordering::Relaxed)
     }
 
-    /// What the server has sent. Unit: bytes.
+    /// Returns the number of bytes that the server has sent.
     #[must_use]
     pub fn sent_by_server(&self) -> u64 {
         self.counts.from_server.load(Ordering::Relaxed)
@@ -70,10 +67,10 @@ async fn serve(listener: TcpListener, server: SocketAddr, counts: Arc<Counts>) {
     }
 }
 
-/// Until either end is done with it; the other one sees the connection end.
+/// Forwards one connection in both directions and propagates shutdowns.
 async fn forward(client: TcpStream, server: SocketAddr, counts: Arc<Counts>) {
     let Ok(server) = TcpStream::connect(server).await else { return };
-    // A delay of ours would be taken for the server's.
+    // A delay in the proxy would be attributed to the server.
     if client.set_nodelay(true).and_then(|()| server.set_nodelay(true)).is_err() {
         return;
     }
@@ -90,10 +87,10 @@ async fn copy(
     mut to: impl AsyncWrite + Unpin,
     count: &AtomicU64,
 ) {
-    let mut piece = vec![0; PIECE_BYTES];
-    while let Ok(len @ 1..) = from.read(&mut piece).await {
-        let Some(read) = piece.get(..len) else { return };
-        // Counted first, so that the other end never has bytes that are missing in the count.
+    let mut buffer = vec![0; BUFFER_BYTES];
+    while let Ok(len @ 1..) = from.read(&mut buffer).await {
+        let Some(read) = buffer.get(..len) else { return };
+        // Count before writing, so the peer never holds bytes that the counter lacks.
         count.fetch_add(u64::try_from(len).unwrap_or(u64::MAX), Ordering::Relaxed);
         if to.write_all(read).await.is_err() {
             return;
@@ -108,20 +105,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_goes_through_is_counted_in_each_direction() {
+    async fn bytes_are_counted_in_each_direction() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let proxy = CountingProxy::start(listener.local_addr().unwrap()).await.unwrap();
         let mut client = TcpStream::connect(proxy.address()).await.unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
         client.write_all(b"question").await.unwrap();
         client.shutdown().await.unwrap();
-        let mut question = String::new();
-        server.read_to_string(&mut question).await.unwrap();
-        server.write_all(b"the answer").await.unwrap();
+        let mut request = String::new();
+        server.read_to_string(&mut request).await.unwrap();
+        server.write_all(b"a response").await.unwrap();
         drop(server);
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert_eq!((question.as_str(), answer.as_str()), ("question", "the answer"));
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert_eq!((request.as_str(), response.as_str()), ("question", "a response"));
         assert_eq!((proxy.sent_by_clients(), proxy.sent_by_server()), (8, 10));
     }
 }

@@ -1,18 +1,14 @@
-//! An HTTP proxy in front of an S3 server that fails on purpose.
+//! An HTTP proxy that injects faults in front of an S3 server.
 //!
-//! Requests keep their `Host`, so signatures and presigned URLs that name the proxy's address are
-//! right for the server, too. Faults are switched while it runs, and each one that was met is
-//! counted: a suite asks for the counts, or it may have proved nothing.
-//!
-//! Which request meets which fault, and what was met.
-//!
-//! One request after the other: to the server and back, or what the plan says instead.
+//! Requests keep their `Host` header, so signatures and presigned URLs for the proxy's address are
+//! also valid for the server. Faults can be switched at runtime. Every injected fault is counted,
+//! so that a test can assert that it actually exercised them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -26,6 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::net::{TcpListener, TcpStream};
@@ -39,55 +36,55 @@ use crate::process::free_port;
 /// connection is reset, unless the client gives up sooner.
 const HOLD: Duration = Duration::from_millis(200);
 
-/// Kinds of requests.
+/// The kind of an S3 request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Call {
     Put,
-    /// With a signature in its headers.
+    /// A GET that is signed in its headers.
     Get,
-    /// With a signature in its URL.
+    /// A GET that is signed in its URL.
     Presigned,
     List,
     Delete,
-    /// Anything else.
     Other,
 }
 
-/// What can go wrong with one request.
+/// A fault that can be injected into one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// 500 `InternalError`.
+    /// Responds with 500 `InternalError`.
     InternalError,
-    /// 503 `SlowDown`.
+    /// Responds with 503 `SlowDown`.
     SlowDown,
-    /// 503 `SlowDown` with `Retry-After`.
+    /// Responds with 503 `SlowDown` and `Retry-After`.
     SlowDownRetryAfter,
-    /// 429.
+    /// Responds with 429.
     TooManyRequests,
-    /// The connection is reset instead of an answer; the server hears nothing.
+    /// Resets the connection without forwarding the request.
     Reset,
-    /// No answer for a while, then a reset; the server hears nothing.
+    /// Stalls and then resets the connection without forwarding the request.
     HoldBefore,
-    /// The server does what is asked, and its answer is withheld for a while, then a reset.
+    /// Forwards the request, withholds the response, and then resets the connection.
     HoldAfter,
-    /// Half of the answer's body with the length of all of it, then a reset.
+    /// Sends the full `Content-Length` and half of the response body, then resets the connection.
     CutBody,
-    /// One bit of the answer's body is flipped.
-    FlipAnswer,
-    /// One bit of the body that is put is flipped.
+    /// Flips one bit of the response body.
+    FlipResponse,
+    /// Flips one bit of the request body.
     FlipPut,
-    /// The answer's body takes its time.
+    /// Sends the response body slowly.
     SlowBody,
-    /// 403, as for a URL whose life is over.
+    /// Responds with 403, as for an expired URL.
     Expired,
-    /// 409 `ConditionalRequestConflict` for a conditional put.
+    /// Responds to a conditional put with 409 `ConditionalRequestConflict`.
     Conflict,
-    /// A conditional put is done, its answer is lost, and the client's library sends it again: 412.
+    /// Performs a conditional put and responds with 412, as if the client library had retried it
+    /// after a lost response.
     FailedAfterSuccess,
 }
 
 impl Fault {
-    /// All of them.
+    /// Every fault.
     pub const ALL: [Self; 14] = [
         Self::InternalError,
         Self::SlowDown,
@@ -97,7 +94,7 @@ impl Fault {
         Self::HoldBefore,
         Self::HoldAfter,
         Self::CutBody,
-        Self::FlipAnswer,
+        Self::FlipResponse,
         Self::FlipPut,
         Self::SlowBody,
         Self::Expired,
@@ -105,7 +102,7 @@ impl Fault {
         Self::FailedAfterSuccess,
     ];
 
-    /// Whether it can happen to such a request.
+    /// Returns whether the fault applies to this kind of request.
     #[must_use]
     pub fn fits(self, call: Call, conditional: bool) -> bool {
         let read = matches!(call, Call::Get | Call::Presigned);
@@ -117,7 +114,7 @@ impl Fault {
             | Self::Reset
             | Self::HoldBefore
             | Self::HoldAfter => true,
-            Self::CutBody | Self::FlipAnswer | Self::SlowBody => read,
+            Self::CutBody | Self::FlipResponse | Self::SlowBody => read,
             Self::FlipPut => call == Call::Put,
             Self::Expired => call == Call::Presigned,
             Self::Conflict | Self::FailedAfterSuccess => call == Call::Put && conditional,
@@ -125,30 +122,27 @@ impl Fault {
     }
 }
 
-/// At which side of a request everything stands still.
+/// The point at which a request is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The server hears nothing of it.
+    /// The server never receives the request.
     Before,
-    /// The server has done it, and the client does not know.
+    /// The server has executed the request, but the client gets no response.
     After,
 }
 
-/// The proxy. It ends when this is dropped.
+/// A running proxy, which stops when it is dropped.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
     server: SocketAddr,
     plan: Arc<Plan>,
-    /// `None` while connections are refused.
+    /// The accept task, or `None` while connections are refused.
     serving: Mutex<Option<JoinSet<()>>>,
 }
 
 impl FaultProxy {
-    /// A proxy of `server` on a port of its own, without faults.
-    ///
-    /// # Errors
-    /// No port is free.
+    /// Starts a proxy for `server` on a free port, with no faults enabled.
     pub async fn start(server: SocketAddr, seed: u64) -> anyhow::Result<Self> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
         let plan = Arc::new(Plan::new(seed));
@@ -157,142 +151,133 @@ impl FaultProxy {
         Ok(proxy)
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where it listens, as a URL.
+    /// Returns the listening address as a URL.
     #[must_use]
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// From now on, of 1,000 requests so many meet one of these faults, each that fits the request
-    /// as often as any other.
+    /// Makes `per_mille` of 1,000 requests fail, with a uniform choice among the applicable faults.
     pub fn fail_at_random(&self, per_mille: u32, faults: &[Fault]) {
-        self.plan.fail_at_random(per_mille, faults);
+        let mut inner = self.plan.inner.lock();
+        inner.per_mille = per_mille;
+        inner.faults = faults.to_vec();
     }
 
-    /// From now on no request fails, except those of [`Self::fail_next`].
-    pub fn calm(&self) {
-        self.plan.fail_at_random(0, &[]);
+    /// Disables random faults. Faults queued by [`Self::fail_next`] still apply.
+    pub fn clear_random_faults(&self) {
+        self.fail_at_random(0, &[]);
     }
 
-    /// The next request of this kind meets this fault; several such are met one after the other.
+    /// Queues a fault for the next request of this kind.
     pub fn fail_next(&self, call: Call, fault: Fault) {
-        self.plan.fail_next(call, fault);
+        self.plan.inner.lock().next.entry(call).or_default().push_back(fault);
     }
 
-    /// Holds the `number`-th request from now (the next one is 1) and all after it, for ever.
+    /// Holds the `number`-th request from now, counting from 1, and all later ones indefinitely.
     pub fn hold_at(&self, number: u64, side: Side) {
-        self.plan.hold_at(Hold { call: None, path: |_| true, number, side });
+        self.set_hold(Some(Hold { call: None, path: |_| true, number, side }));
     }
 
-    /// As [`Self::hold_at`], but only requests of this kind are counted and held.
+    /// Works like [`Self::hold_at`], but counts and holds only requests of this kind.
     pub fn hold_call_at(&self, call: Call, number: u64, side: Side) {
-        self.plan.hold_at(Hold { call: Some(call), path: |_| true, number, side });
+        self.set_hold(Some(Hold { call: Some(call), path: |_| true, number, side }));
     }
 
-    /// Holds the next request of this kind with such a path and query, and all like it after that.
+    /// Holds all further requests of this kind whose path and query match `path`.
     pub fn hold_next(&self, call: Call, path: fn(&str) -> bool, side: Side) {
-        self.plan.hold_at(Hold { call: Some(call), path, number: 1, side });
+        self.set_hold(Some(Hold { call: Some(call), path, number: 1, side }));
     }
 
-    /// Returns once a request is held.
+    /// Waits until a request is held.
     pub async fn held(&self) {
-        self.plan.held().await;
+        // The sender lives as long as the plan, so the wait cannot fail.
+        drop(self.plan.held.subscribe().wait_for(|held| *held).await);
     }
 
-    /// Holds no request any more. Those that are held stay so until their client leaves.
+    /// Stops holding new requests. Held requests stay blocked until their client disconnects.
     pub fn release(&self) {
-        self.plan.release();
+        self.set_hold(None);
     }
 
-    /// Ends all connections and refuses new ones.
-    ///
-    /// # Errors
-    /// A test panicked in it.
-    pub async fn refuse_connections(&self) -> anyhow::Result<()> {
-        let serving = self.serving()?.take();
+    fn set_hold(&self, hold: Option<Hold>) {
+        self.plan.inner.lock().hold = hold;
+        self.plan.held.send_replace(false);
+    }
+
+    /// Closes all connections and refuses new ones.
+    pub async fn refuse_connections(&self) {
+        let serving = self.serving.lock().take();
         if let Some(mut serving) = serving {
             serving.shutdown().await;
         }
-        Ok(())
     }
 
-    /// Takes connections again.
-    ///
-    /// # Errors
-    /// Somebody else has the port by now.
+    /// Starts accepting connections. This fails if another process has taken the port.
     pub async fn accept_connections(&self) -> anyhow::Result<()> {
-        let listener = TcpListener::bind(self.address).await.context("take connections again")?;
+        let listener = TcpListener::bind(self.address).await.context("bind the proxy port")?;
         let mut serving = JoinSet::new();
-        serving.spawn(Forward::new(self.server, Arc::clone(&self.plan)).serve(listener));
-        *self.serving()? = Some(serving);
+        serving.spawn(Forwarder::new(self.server, Arc::clone(&self.plan)).serve(listener));
+        *self.serving.lock() = Some(serving);
         Ok(())
     }
 
-    fn serving(&self) -> anyhow::Result<MutexGuard<'_, Option<JoinSet<()>>>> {
-        self.serving.lock().map_err(|_poisoned| anyhow::anyhow!("a test panicked here"))
-    }
-
-    /// How often each fault was met.
+    /// Returns how often each fault was injected.
     #[must_use]
-    pub fn faults_met(&self) -> BTreeMap<Fault, u64> {
-        self.plan.faults_met()
+    pub fn injected_faults(&self) -> BTreeMap<Fault, u64> {
+        self.plan.inner.lock().injected.clone()
     }
 
-    /// Requests and bytes of each kind of call.
+    /// Returns the traffic for each kind of request.
     #[must_use]
     pub fn traffic(&self) -> BTreeMap<Call, Traffic> {
-        self.plan.traffic()
-    }
-
-    /// Requests of all kinds.
-    #[must_use]
-    pub fn requests(&self) -> u64 {
-        self.traffic().values().map(|traffic| traffic.requests).sum()
+        self.plan.inner.lock().traffic.clone()
     }
 }
 
-/// What went through, of one kind of call.
+/// The traffic counters for one kind of request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub requests: u64,
-    /// Bodies of requests that reached the server. Unit: bytes.
+    /// The request body bytes that were forwarded to the server.
     pub to_server: u64,
-    /// Bodies of answers that reached the client. Unit: bytes.
+    /// The response body bytes that were sent to the client.
     pub to_client: u64,
 }
 
+/// The fault configuration and counters that all connections share.
 #[derive(Debug)]
 struct Plan {
-    inner: Mutex<Inner>,
+    inner: Mutex<PlanState>,
     /// Whether a request is held.
     held: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct PlanState {
     rng: StdRng,
     per_mille: u32,
     faults: Vec<Fault>,
     next: BTreeMap<Call, VecDeque<Fault>>,
     hold: Option<Hold>,
-    met: BTreeMap<Fault, u64>,
+    injected: BTreeMap<Fault, u64>,
     traffic: BTreeMap<Call, Traffic>,
 }
 
-/// Which requests are held.
+/// Selects the requests to hold.
 #[derive(Clone, Copy, Debug)]
 struct Hold {
-    /// Of this kind only; `None`: of every kind.
+    /// The kind of request to hold, or `None` for all kinds.
     call: Option<Call>,
-    /// With such a path only, and what follows it in the URL.
+    /// The filter on the path and query.
     path: fn(&str) -> bool,
-    /// The first one, counted from here.
+    /// The number of matching requests until the first one is held.
     number: u64,
     side: Side,
 }
@@ -303,132 +288,88 @@ impl Hold {
     }
 }
 
-/// What is done with a request.
+/// What the proxy does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    Good,
+enum Action {
+    Forward,
     Fault(Fault),
     Held(Side),
 }
 
 impl Plan {
     fn new(seed: u64) -> Self {
-        let inner = Inner {
+        let inner = PlanState {
             rng: StdRng::seed_from_u64(seed),
             per_mille: 0,
             faults: Vec::new(),
             next: BTreeMap::new(),
             hold: None,
-            met: BTreeMap::new(),
+            injected: BTreeMap::new(),
             traffic: BTreeMap::new(),
         };
         Self { inner: Mutex::new(inner), held: watch::Sender::new(false) }
     }
 
-    /// Counters and switches are whole whatever happens to a test.
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn fail_at_random(&self, per_mille: u32, faults: &[Fault]) {
-        let mut inner = self.inner();
-        inner.per_mille = per_mille;
-        inner.faults = faults.to_vec();
-    }
-
-    fn fail_next(&self, call: Call, fault: Fault) {
-        self.inner().next.entry(call).or_default().push_back(fault);
-    }
-
-    fn hold_at(&self, hold: Hold) {
-        self.inner().hold = Some(hold);
-        self.held.send_replace(false);
-    }
-
-    fn release(&self) {
-        self.inner().hold = None;
-        self.held.send_replace(false);
-    }
-
-    async fn held(&self) {
-        // The sender lives as long as the plan.
-        drop(self.held.subscribe().wait_for(|held| *held).await);
-    }
-
-    fn tell_held(&self) {
-        self.held.send_replace(true);
-    }
-
-    /// Decides over a request and counts it. A fault counts as met only once it has happened.
-    fn fate(&self, call: Call, path: &str, conditional: bool) -> Fate {
-        let mut inner = self.inner();
+    /// Counts a request and decides what to do with it. A fault is counted later, once it happens.
+    fn decide(&self, call: Call, path: &str, conditional: bool) -> Action {
+        let mut inner = self.inner.lock();
         inner.traffic.entry(call).or_default().requests += 1;
         if let Some(hold) = inner.hold.as_mut().filter(|hold| hold.fits(call, path)) {
             hold.number = hold.number.saturating_sub(1);
             if hold.number == 0 {
-                return Fate::Held(hold.side);
+                return Action::Held(hold.side);
             }
         }
         let planned = inner.next.get_mut(&call).and_then(VecDeque::pop_front);
         if let Some(fault) = planned {
-            return Fate::Fault(fault);
+            return Action::Fault(fault);
         }
         if inner.rng.random_range(0..1000) >= inner.per_mille {
-            return Fate::Good;
+            return Action::Forward;
         }
         let fitting: Vec<Fault> =
             inner.faults.iter().copied().filter(|fault| fault.fits(call, conditional)).collect();
         if fitting.is_empty() {
-            return Fate::Good;
+            return Action::Forward;
         }
-        let place = inner.rng.random_range(0..fitting.len());
-        fitting.get(place).map_or(Fate::Good, |fault| Fate::Fault(*fault))
+        let index = inner.rng.random_range(0..fitting.len());
+        fitting.get(index).map_or(Action::Forward, |fault| Action::Fault(*fault))
     }
 
-    /// A number below `bound`, for the place of a fault.
-    fn below(&self, bound: usize) -> usize {
-        self.inner().rng.random_range(0..bound.max(1))
+    /// Returns a random index below `bound`.
+    fn random_index(&self, bound: usize) -> usize {
+        self.inner.lock().rng.random_range(0..bound.max(1))
     }
 
-    fn met(&self, fault: Fault) {
-        *self.inner().met.entry(fault).or_default() += 1;
+    fn injected(&self, fault: Fault) {
+        *self.inner.lock().injected.entry(fault).or_default() += 1;
     }
 
     fn to_server(&self, call: Call, bytes: usize) {
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        self.inner().traffic.entry(call).or_default().to_server += bytes;
+        self.inner.lock().traffic.entry(call).or_default().to_server += bytes as u64;
     }
 
     fn to_client(&self, call: Call, bytes: usize) {
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        self.inner().traffic.entry(call).or_default().to_client += bytes;
-    }
-
-    fn faults_met(&self) -> BTreeMap<Fault, u64> {
-        self.inner().met.clone()
-    }
-
-    fn traffic(&self) -> BTreeMap<Call, Traffic> {
-        self.inner().traffic.clone()
+        self.inner.lock().traffic.entry(call).or_default().to_client += bytes as u64;
     }
 }
 
-/// What a slow body waits between its pieces, and how many it has.
+/// A slow body is sent in [`PIECES`] pieces with this delay before each.
 const PIECE_WAIT: Duration = Duration::from_millis(50);
 const PIECES: usize = 10;
 
-/// An error resets the connection, be it of the whole answer or of its body.
-type Answer = Result<Response<BoxBody<Bytes, io::Error>>, io::Error>;
+/// The result of a request. An error, here or in the body, resets the connection.
+type HttpResult = Result<Response<BoxBody<Bytes, io::Error>>, io::Error>;
 
 #[derive(Clone)]
-struct Forward {
+struct Forwarder {
     server: SocketAddr,
     plan: Arc<Plan>,
     client: Client<HttpConnector, Full<Bytes>>,
 }
 
-/// A request, read completely.
-struct Asked {
+/// A request with its complete body.
+struct BufferedRequest {
     call: Call,
     method: Method,
     path: String,
@@ -436,7 +377,7 @@ struct Asked {
     body: Bytes,
 }
 
-impl Forward {
+impl Forwarder {
     fn new(server: SocketAddr, plan: Arc<Plan>) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
@@ -458,29 +399,29 @@ impl Forward {
     }
 
     async fn connection(self, connection: TcpStream) {
-        // Closed before all is read or written, it is reset.
+        // With zero linger, closing the socket resets the connection.
         if connection.set_nodelay(true).and_then(|()| connection.set_zero_linger()).is_err() {
             return;
         }
         let service = service_fn(move |request| {
             let forward = self.clone();
-            async move { forward.answer(request).await }
+            async move { forward.handle(request).await }
         });
         let served = hyper::server::conn::http1::Builder::new()
             .serve_connection(TokioIo::new(connection), service)
             .await;
-        // How a connection ends is the client's or the plan's affair.
+        // Connection errors are expected: the client or an injected fault causes them.
         drop(served);
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Answer {
-        let asked = read(request).await?;
+    async fn handle(&self, request: Request<Incoming>) -> HttpResult {
+        let buffered = read(request).await?;
         let conditional =
-            ["if-none-match", "if-match"].iter().any(|name| asked.headers.contains_key(*name));
-        match self.plan.fate(asked.call, &asked.path, conditional) {
-            Fate::Good => {
-                let call = asked.call;
-                let (head, body) = self.ask(asked).await?.into_parts();
+            ["if-none-match", "if-match"].iter().any(|name| buffered.headers.contains_key(*name));
+        match self.plan.decide(buffered.call, &buffered.path, conditional) {
+            Action::Forward => {
+                let call = buffered.call;
+                let (head, body) = self.send_upstream(buffered).await?.into_parts();
                 let plan = Arc::clone(&self.plan);
                 let body = body.map_err(io::Error::other).map_frame(move |frame| {
                     plan.to_client(call, frame.data_ref().map_or(0, Bytes::len));
@@ -488,76 +429,86 @@ impl Forward {
                 });
                 Ok(Response::from_parts(head, body.boxed()))
             }
-            Fate::Fault(fault) => self.fail(fault, asked).await,
-            Fate::Held(side) => {
+            Action::Fault(fault) => self.fail(fault, buffered).await,
+            Action::Held(side) => {
                 if side == Side::After {
-                    self.ask(asked).await?.into_body().collect().await.map_err(io::Error::other)?;
+                    self.send_upstream(buffered)
+                        .await?
+                        .into_body()
+                        .collect()
+                        .await
+                        .map_err(io::Error::other)?;
                 }
-                self.plan.tell_held();
+                self.plan.held.send_replace(true);
                 std::future::pending().await
             }
         }
     }
 
-    async fn fail(&self, fault: Fault, asked: Asked) -> Answer {
-        let call = asked.call;
-        let answer = match fault {
-            Fault::InternalError => Ok(refuse(StatusCode::INTERNAL_SERVER_ERROR, "InternalError")),
-            Fault::SlowDown => Ok(refuse(StatusCode::SERVICE_UNAVAILABLE, "SlowDown")),
+    async fn fail(&self, fault: Fault, buffered: BufferedRequest) -> HttpResult {
+        let call = buffered.call;
+        let response = match fault {
+            Fault::InternalError => {
+                Ok(error_response(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"))
+            }
+            Fault::SlowDown => Ok(error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown")),
             Fault::SlowDownRetryAfter => {
-                let mut answer = refuse(StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
-                answer.headers_mut().insert(RETRY_AFTER, http::HeaderValue::from_static("1"));
-                Ok(answer)
+                let mut response = error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
+                response.headers_mut().insert(RETRY_AFTER, http::HeaderValue::from_static("1"));
+                Ok(response)
             }
             Fault::TooManyRequests => {
-                Ok(refuse(StatusCode::TOO_MANY_REQUESTS, "TooManyRequestsException"))
+                Ok(error_response(StatusCode::TOO_MANY_REQUESTS, "TooManyRequestsException"))
             }
-            Fault::Expired => Ok(refuse(StatusCode::FORBIDDEN, "AccessDenied")),
-            Fault::Conflict => Ok(refuse(StatusCode::CONFLICT, "ConditionalRequestConflict")),
+            Fault::Expired => Ok(error_response(StatusCode::FORBIDDEN, "AccessDenied")),
+            Fault::Conflict => {
+                Ok(error_response(StatusCode::CONFLICT, "ConditionalRequestConflict"))
+            }
             Fault::Reset => Err(reset()),
             Fault::HoldBefore => {
-                self.plan.met(fault);
+                self.plan.injected(fault);
                 sleep(HOLD).await;
                 return Err(reset());
             }
             Fault::HoldAfter => {
-                self.whole(asked).await?;
-                self.plan.met(fault);
+                self.send_and_buffer(buffered).await?;
+                self.plan.injected(fault);
                 sleep(HOLD).await;
                 return Err(reset());
             }
             Fault::FailedAfterSuccess => {
-                let (head, body) = self.whole(asked).await?;
-                // A put that failed by itself is answered as it was.
+                let (head, body) = self.send_and_buffer(buffered).await?;
+                // A genuine failure of the put is passed through.
                 if !head.status.is_success() {
                     return Ok(Response::from_parts(head, full(body)));
                 }
-                Ok(refuse(StatusCode::PRECONDITION_FAILED, "PreconditionFailed"))
+                Ok(error_response(StatusCode::PRECONDITION_FAILED, "PreconditionFailed"))
             }
             Fault::FlipPut => {
-                let body = self.flip(&asked.body);
-                let (head, body) = self.whole(Asked { body, ..asked }).await?;
+                let body = self.flip(&buffered.body);
+                let (head, body) =
+                    self.send_and_buffer(BufferedRequest { body, ..buffered }).await?;
                 Ok(Response::from_parts(head, full(body)))
             }
-            Fault::CutBody | Fault::FlipAnswer | Fault::SlowBody => {
-                let (head, body) = self.whole(asked).await?;
-                // An answer without a body has nothing that could be changed.
+            Fault::CutBody | Fault::FlipResponse | Fault::SlowBody => {
+                let (head, body) = self.send_and_buffer(buffered).await?;
+                // Errors and empty bodies are passed through.
                 if !head.status.is_success() || body.is_empty() {
                     return Ok(Response::from_parts(head, full(body)));
                 }
-                Ok(Response::from_parts(head, self.changed(fault, &body)))
+                Ok(Response::from_parts(head, self.corrupt(fault, &body)))
             }
         };
-        self.plan.met(fault);
-        if let Ok(answer) = &answer {
-            let len = hyper::body::Body::size_hint(answer.body()).exact().unwrap_or(0);
+        self.plan.injected(fault);
+        if let Ok(response) = &response {
+            let len = hyper::body::Body::size_hint(response.body()).exact().unwrap_or(0);
             self.plan.to_client(call, usize::try_from(len).unwrap_or(usize::MAX));
         }
-        answer
+        response
     }
 
-    fn changed(&self, fault: Fault, body: &Bytes) -> BoxBody<Bytes, io::Error> {
-        if fault == Fault::FlipAnswer {
+    fn corrupt(&self, fault: Fault, body: &Bytes) -> BoxBody<Bytes, io::Error> {
+        if fault == Fault::FlipResponse {
             full(self.flip(body))
         } else if fault == Fault::SlowBody {
             slow(body)
@@ -566,14 +517,20 @@ impl Forward {
         }
     }
 
-    async fn whole(&self, asked: Asked) -> Result<(http::response::Parts, Bytes), io::Error> {
-        let (head, body) = self.ask(asked).await?.into_parts();
+    async fn send_and_buffer(
+        &self,
+        buffered: BufferedRequest,
+    ) -> Result<(http::response::Parts, Bytes), io::Error> {
+        let (head, body) = self.send_upstream(buffered).await?.into_parts();
         let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
         Ok((head, body))
     }
 
-    async fn ask(&self, asked: Asked) -> Result<Response<Incoming>, io::Error> {
-        let Asked { call, method, path, headers, body } = asked;
+    async fn send_upstream(
+        &self,
+        buffered: BufferedRequest,
+    ) -> Result<Response<Incoming>, io::Error> {
+        let BufferedRequest { call, method, path, headers, body } = buffered;
         self.plan.to_server(call, body.len());
         let uri: Uri = format!("http://{}{path}", self.server).parse().map_err(io::Error::other)?;
         let mut request = Request::new(Full::new(body));
@@ -585,14 +542,14 @@ impl Forward {
 
     fn flip(&self, body: &Bytes) -> Bytes {
         let mut flipped = body.to_vec();
-        if let Some(byte) = flipped.get_mut(self.plan.below(body.len())) {
+        if let Some(byte) = flipped.get_mut(self.plan.random_index(body.len())) {
             *byte ^= 1;
         }
         flipped.into()
     }
 }
 
-async fn read(request: Request<Incoming>) -> Result<Asked, io::Error> {
+async fn read(request: Request<Incoming>) -> Result<BufferedRequest, io::Error> {
     let (head, body) = request.into_parts();
     let query = head.uri.query().unwrap_or("");
     let call = if head.method == Method::PUT {
@@ -610,7 +567,7 @@ async fn read(request: Request<Incoming>) -> Result<Asked, io::Error> {
     };
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    Ok(Asked { call, method: head.method, path, headers: head.headers, body })
+    Ok(BufferedRequest { call, method: head.method, path, headers: head.headers, body })
 }
 
 fn reset() -> io::Error {
@@ -621,19 +578,19 @@ fn full(body: Bytes) -> BoxBody<Bytes, io::Error> {
     Full::new(body).map_err(|never: Infallible| match never {}).boxed()
 }
 
-/// What S3 says when it does not do what is asked.
-fn refuse(status: StatusCode, code: &str) -> Response<BoxBody<Bytes, io::Error>> {
+/// Builds an S3 error response.
+fn error_response(status: StatusCode, code: &str) -> Response<BoxBody<Bytes, io::Error>> {
     let text = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-         <Error><Code>{code}</Code><Message>The proxy of the suite says so.</Message></Error>"
+         <Error><Code>{code}</Code><Message>Injected by the fault proxy.</Message></Error>"
     );
-    let mut answer = Response::new(full(text.into()));
-    *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/xml"));
-    answer
+    let mut response = Response::new(full(text.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/xml"));
+    response
 }
 
-/// Half of it. The head keeps its `Content-Length`.
+/// Sends half of the body and then fails. The headers keep the full `Content-Length`.
 fn cut(body: &Bytes) -> BoxBody<Bytes, io::Error> {
     let half = body.slice(..body.len() / 2);
     let frames = futures::stream::iter([Ok(Frame::data(half)), Err(reset())]);

@@ -1,21 +1,8 @@
-//! What Pyramid costs on a cluster, and how fast it is there, measured from outside by kubectl.
+//! Measures the resource usage and latency of Pyramid on a cluster, using only kubectl.
 //!
-//! `make cluster-figures` runs all of it, prints a figure beside the bound it was given, and fails if
-//! one is above. The order matters: the applications of the first figures run on while the later
-//! ones are taken, and the many Streams are last.
-//!
-//! Memory of operator and pushers while little happens.
-//!
-//! It is the working set that the kubelet reports for a container: what it has in memory but for
-//! pages of files that can be dropped. Limits of memory are judged by it.
-//!
-//! How long a Pod waits for its pusher: in the webhook, and for the whole creation.
-//!
-//! From an append in one Pod to its push in another, through both pushers and the Writer.
-//!
-//! Many Streams at once: until all are Ready, and until all are gone.
-//!
-//! What the operator asks of the API server while nothing changes, by the audit log.
+//! `make cluster-figures` runs all measurements, prints each figure with its limit, and fails if a
+//! limit is exceeded. The order matters: the applications of the first measurements keep running
+//! during later ones, and the test with many Streams comes last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
@@ -29,38 +16,37 @@ use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::metrics;
-use crate::probe::latency::{Produced, Spread};
-use crate::process::tell;
+use crate::probe::latency::{Percentiles, ProducerStats};
+use crate::process::log_line;
 
-/// Where the operator runs.
+/// The namespace of the operator.
 const SYSTEM: &str = "pyramid-system";
-/// Pods of the operator.
+/// The label selector of the operator's Pods.
 const OPERATOR: &str = "app.kubernetes.io/name=pyramid-operator";
 
-/// What differs between runs.
+/// The parameters of a measurement run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How many Streams are applied at once.
+    /// The number of Streams to apply in one call.
     pub streams: usize,
-    /// How long calls are counted while nothing changes.
+    /// How long to count API calls while the cluster is idle.
     pub idle: Duration,
-    /// How many Pods are created on trial, with and without an annotation.
+    /// The number of dry-run Pods to create, both with and without an annotation.
     pub trials: u32,
-    /// Seconds of appends that count, a thousand in each.
+    /// The duration of the latency measurement in seconds, at 1,000 appends per second.
     pub seconds: usize,
     /// The image of `pyramid-probe`.
     pub probe: String,
 }
 
-/// One line of the table.
+/// One measured value.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Figure {
-    /// What was measured.
+    /// The description of the measurement.
     pub what: String,
-    /// As a program reads it.
     pub value: f64,
     pub unit: &'static str,
-    /// At most this, where a bound was given.
+    /// The upper limit, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bound: Option<f64>,
 }
@@ -74,9 +60,9 @@ impl Figure {
         Self { bound: Some(bound), ..self }
     }
 
-    /// Whether it is more than its bound allows.
+    /// Returns whether the value exceeds its limit.
     #[must_use]
-    pub fn is_above(&self) -> bool {
+    pub fn exceeds_limit(&self) -> bool {
         self.bound.is_some_and(|bound| self.value > bound)
     }
 }
@@ -86,40 +72,38 @@ impl fmt::Display for Figure {
         let Self { what, value, unit, bound } = self;
         write!(f, "{what:<62} {value:>10.2} {unit:<6}")?;
         match bound {
-            Some(bound) if self.is_above() => write!(f, " at most {bound}: ABOVE"),
+            Some(bound) if self.exceeds_limit() => write!(f, " at most {bound}: ABOVE"),
             Some(bound) => write!(f, " at most {bound}"),
             None => Ok(()),
         }
     }
 }
 
-/// Takes all figures, on a cluster where the chart is installed.
-///
-/// # Errors
-/// Something could not be measured; namespaces of this run may be left.
-pub async fn take(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+/// Runs all measurements on a cluster with the chart installed. A failure may leave namespaces
+/// behind.
+pub async fn measure_all(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     let mut add = |taken: Vec<Figure>| {
         for figure in &taken {
-            tell(&figure.to_string());
+            log_line(&figure.to_string());
         }
         figures.extend(taken);
     };
-    open_shop(cluster).await?;
+    deploy_shop(cluster).await?;
     add(measure_injection(cluster, settings.trials).await?);
     add(measure_delivery(cluster, settings).await?);
     add(measure_memory(cluster, "the quickstart", true).await?);
-    close_producer(cluster).await?;
+    delete_producer(cluster).await?;
     add(apply_streams(cluster, settings.streams).await?);
-    sealed(cluster).await?;
+    wait_until_shipped(cluster).await?;
     add(measure_idle(cluster, settings.idle).await?);
     add(measure_memory(cluster, &format!("{} Streams", settings.streams), false).await?);
     add(delete_streams(cluster).await?);
-    close_shop(cluster).await?;
+    delete_shop(cluster).await?;
     Ok(figures)
 }
 
-/// Names and nodes of these Pods.
+/// Returns the name and node of each matching Pod.
 async fn pods(
     cluster: &Cluster,
     namespace: &str,
@@ -138,17 +122,17 @@ async fn pods(
 
 /// The namespace with the quickstart's application.
 const SHOP: &str = "figures-shop";
-/// The kubelet looks every ten seconds.
+/// How long to wait for fresh memory statistics, which the kubelet samples every ten seconds.
 const SETTLE: Duration = Duration::from_secs(30);
-/// A chunk is sealed so long after its first record.
+/// A chunk is sealed this long after its first record.
 const CHUNK_AGE: Duration = Duration::from_secs(600);
-/// The size of a Stream is written at most once in this time: `waits.statsSeconds` of the chart.
+/// The minimum interval between updates of a Stream's size: `waits.statsSeconds` in the chart.
 const STATS_PERIOD: Duration = Duration::from_secs(30);
-/// Where the Writer of all Streams tells its numbers.
+/// The API server proxy path to the default Writer's metrics.
 const WRITER: &str = "/api/v1/namespaces/pyramid-system/pods/default-writer-0:7403/proxy/metrics";
 
-/// The quickstart's application: ten orders a second, and a table of them.
-async fn open_shop(cluster: &Cluster) -> anyhow::Result<()> {
+/// Deploys the quickstart's application, which produces and stores ten orders per second.
+async fn deploy_shop(cluster: &Cluster) -> anyhow::Result<()> {
     cluster
         .shell(&format!(
             "kubectl create namespace {SHOP}
@@ -164,47 +148,50 @@ async fn open_shop(cluster: &Cluster) -> anyhow::Result<()> {
         .map(drop)
 }
 
-async fn close_shop(cluster: &Cluster) -> anyhow::Result<()> {
+async fn delete_shop(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&["delete", "namespace", SHOP, "--timeout=180s"]).await.map(drop)
 }
 
-/// Without it nothing changes any more.
-async fn close_producer(cluster: &Cluster) -> anyhow::Result<()> {
+/// Deletes the producer, after which the cluster is idle.
+async fn delete_producer(cluster: &Cluster) -> anyhow::Result<()> {
     let delete = ["delete", "deployment", "orders-producer", "-n", SHOP, "--wait=true"];
     cluster.kubectl(&delete).await.map(drop)
 }
 
-/// How large the shop's Stream is, as its status says. Unit: bytes.
+/// Returns the size in bytes that the status of the shop's Stream reports.
 async fn size(cluster: &Cluster) -> anyhow::Result<u64> {
     let path = "jsonpath={.status.sizeBytes}";
     let size = ["get", "streams.pyramid.dev/orders", "-n", SHOP, "-o", path];
     Ok(cluster.kubectl(&size).await?.parse()?)
 }
 
-/// Until the last chunk is sealed and shipped, which makes its Stream smaller, and that is written:
-/// the size of the shop's Stream stands still for two periods. Nothing else changes after its
-/// producer is gone.
-async fn sealed(cluster: &Cluster) -> anyhow::Result<()> {
+/// Waits until the last chunk is shipped and the resulting smaller size is in the Stream's status,
+/// which is when the size has been stable for two periods. Nothing else changes once the producer
+/// is gone.
+async fn wait_until_shipped(cluster: &Cluster) -> anyhow::Result<()> {
     let are_shipped = async || {
         let page = cluster.kubectl(&["get", "--raw", WRITER]).await?;
         let live = metrics::samples(&page).find(|one| one.name == "pyramid_writer_live_bytes");
-        Ok(live.context("the Writer does not tell what is in no chunk")?.value < 1.0)
+        Ok(live.context("pyramid_writer_live_bytes is missing")?.value < 1.0)
     };
     cluster.wait_for("all records are in chunks", CHUNK_AGE + SETTLE, are_shipped).await?;
     let mut before = None;
     let mut since = Instant::now();
-    let stands_still = async || {
+    let is_stable = async || {
         let now = Some(size(cluster).await?);
         if now != before {
             (before, since) = (now, Instant::now());
         }
         Ok(since.elapsed() >= 2 * STATS_PERIOD)
     };
-    let what = "the size of the shop's Stream stands still";
-    cluster.wait_for(what, 10 * STATS_PERIOD, stands_still).await
+    let what = "the size of the shop's Stream is stable";
+    cluster.wait_for(what, 10 * STATS_PERIOD, is_stable).await
 }
 
-/// The greatest of the operator's, and of the pushers' while ten records come in a second.
+/// Measures the largest working set among the operators and, optionally, the pushers.
+///
+/// The working set is the container's memory without reclaimable file pages, as reported by the
+/// kubelet. Memory limits apply to this value.
 async fn measure_memory(
     cluster: &Cluster,
     with: &str,
@@ -216,16 +203,16 @@ async fn measure_memory(
         let what = format!("{what} with {with}: working set");
         figures.push(Figure::new(what, value, "MiB").at_most(bound));
     };
-    add("operator", greatest(cluster, SYSTEM, OPERATOR, "operator").await?, 64.0);
+    add("operator", max_working_set(cluster, SYSTEM, OPERATOR, "operator").await?, 64.0);
     if with_pushers {
         let shop = "app in (orders-projector,orders-producer)";
-        add("pusher", greatest(cluster, SHOP, shop, "pyramid-pusher").await?, 32.0);
+        add("pusher", max_working_set(cluster, SHOP, shop, "pyramid-pusher").await?, 32.0);
     }
     Ok(figures)
 }
 
-/// Of the containers of this name in these Pods.
-async fn greatest(
+/// Returns the largest working set in MiB of the named container in the matching Pods.
+async fn max_working_set(
     cluster: &Cluster,
     namespace: &str,
     label: &str,
@@ -247,17 +234,17 @@ async fn greatest(
     }
     anyhow::ensure!(
         !pods.is_empty() && found.len() == pods.len(),
-        "the kubelets tell of {} of {} containers {container}",
+        "kubelets report only {} of {} {container} containers",
         found.len(),
         pods.len()
     );
     Ok(found.into_iter().fold(0.0, f64::max))
 }
 
-/// The webhook's own time, as buckets: upper bound in seconds, and how many were at most that.
+/// A cumulative histogram of the webhook's latency: upper bounds in seconds and their counts.
 type Buckets = Vec<(f64, f64)>;
 
-/// Creates Pods on trial, in turns with and without an annotation.
+/// Measures injection latency with dry-run Pods, alternating with and without an annotation.
 async fn measure_injection(cluster: &Cluster, trials: u32) -> anyhow::Result<Vec<Figure>> {
     let before = buckets(cluster).await?;
     let (mut with, mut without) = (Vec::new(), Vec::new());
@@ -273,12 +260,12 @@ async fn measure_injection(cluster: &Cluster, trials: u32) -> anyhow::Result<Vec
             (*bound, count - earlier)
         })
         .collect();
-    let total = during.last().context("the operator has no times")?.1;
-    ensure!(total >= f64::from(trials), "the webhook answered {total} of {trials} requests");
-    let (with, without) = (spread(with)?, spread(without)?);
+    let total = during.last().context("the operator reports no latency histogram")?.1;
+    ensure!(total >= f64::from(trials), "the webhook handled only {total} of {trials} requests");
+    let (with, without) = (percentiles(with)?, percentiles(without)?);
     let ms = |us: u64| Duration::from_micros(us).as_secs_f64() * 1e3;
     Ok(vec![
-        // A bucket knows no more than its bound.
+        // A histogram only yields an upper bound for a quantile.
         Figure::new("injection in the webhook, p50, at most", quantile(&during, 0.5)?, "ms")
             .at_most(10.0),
         Figure::new("injection in the webhook, p99, at most", quantile(&during, 0.99)?, "ms")
@@ -290,24 +277,24 @@ async fn measure_injection(cluster: &Cluster, trials: u32) -> anyhow::Result<Vec
     ])
 }
 
-fn spread(times: Vec<Duration>) -> anyhow::Result<Spread> {
-    Spread::of(times).context("no Pod was created")
+fn percentiles(times: Vec<Duration>) -> anyhow::Result<Percentiles> {
+    Percentiles::of(times).context("no Pod was created")
 }
 
-/// One whole run of kubectl.
+/// Times one run of `kubectl create`.
 async fn create(cluster: &Cluster, annotation: &str) -> anyhow::Result<Duration> {
     let pod = format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: trial, annotations: {{{annotation}}}}}\n\
          spec: {{containers: [{{name: a, image: a}}]}}\n"
     );
-    let begin = Instant::now();
+    let start = Instant::now();
     let create = ["create", "-n", SHOP, "--dry-run=server", "--validate=false", "-f", "-"];
-    let ended = cluster.try_kubectl(&create, Some(&pod)).await?;
-    ensure!(ended.success, "{}", ended.stderr);
-    Ok(begin.elapsed())
+    let output = cluster.try_kubectl(&create, Some(&pod)).await?;
+    ensure!(output.success, "{}", output.stderr);
+    Ok(start.elapsed())
 }
 
-/// Of all operators together.
+/// Returns the latency histogram, summed over all operators.
 async fn buckets(cluster: &Cluster) -> anyhow::Result<Buckets> {
     let mut buckets = Buckets::new();
     for (pod, _) in pods(cluster, SYSTEM, OPERATOR).await? {
@@ -317,7 +304,7 @@ async fn buckets(cluster: &Cluster) -> anyhow::Result<Buckets> {
             if sample.name != "pyramid_injection_seconds_bucket" {
                 continue;
             }
-            let bound = sample.label("le").context("a bucket without a bound")?;
+            let bound = sample.label("le").context("histogram bucket has no bound")?;
             let bound = if bound == "+Inf" { f64::INFINITY } else { bound.parse()? };
             match buckets.iter_mut().find(|(same, _)| *same == bound) {
                 Some((_, count)) => *count += sample.value,
@@ -329,19 +316,19 @@ async fn buckets(cluster: &Cluster) -> anyhow::Result<Buckets> {
     Ok(buckets)
 }
 
-/// The bound of the first bucket that holds this share. Unit: milliseconds.
+/// Returns the bound in milliseconds of the first bucket that contains this quantile.
 fn quantile(buckets: &Buckets, share: f64) -> anyhow::Result<f64> {
     let total = buckets.last().context("no buckets")?.1;
     let bound = buckets.iter().find(|(_, count)| *count >= total * share);
-    Ok(bound.context("no bucket holds so many")?.0 * 1e3)
+    Ok(bound.context("no bucket contains the quantile")?.0 * 1e3)
 }
 
 const NAMESPACE: &str = "figures-delivery";
-/// Appends of one second.
+/// The number of appends per second.
 const RATE: usize = 1000;
-/// Until both Pods run, beside the appends themselves.
+/// The time allowed for both Pods to start, in addition to the appends.
 const START: Duration = Duration::from_secs(180);
-/// The container's security, as the examples have it.
+/// The Stream, the Subscription and the consumer, with the security context of the examples.
 const PODS: &str = "
 apiVersion: pyramid.dev/v1alpha1
 kind: Stream
@@ -388,7 +375,7 @@ spec:
       args: [latency-produce, --stream, latency, --rate, \"{rate}\", --count, \"{count}\"]
 ";
 
-/// On two nodes, at a thousand records in a second.
+/// Measures the latency from an append in one Pod to its push in a Pod on another node.
 async fn measure_delivery(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let count = settings.seconds * RATE;
     cluster.kubectl(&["create", "namespace", NAMESPACE]).await?;
@@ -399,17 +386,19 @@ async fn measure_delivery(cluster: &Cluster, settings: &Settings) -> anyhow::Res
     cluster.kubectl(&[&wait[..], &ready[..]].concat()).await?;
     apply(cluster, PRODUCER, &settings.probe, count).await?;
     let within = START + Duration::from_secs(settings.seconds.try_into()?);
-    let produced: Produced = said(cluster, "producer", within).await?;
-    let pushed: Spread = said(cluster, "consumer", START).await?;
+    let produced: ProducerStats = probe_results(cluster, "producer", within).await?;
+    let pushed: Percentiles = probe_results(cluster, "consumer", START).await?;
     cluster.kubectl(&["delete", "namespace", NAMESPACE, "--timeout=180s"]).await?;
     let mut figures = vec![Figure::new("appends sent", produced.rate, "1/s")];
-    for (what, spread) in
-        [("append to answer", produced.acknowledged), ("append to push in another Pod", pushed)]
-    {
-        let times = [("p50", spread.p50_us), ("p99", spread.p99_us), ("max", spread.max_us)];
+    for (what, percentiles) in [
+        ("append to acknowledgement", produced.acknowledged),
+        ("append to push in another Pod", pushed),
+    ] {
+        let times =
+            [("p50", percentiles.p50_us), ("p99", percentiles.p99_us), ("max", percentiles.max_us)];
         figures.extend(times.map(|(which, us)| {
             let ms = Duration::from_micros(us).as_secs_f64() * 1e3;
-            Figure::new(format!("{what}, {} records, {which}", spread.count), ms, "ms")
+            Figure::new(format!("{what}, {} records, {which}", percentiles.count), ms, "ms")
         }));
     }
     Ok(figures)
@@ -420,13 +409,13 @@ async fn apply(cluster: &Cluster, yaml: &str, probe: &str, count: usize) -> anyh
         .replace("{probe}", probe)
         .replace("{rate}", &RATE.to_string())
         .replace("{count}", &count.to_string());
-    let ended = cluster.try_kubectl(&["apply", "-n", NAMESPACE, "-f", "-"], Some(&yaml)).await?;
-    anyhow::ensure!(ended.success, "{}", ended.stderr);
+    let output = cluster.try_kubectl(&["apply", "-n", NAMESPACE, "-f", "-"], Some(&yaml)).await?;
+    anyhow::ensure!(output.success, "{}", output.stderr);
     Ok(())
 }
 
-/// The line of JSON that a probe prints at its end.
-async fn said<T: DeserializeOwned>(
+/// Waits for the JSON line that a probe prints when it finishes.
+async fn probe_results<T: DeserializeOwned>(
     cluster: &Cluster,
     pod: &str,
     within: Duration,
@@ -437,36 +426,36 @@ async fn said<T: DeserializeOwned>(
         anyhow::ensure!(!last.contains("pyramid-probe:"), "{last}");
         Ok(last.contains('}'))
     };
-    cluster.wait_for(&format!("the figures of {pod}"), within, logs).await?;
+    cluster.wait_for(&format!("{pod} has printed its results"), within, logs).await?;
     let line = last.lines().find(|line| line.starts_with('{'));
-    Ok(serde_json::from_str(line.context("no line of figures")?)?)
+    Ok(serde_json::from_str(line.context("the probe printed no results")?)?)
 }
 
-/// Their namespace.
-const MANY: &str = "figures-streams";
-/// Longer is a failure and no figure.
-const WITHIN: Duration = Duration::from_secs(600);
+/// The namespace for the test with many Streams.
+const STREAMS_NAMESPACE: &str = "figures-streams";
+/// The timeout for creating or deleting all Streams.
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// One `kubectl apply` of all.
+/// Applies `count` Streams in one call and measures how long they take to become ready.
 async fn apply_streams(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Figure>> {
-    cluster.kubectl(&["create", "namespace", MANY]).await?;
+    cluster.kubectl(&["create", "namespace", STREAMS_NAMESPACE]).await?;
     let mut yaml = String::new();
     for number in 0..count {
         writeln!(
             yaml,
             "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\n\
-             metadata: {{name: s{number:04}, namespace: {MANY}}}\n---"
+             metadata: {{name: s{number:04}, namespace: {STREAMS_NAMESPACE}}}\n---"
         )?;
     }
-    let begin = Instant::now();
+    let start = Instant::now();
     cluster.apply(&yaml).await?;
-    let applied = begin.elapsed();
+    let applied = start.elapsed();
     let all_are_ready = async || Ok(ready(cluster).await? == count);
-    cluster.wait_for("all Streams are Ready", WITHIN, all_are_ready).await?;
-    let took = begin.elapsed();
-    let all_have_numbers = async || Ok(numbered(cluster).await? == count);
-    cluster.wait_for("all Streams show numbers", WITHIN, all_have_numbers).await?;
-    let numbered = begin.elapsed();
+    cluster.wait_for("all Streams are Ready", STREAMS_TIMEOUT, all_are_ready).await?;
+    let took = start.elapsed();
+    let all_have_statistics = async || Ok(with_statistics(cluster).await? == count);
+    cluster.wait_for("all Streams report statistics", STREAMS_TIMEOUT, all_have_statistics).await?;
+    let with_statistics = start.elapsed();
     Ok(vec![
         Figure::new(format!("{count} Streams: kubectl apply alone"), applied.as_secs_f64(), "s"),
         Figure::new(
@@ -475,54 +464,58 @@ async fn apply_streams(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Fi
             "s",
         )
         .at_most(60.0),
-        // The operator writes ten objects' numbers in a second at most.
+        // The operator updates the statistics of at most ten objects per second.
         Figure::new(
             format!("{count} Streams: until all show a next offset"),
-            numbered.as_secs_f64(),
+            with_statistics.as_secs_f64(),
             "s",
         ),
     ])
 }
 
-async fn numbered(cluster: &Cluster) -> anyhow::Result<usize> {
+async fn with_statistics(cluster: &Cluster) -> anyhow::Result<usize> {
     let path = "jsonpath={.items[*].status.nextOffset}";
-    let numbers = cluster.kubectl(&["get", "streams.pyramid.dev", "-n", MANY, "-o", path]).await?;
+    let numbers = cluster
+        .kubectl(&["get", "streams.pyramid.dev", "-n", STREAMS_NAMESPACE, "-o", path])
+        .await?;
     Ok(numbers.split_whitespace().count())
 }
 
 async fn ready(cluster: &Cluster) -> anyhow::Result<usize> {
     let path = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
-    let states = cluster.kubectl(&["get", "streams.pyramid.dev", "-n", MANY, "-o", path]).await?;
+    let states = cluster
+        .kubectl(&["get", "streams.pyramid.dev", "-n", STREAMS_NAMESPACE, "-o", path])
+        .await?;
     Ok(states.split_whitespace().filter(|state| *state == "True").count())
 }
 
-/// One request that deletes all, until their finalizers are through. `kubectl delete` itself would
-/// ask for one after the other, and take longer than they do.
+/// Deletes all Streams with one request and measures how long their finalizers take. `kubectl
+/// delete` would send one request per object and dominate the measurement.
 async fn delete_streams(cluster: &Cluster) -> anyhow::Result<Vec<Figure>> {
-    let begin = Instant::now();
-    let all = format!("/apis/pyramid.dev/v1alpha1/namespaces/{MANY}/streams");
+    let start = Instant::now();
+    let all = format!("/apis/pyramid.dev/v1alpha1/namespaces/{STREAMS_NAMESPACE}/streams");
     cluster.kubectl(&["delete", "--raw", &all]).await?;
     let all_are_gone = async || {
-        let left = ["get", "streams.pyramid.dev", "-n", MANY, "-o", "name"];
+        let left = ["get", "streams.pyramid.dev", "-n", STREAMS_NAMESPACE, "-o", "name"];
         Ok(cluster.kubectl(&left).await?.trim().is_empty())
     };
-    cluster.wait_for("all Streams are gone", WITHIN, all_are_gone).await?;
-    let took = begin.elapsed();
-    cluster.kubectl(&["delete", "namespace", MANY, "--timeout=180s"]).await?;
+    cluster.wait_for("all Streams are gone", STREAMS_TIMEOUT, all_are_gone).await?;
+    let took = start.elapsed();
+    cluster.kubectl(&["delete", "namespace", STREAMS_NAMESPACE, "--timeout=180s"]).await?;
     Ok(vec![Figure::new("the same Streams: until all are deleted", took.as_secs_f64(), "s")])
 }
 
-/// Status and numbers of what was made just before are written first.
+/// The time to wait for status updates that earlier measurements caused.
 const IDLE_SETTLE: Duration = Duration::from_secs(60);
 
-/// Calls by what they do, and how many of them were to change something.
+/// Counts the operator's API calls on an idle cluster by kind, and how many of them are writes.
 async fn measure_idle(cluster: &Cluster, idle: Duration) -> anyhow::Result<Vec<Figure>> {
     tokio::time::sleep(IDLE_SETTLE).await;
-    let begin = cluster.calls()?.into_iter().next_back().map(|call| call.time);
+    let start = cluster.calls()?.into_iter().next_back().map(|call| call.time);
     tokio::time::sleep(idle).await;
     let mut counts = BTreeMap::<String, f64>::new();
     let mut writes = 0.0;
-    for call in cluster.calls()?.into_iter().filter(|call| Some(&call.time) > begin.as_ref()) {
+    for call in cluster.calls()?.into_iter().filter(|call| Some(&call.time) > start.as_ref()) {
         if call.is_write() {
             writes += 1.0;
         }
@@ -533,7 +526,7 @@ async fn measure_idle(cluster: &Cluster, idle: Duration) -> anyhow::Result<Vec<F
         .into_iter()
         .map(|(what, count)| Figure::new(format!("{seconds} s idle: {what}"), count, "calls"))
         .collect();
-    let what = format!("{seconds} s idle: writes, but for leases");
+    let what = format!("{seconds} s idle: writes other than leases");
     figures.push(Figure::new(what, writes, "calls").at_most(0.0));
     Ok(figures)
 }
@@ -544,14 +537,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_above_its_bound_says_so() {
+    fn figure_above_its_limit_is_marked() {
         let figure = |value| Figure::new("a", value, "ms").at_most(10.0).to_string();
         assert!(!figure(10.0).ends_with("ABOVE"));
         assert!(figure(10.1).ends_with("at most 10: ABOVE"));
     }
 
     #[test]
-    fn a_quantile_is_the_bound_of_the_first_bucket_that_holds_it() {
+    fn quantile_is_the_bound_of_its_bucket() {
         let buckets = vec![(0.001, 50.0), (0.005, 98.0), (f64::INFINITY, 100.0)];
         assert_eq!(quantile(&buckets, 0.5).unwrap(), 1.0);
         assert_eq!(quantile(&buckets, 0.51).unwrap(), 5.0);

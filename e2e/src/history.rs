@@ -1,95 +1,95 @@
-//! History: what was asked, what was answered and what was broken, in one order.
+//! The history of a run: requests, responses and faults in a single order.
 //!
-//! A history is a file of JSON lines, one [`Line`] each, in the order of one monotonic clock.
-//! An operation is an [`Event::Invoke`] and at most one end: [`Event::Ok`], [`Event::Fail`]
-//! (nothing was written and nothing will be) or [`Event::Unknown`] (everything else, such as a
-//! connection that broke). An operation without an end counts as unknown: it may take effect at any
-//! later time. A fault has a begin, a confirmation that it was really there, and an end.
+//! A history is a file with one JSON [`Line`] per event, ordered by a monotonic clock. An operation
+//! is an [`Event::Invoke`] followed by at most one completion: [`Event::Ok`], [`Event::Fail`]
+//! (nothing was or will be written) or [`Event::Unknown`] (anything else, such as a broken
+//! connection). An operation without a completion counts as unknown and may take effect at any
+//! later time. A fault has a start, a confirmation that it really happened, and an end.
 //!
-//! Appends and questions for the end of a stream are recorded before they are sent and after their
-//! answer has come: what ended before another one began took effect before it.
+//! Appends and tail queries are recorded before they are sent and after their response arrives. If
+//! one operation completed before another was invoked, it therefore also took effect first.
 //!
-//! Each record carries a number of its own (see [`record_body`]), so content identifies the append.
-//! An append that is tried again is several operations with the same records.
+//! Each record carries a unique number (see [`record_body`]), so its content identifies the append.
+//! A retried append consists of several operations with the same records.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::path::Path;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// One line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Time since the history began. Unit: nanoseconds. Never goes back.
+    /// The nanoseconds since the start of the history. The value never decreases.
     pub t_ns: u64,
-    /// Who acted, such as `appender-3`.
+    /// The name of the actor, such as `appender-3`.
     pub process: String,
-    /// What happened.
     #[serde(flatten)]
     pub event: Event,
 }
 
-/// What a line tells.
+/// The event that a line records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Event {
-    /// The operation begins.
+    /// The operation is invoked.
     Invoke { op: u64, call: Call },
-    /// It ended with this result.
+    /// The operation succeeded with this result.
     Ok { op: u64, result: Outcome },
-    /// It was refused for certain: it has no effect, now or later.
+    /// The operation was definitely refused and will never take effect.
     Fail {
         op: u64,
         reason: String,
-        /// Where the stream ended, if a conditional append was refused for that.
+        /// The stream's next offset, if a conditional append was refused because of it.
         next: Option<u64>,
     },
-    /// Nobody can say whether it has an effect.
+    /// The operation may or may not take effect.
     Unknown { op: u64, reason: String },
     /// One phase of a fault. The three phases of one fault share `id`.
     Fault { id: u64, fault: Fault, phase: Phase },
 }
 
-/// What is asked.
+/// The request of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// Records for the end of a stream. The numbers are never used by another append.
+    /// Appends records to a stream. No other append uses the same record numbers.
     Append {
         stream: String,
         session: u64,
         records: Vec<u64>,
-        /// Written only if the stream ends here.
+        /// The next offset that the stream must have for the append to be written.
         expected: Option<u64>,
         producer: Option<Producer>,
     },
-    /// A read from an offset on. One item of a following read is an operation of its own.
+    /// Reads from an offset. Each item of a following read is recorded as its own operation.
     Read {
         stream: String,
         session: u64,
         from: u64,
         path: ReadPath,
-        /// A read of everything after all faults have ended: it fixes the final log.
+        /// Whether this is a full read after all faults have ended, which defines the final log.
         complete: bool,
     },
-    /// Where does the stream end?
+    /// Queries the next offset of a stream.
     Tail { stream: String, session: u64 },
-    /// A producer is made or taken over.
+    /// Creates or takes over a producer.
     InitProducer { stream: String, name: String },
-    /// Something handed records to an application.
+    /// Delivers records to an application.
     Push { subscription: String, stream: String, base: Option<u64>, next: u64, records: Vec<u64> },
-    /// What an application has stored for a stream.
+    /// Reads what an application has stored for a stream.
     Effects {
         application: String,
         stream: String,
-        /// Asked after all faults have ended and all records were delivered.
+        /// Whether all faults have ended and all records have been delivered.
         complete: bool,
     },
-    /// How many chunks of the stream lie in the object store?
+    /// Counts the chunks of a stream in the object store.
     Chunks { stream: String },
 }
 
@@ -98,36 +98,36 @@ pub enum Call {
 pub struct Producer {
     pub id: u64,
     pub epoch: u32,
-    /// Number of the append's first record. Unit: records of this producer.
+    /// The sequence number of the append's first record, counted per producer.
     pub sequence: u64,
 }
 
-/// By which way records reached a reader.
+/// The path by which records reached a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReadPath {
-    /// The Writer sent everything.
+    /// The Writer sent all records.
     Writer,
     /// The reader fetched and opened chunks itself.
     Chunks,
-    /// Through the pusher's local service.
+    /// The records came through the pusher's local service.
     Pusher,
 }
 
-/// A result.
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// Offsets are absent only for a duplicate so old that the Writer no longer knows its place.
+    /// The offsets are absent only for a duplicate that is too old for the Writer to remember them.
     Appended {
         first: Option<u64>,
         next: Option<u64>,
         duplicate: bool,
     },
-    /// Records as they came.
+    /// The records in the order of their arrival.
     Read {
         pieces: Vec<Piece>,
-        /// The Writer said: that is all up to this offset.
+        /// The offset at which the Writer reported that the read had caught up.
         caught_up: Option<u64>,
     },
     Tail {
@@ -142,7 +142,7 @@ pub enum Outcome {
     Accepted {
         next: u64,
     },
-    /// Offset and number of each stored row in the order of the offsets, and the stored position.
+    /// The offset and record number of each stored row, sorted by offset, and the stored position.
     Effects {
         rows: Vec<(u64, u64)>,
         position: Option<u64>,
@@ -152,74 +152,74 @@ pub enum Outcome {
     },
 }
 
-/// Records that came together.
+/// Consecutive records that arrived together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
-    /// Offset of the first record.
+    /// The offset of the first record.
     pub first: u64,
     pub records: Vec<u64>,
 }
 
-/// What is broken on purpose.
+/// A fault that a test injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// kill -9 of the Writer.
+    /// The Writer is killed with SIGKILL.
     KillWriter,
-    /// kill -9 of the pusher.
+    /// The pusher is killed with SIGKILL.
     KillPusher,
-    /// kill -9 of the application.
+    /// The application is killed with SIGKILL.
     KillApplication,
-    /// kill -9 of the Writer while it writes a checkpoint.
+    /// The Writer is killed while it writes a checkpoint.
     KillInCheckpoint,
-    /// kill -9 of the Writer while it puts an object.
+    /// The Writer is killed while it uploads an object.
     KillInUpload,
-    /// kill -9 of the Writer while it gives files of its log back.
+    /// The Writer is killed while it purges WAL segments.
     KillInPurge,
-    /// The disk of the Writer loses its power, and with it all that was not synced.
+    /// The Writer's disk loses power, and with it all unsynced data.
     PowerLoss,
-    /// The disk of the Writer is full to the last byte.
+    /// The Writer's disk is completely full.
     FullDisk,
-    /// Far more appends than the Writer takes, while readers and the application stand still.
+    /// Appends far exceed the Writer's capacity while readers and the application are stalled.
     Overload,
 }
 
 impl Fault {
-    /// kill -9 of each program.
+    /// The faults that kill each of the three programs.
     pub const KILLS: [Self; 3] = [Self::KillWriter, Self::KillPusher, Self::KillApplication];
 }
 
-/// How far a fault has come.
+/// The phase of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
     Begin,
-    /// Seen from outside that it took hold, such as a process that the signal has ended.
+    /// The effect of the fault was observed, for example the exit of the killed process.
     Confirmed,
-    /// What was broken serves again.
+    /// The affected component has recovered.
     End,
 }
 
-/// Length of the number at the head of each record's value. Unit: bytes.
+/// The length of the record number at the start of each value.
 const NUMBER_BYTES: usize = 8;
 
-/// Length of a record's value, at most. Unit: bytes.
+/// The maximum length of a record's value.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 
-/// A filler begins at one of 2 to this power places in [`NOISE`].
+/// A filler starts at one of `2^PLACE_BITS` offsets in [`NOISE`].
 const PLACE_BITS: u32 = 22;
 
-/// 2 to the power of 64, divided by the golden ratio: the multiples of it are spread evenly.
+/// 2^64 divided by the golden ratio, whose multiples are evenly distributed.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// The bytes that all fillers are cut from. They do not compress, and they are made once: a debug
-/// build is slow at making bytes and fast at comparing them.
+/// The incompressible bytes that all fillers are sliced from. They are generated once, because a
+/// debug build is slow at generating bytes but fast at comparing them.
 static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let noise_bytes = (1_usize << PLACE_BITS) + VALUE_BYTES_MAX;
     let mut noise = Vec::with_capacity(noise_bytes);
     let mut state = 0_u64;
     while noise.len() < noise_bytes {
-        // A step of SplitMix64.
+        // This is one step of SplitMix64.
         state = state.wrapping_add(GOLDEN);
         let mut word = state;
         word = (word ^ (word >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -229,20 +229,19 @@ static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     noise
 });
 
-/// The filler of the record with this number, or `None` if no value is so long. Fillers of records
-/// with similar numbers are far apart.
+/// Returns the filler of a record, or `None` if it would be too long. Similar numbers map to
+/// distant offsets.
 fn filler(number: u64, filler_bytes: usize) -> Option<&'static [u8]> {
-    let place = number.wrapping_mul(GOLDEN) >> (u64::BITS - PLACE_BITS);
-    NOISE.get(usize::try_from(place).ok()?..)?.get(..filler_bytes)
+    let index = number.wrapping_mul(GOLDEN) >> (u64::BITS - PLACE_BITS);
+    NOISE.get(usize::try_from(index).ok()?..)?.get(..filler_bytes)
 }
 
-/// The value of the record with this number: the number, little endian, then filler.
+/// Builds the value of a record: its number in little-endian order, followed by filler.
 ///
-/// The filler depends on the number, so that records with exchanged tails do not go unseen:
-/// [`record_number`] compares all of it.
+/// The filler depends on the number, so [`record_number`] detects records whose tails were swapped.
 ///
 /// # Panics
-/// If the value is longer than 64 KiB.
+/// Panics if the value is longer than 64 KiB.
 #[must_use]
 pub fn record_body(number: u64, value_bytes: usize) -> Vec<u8> {
     assert!(value_bytes <= VALUE_BYTES_MAX, "a value has at most {VALUE_BYTES_MAX} bytes");
@@ -250,7 +249,7 @@ pub fn record_body(number: u64, value_bytes: usize) -> Vec<u8> {
     [&number.to_le_bytes()[..], filler.expect("the noise is long enough")].concat()
 }
 
-/// The number of a record with this value, or `None` if [`record_body`] never made such a value.
+/// Returns the number of a record, or `None` if [`record_body`] cannot have produced this value.
 #[must_use]
 pub fn record_number(value: &[u8]) -> Option<u64> {
     let (number, rest) = value.split_first_chunk::<NUMBER_BYTES>()?;
@@ -258,18 +257,17 @@ pub fn record_number(value: &[u8]) -> Option<u64> {
     (filler(number, rest.len())? == rest).then_some(number)
 }
 
-/// Writes a history down, from many tasks at once.
+/// Records a history from many concurrent tasks.
 ///
-/// Lines are stamped under one lock, so the order of the lines is the order of the clock: what one
-/// task recorded before another began to record is earlier in the file.
+/// Lines are timestamped under one lock, so their order is the order of the clock.
 #[derive(Debug)]
 pub struct Recorder {
-    began: Instant,
-    inner: Mutex<Inner>,
+    started: Instant,
+    inner: Mutex<RecorderState>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct RecorderState {
     next_op: u64,
     next_fault: u64,
     last_ns: u64,
@@ -277,14 +275,14 @@ struct Inner {
 }
 
 impl Recorder {
-    /// A history that begins now. It is kept in memory: a busy disk does not hold up who records.
+    /// Starts an empty history. It is kept in memory, so a busy disk does not delay the callers.
     #[must_use]
-    pub fn begin() -> Self {
-        let inner = Inner { next_op: 0, next_fault: 0, last_ns: 0, lines: Vec::new() };
-        Self { began: Instant::now(), inner: Mutex::new(inner) }
+    pub fn start() -> Self {
+        let inner = RecorderState { next_op: 0, next_fault: 0, last_ns: 0, lines: Vec::new() };
+        Self { started: Instant::now(), inner: Mutex::new(inner) }
     }
 
-    /// Records the begin of an operation and returns its number.
+    /// Records the invocation of an operation and returns its id.
     pub fn invoke(&self, process: &str, call: Call) -> u64 {
         self.record(process, |inner| {
             let op = inner.next_op;
@@ -298,12 +296,12 @@ impl Recorder {
         self.record(process, |_| (Event::Ok { op, result }, ()));
     }
 
-    /// Records the certain failure of an operation.
+    /// Records the definite failure of an operation.
     pub fn fail(&self, process: &str, op: u64, reason: impl Into<String>) {
         self.refused(process, op, reason, None);
     }
 
-    /// Records the certain failure of an append, and where the stream ended if that was the reason.
+    /// Records the definite failure of an append, with the next offset if that was the reason.
     pub fn refused(&self, process: &str, op: u64, reason: impl Into<String>, next: Option<u64>) {
         self.record(process, |_| (Event::Fail { op, reason: reason.into(), next }, ()));
     }
@@ -313,8 +311,8 @@ impl Recorder {
         self.record(process, |_| (Event::Unknown { op, reason: reason.into() }, ()));
     }
 
-    /// Records the begin of a fault and returns its number.
-    pub fn fault_begin(&self, fault: Fault) -> u64 {
+    /// Records the start of a fault and returns its id.
+    pub fn fault_start(&self, fault: Fault) -> u64 {
         self.record("faults", |inner| {
             let id = inner.next_fault;
             inner.next_fault += 1;
@@ -322,26 +320,23 @@ impl Recorder {
         })
     }
 
-    /// Records that a fault was seen to take hold.
+    /// Records that the effect of a fault was observed.
     pub fn fault_confirmed(&self, id: u64, fault: Fault) {
         self.record("faults", |_| (Event::Fault { id, fault, phase: Phase::Confirmed }, ()));
     }
 
-    /// Records that what a fault had broken serves again.
+    /// Records that the system has recovered from a fault.
     pub fn fault_end(&self, id: u64, fault: Fault) {
         self.record("faults", |_| (Event::Fault { id, fault, phase: Phase::End }, ()));
     }
 
-    /// All lines so far.
+    /// Returns all lines recorded so far.
     #[must_use]
     pub fn lines(&self) -> Vec<Line> {
-        self.lock().lines.clone()
+        self.inner.lock().lines.clone()
     }
 
-    /// Writes all lines so far to the file `path`, for [`read`].
-    ///
-    /// # Errors
-    /// The file could not be written.
+    /// Writes all lines to a file that [`read`] can load.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         let write = || {
             let mut file = BufWriter::new(File::create(path)?);
@@ -353,14 +348,9 @@ impl Recorder {
         write().with_context(|| format!("write the history to {}", path.display()))
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        // A panic of another task leaves whole lines behind.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn record<T>(&self, process: &str, event: impl FnOnce(&mut Inner) -> (Event, T)) -> T {
-        let mut inner = self.lock();
-        let elapsed = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+    fn record<T>(&self, process: &str, event: impl FnOnce(&mut RecorderState) -> (Event, T)) -> T {
+        let mut inner = self.inner.lock();
+        let elapsed = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         inner.last_ns = inner.last_ns.max(elapsed);
         let (event, result) = event(&mut inner);
         let line = Line { t_ns: inner.last_ns, process: process.to_owned(), event };
@@ -370,9 +360,6 @@ impl Recorder {
 }
 
 /// Reads a history that [`Recorder::write`] wrote.
-///
-/// # Errors
-/// The file cannot be read, or a line is none of a history; its number is named.
 pub fn read(path: &Path) -> anyhow::Result<Vec<Line>> {
     let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
     let mut lines = Vec::new();
@@ -390,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_body_tells_its_number_at_every_length() {
+    fn record_number_round_trips_at_every_length() {
         for length in [8, 9, 15, 16, 17, 1024, VALUE_BYTES_MAX] {
             let body = record_body(7, length);
             assert_eq!((record_number(&body), body.len()), (Some(7), length));
@@ -398,28 +385,28 @@ mod tests {
     }
 
     #[test]
-    fn a_record_body_with_the_filler_of_another_has_no_number() {
+    fn record_with_swapped_filler_is_rejected() {
         let [mut one, other] = [7, 8].map(|number| record_body(number, 64));
         one[NUMBER_BYTES..].copy_from_slice(&other[NUMBER_BYTES..]);
         assert_eq!(record_number(&one), None);
     }
 
     #[test]
-    fn a_changed_or_cut_record_body_has_no_number() {
+    fn corrupted_or_truncated_record_is_rejected() {
         let body = record_body(7, 64);
-        for place in 0..body.len() {
+        for index in 0..body.len() {
             let mut flipped = body.clone();
-            flipped[place] ^= 1;
-            assert_eq!(record_number(&flipped), None, "byte {place}");
+            flipped[index] ^= 1;
+            assert_eq!(record_number(&flipped), None, "byte {index}");
         }
         assert_eq!(record_number(&body[..7]), None);
     }
 
     #[test]
-    fn what_is_recorded_is_read_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history.jsonl");
-        let recorder = Recorder::begin();
+    fn history_round_trips_through_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("history.jsonl");
+        let recorder = Recorder::start();
         let producer = Some(Producer { id: 1 << 52, epoch: 2, sequence: 9 });
         let op = recorder.invoke(
             "appender-1",
@@ -435,7 +422,7 @@ mod tests {
         let appended = Outcome::Appended { first: Some(5), next: Some(7), duplicate: false };
         recorder.ok("appender-1", op, appended);
         recorder.unknown("reader", tail, "the connection broke");
-        let fault = recorder.fault_begin(Fault::KillWriter);
+        let fault = recorder.fault_start(Fault::KillWriter);
         recorder.fault_confirmed(fault, Fault::KillWriter);
         recorder.fault_end(fault, Fault::KillWriter);
         recorder.write(&path).unwrap();
@@ -446,9 +433,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_none_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history.jsonl");
+    fn invalid_line_is_reported_by_number() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("history.jsonl");
         std::fs::write(&path, "{}\n").unwrap();
         let error = read(&path).unwrap_err();
         assert!(error.to_string().starts_with("line 1 of "), "{error}");

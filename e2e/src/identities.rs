@@ -1,4 +1,4 @@
-//! Who the programs and the test are: an authority, and a directory of certificates for each.
+//! A test CA and the certificates of the programs and test clients.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -13,38 +13,35 @@ use pyramid_tls::{Tls, write_directory};
 
 const TRUST_DOMAIN: &str = "e2e.pyramid";
 const NAMESPACE: &str = "e2e";
-/// Longer than any run.
-const LIFE: Duration = Duration::from_secs(24 * 60 * 60);
+/// The certificate lifetime, which exceeds any test run.
+const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Everybody's directories, and the test's own connections.
+/// The certificate directories of the programs and the TLS configuration of the test clients.
 #[derive(Clone, Debug)]
 pub struct Identities {
-    /// Of the Writer, which serves at 127.0.0.1.
+    /// The Writer's certificate directory, valid for 127.0.0.1.
     pub writer: PathBuf,
-    /// Of a pusher.
+    /// The pusher's certificate directory.
     pub pusher: PathBuf,
     operator: Tls,
     user: Tls,
 }
 
 impl Identities {
-    /// Makes them below a folder.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
-    pub fn make(folder: &Path) -> anyhow::Result<Self> {
-        let authority = Authority::generate(TRUST_DOMAIN, LIFE, &SystemClock)?;
+    /// Generates all certificates below a directory.
+    pub fn generate(dir: &Path) -> anyhow::Result<Self> {
+        let ca = Authority::generate(TRUST_DOMAIN, LIFETIME, &SystemClock)?;
         let issue = |name: &str, identity, usage, ip_addresses: &[IpAddr]| {
             let request = Request {
                 identity,
                 usage,
                 dns_names: Vec::new(),
                 ip_addresses: ip_addresses.to_vec(),
-                life: LIFE,
+                life: LIFETIME,
             };
-            let directory = folder.join(name);
-            let issued = authority.issue(&request, &SystemClock)?;
-            write_directory(&directory, &issued, authority.bundle_pem())?;
+            let directory = dir.join(name);
+            let issued = ca.issue(&request, &SystemClock)?;
+            write_directory(&directory, &issued, ca.bundle_pem())?;
             anyhow::Ok(directory)
         };
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST)];
@@ -58,33 +55,27 @@ impl Identities {
         Ok(Self { writer, pusher, operator: open(&operator)?, user: open(&user)? })
     }
 
-    /// To streams.
+    /// Returns a connector for the stream API.
     #[must_use]
     pub fn user(&self) -> Arc<dyn Connect> {
         Arc::new(self.user.connect(Arc::new(TcpConnect)))
     }
 
-    /// To the Admin service.
+    /// Returns a connector for the Admin service.
     #[must_use]
     pub fn operator(&self) -> Arc<dyn Connect> {
         Arc::new(self.operator.connect(Arc::new(TcpConnect)))
     }
 
-    /// All rights for the test; what applications need for the pusher.
-    ///
-    /// # Errors
-    /// The account is no identity.
+    /// Returns stream permissions that let the test do everything and the pusher append and read.
     pub fn rights(&self) -> anyhow::Result<StreamRights> {
         let user = self.user.identity().as_str().to_owned();
-        let both = vec![user.clone(), self.pusher_account()?];
+        let both = vec![user.clone(), self.pusher_identity()?];
         Ok(StreamRights { appenders: both.clone(), readers: both, managers: vec![user] })
     }
 
-    /// Who may attach to a subscription.
-    ///
-    /// # Errors
-    /// The account is no identity.
-    pub fn pusher_account(&self) -> anyhow::Result<String> {
+    /// Returns the identity that may attach to subscriptions.
+    pub fn pusher_identity(&self) -> anyhow::Result<String> {
         Ok(account("pusher")?.as_str().to_owned())
     }
 }

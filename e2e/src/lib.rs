@@ -1,16 +1,16 @@
-//! Suites that see the whole.
+//! The harness of the end-to-end tests.
 //!
-//! The way of a run: programs are started as processes ([`process`]), what appenders ([`load`]) and
-//! [`readers`] see and what is broken is written down as a [`history`], and the [`check`] of that
-//! history is the verdict. The checker is exact:
-//! it needs no model of the Writer, because a complete read at the end fixes the order of all
-//! appends, and each promise is then a comparison with that order.
+//! A run starts the programs as processes ([`process`]) and records what appenders ([`load`]) and
+//! [`readers`] observe, together with the injected faults, in a [`history`]. [`check`] then
+//! verifies that history. The checker needs no model of the Writer: a complete read at the end
+//! determines the order of all appends, and each guarantee is a comparison with that order.
 //!
-//! The programs and the suite are [`identities`] with certificates. Object storage is a real S3
-//! server ([`seaweed`]), behind a proxy that fails on purpose ([`fault_proxy`]). A disk that is full
-//! or loses its power is a [`volume`]. How much goes over a connection counts a [`counting_proxy`].
-//! A real Kubernetes is a [`cluster`].
-//! What runs inside of its Pods is a [`probe`].
+//! [`identities`] issues certificates for the programs and the tests. Object storage is a real S3
+//! server ([`seaweed`]) behind a [`fault_proxy`]. A [`volume`] is a disk that can fill up or lose
+//! power, and a [`counting_proxy`] measures traffic. [`cluster`] runs a real Kubernetes cluster,
+//! and [`probe`] is the client that runs inside its Pods.
+
+#![allow(clippy::missing_errors_doc, reason = "callers handle every error by failing the test")]
 
 pub mod check;
 pub mod cluster;

@@ -1,8 +1,5 @@
-//! Appenders: they append until told to stop, through every crash, and record each attempt.
-//!
-//! The service that appends and reads go through: the Writer's own, or that of a pusher.
-//!
-//! What all appenders share: how much may be sent, and what came of it.
+//! The load generator. Appenders keep appending through crashes until they are stopped, and record
+//! every attempt in the history.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,22 +31,23 @@ use tonic::{Status, Streaming};
 
 use crate::history::{Call, Outcome, Producer, Recorder, record_body};
 
-/// An answer takes at most so long; then the connection is given up.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time after which an appender abandons a connection that does not respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Between two sessions. Doubles while none lasts.
+/// The initial delay between two sessions. It doubles while sessions keep failing quickly.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Longest delay. h2 remembers 50 refused calls for a second of real time, and treats later ones in
-/// another way: shorter delays would make simulations depend on the speed of the machine.
+/// The maximum delay between sessions. h2 remembers 50 refused calls for one second of real time
+/// and handles further ones differently, so shorter delays would make simulations depend on the
+/// speed of the machine.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// How large appends are.
+/// The size limits of generated appends.
 #[derive(Clone, Debug)]
 pub struct Sizes {
-    /// Records of one append, at most.
+    /// The maximum number of records per append.
     pub records_max: u32,
-    /// Length of a record's value. Unit: bytes.
+    /// The range of value lengths.
     pub value_bytes: Range<usize>,
 }
 
@@ -59,64 +57,64 @@ impl Default for Sizes {
     }
 }
 
-/// How an appender appends.
+/// The behaviour of an appender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Many at a time, each sent once.
+pub enum AppenderKind {
+    /// Pipelines appends and never retries them.
     Plain,
-    /// Many at a time, each sent until it is acknowledged. With a takeover, every so many sessions
-    /// the producer is made anew, which fences the epoch before.
+    /// Pipelines appends and retries each until it is acknowledged. Every `sessions_per_epoch`
+    /// sessions the producer is initialized again, which fences the previous epoch.
     Producer { sessions_per_epoch: u32 },
-    /// One at a time, only at the end that was seen last.
+    /// Sends one append at a time, conditional on the last observed next offset.
     Conditional,
 }
 
-impl Kind {
-    /// Appends without an answer, at most.
+impl AppenderKind {
+    /// Returns the maximum number of appends in flight.
     fn window(self) -> usize {
         match self {
             Self::Plain => 8,
-            // As many as are remembered, so that each can be tried again.
+            // The Writer remembers this many appends, so each of them can be retried.
             Self::Producer { .. } => 16,
             Self::Conditional => 1,
         }
     }
 }
 
-/// Records that wait to be acknowledged.
+/// An append that is waiting to be acknowledged.
 #[derive(Clone, Debug)]
-struct Item {
+struct PendingAppend {
     numbers: Vec<u64>,
     records: Bytes,
-    /// Used by producers.
+    /// The sequence number, used only by producers.
     sequence: u64,
-    /// Used by conditional appenders: the end, and the epoch in which it was read.
+    /// The expected next offset and its epoch, used only by conditional appenders.
     expected: Option<(u64, u32)>,
 }
 
-/// One attempt that has no answer yet.
+/// An attempt that has no response yet.
 struct Attempt {
     op: u64,
     numbers: Vec<u64>,
 }
 
-/// One that appends to one stream.
+/// A client that appends to one stream.
 pub struct Appender {
     name: String,
     stream: String,
-    door: Door,
-    kind: Kind,
+    endpoint: Endpoint,
+    kind: AppenderKind,
     load: Arc<Load>,
     rng: StdRng,
-    /// To be sent, or sent without an answer; in the order of the sequences.
-    items: VecDeque<Item>,
-    /// Id and epoch.
+    /// The unsent and unacknowledged appends, in sequence order.
+    items: VecDeque<PendingAppend>,
+    /// The producer id and epoch.
     producer: Option<(u64, u32)>,
     next_sequence: u64,
-    /// The last request for a producer got no answer: it may have begun another epoch.
+    /// Whether the last `InitProducer` got no response and may have started a new epoch.
     may_be_fenced: bool,
     sessions: u32,
-    /// Where the last append of a conditional appender ended, and in which epoch.
+    /// The next offset and epoch that a conditional appender observed last.
     end: Option<(u64, u32)>,
 }
 
@@ -125,15 +123,15 @@ impl Appender {
     pub fn new(
         name: &str,
         stream: &str,
-        door: Door,
-        kind: Kind,
+        endpoint: Endpoint,
+        kind: AppenderKind,
         load: &Arc<Load>,
         seed: u64,
     ) -> Self {
         Self {
             name: name.to_owned(),
             stream: stream.to_owned(),
-            door,
+            endpoint,
             kind,
             load: Arc::clone(load),
             rng: StdRng::seed_from_u64(seed),
@@ -146,47 +144,52 @@ impl Appender {
         }
     }
 
-    /// Appends until told to stop; a producer then goes on until all that it sent is acknowledged.
+    /// Appends until the load is stopped. A producer continues until all of its appends are
+    /// acknowledged.
     ///
     /// # Errors
-    /// The Writer or the pusher did something that it never may.
+    /// Fails if the Writer or the pusher violates the protocol.
     pub async fn run(mut self) -> anyhow::Result<()> {
-        let client = Client::new(&self.door)?;
+        let client = Client::new(&self.endpoint)?;
         let mut delay = RETRY_DELAY;
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             if self.load.stop.is_cancelled() && (!self.is_producer() || self.items.is_empty()) {
                 return Ok(());
             }
-            // A session that could not begin or broke is no failure of the test: that is the test.
+            // Broken sessions are expected during faults. Only protocol violations fail the test.
             if let Err(error) = self.session(&client).await {
-                ensure!(error.downcast_ref::<Wrong>().is_none(), "{}: {error:#}", self.name);
+                ensure!(
+                    error.downcast_ref::<ProtocolViolation>().is_none(),
+                    "{}: {error:#}",
+                    self.name
+                );
             }
             self.sessions += 1;
-            let has_lasted = began.elapsed() > RETRY_DELAY_MAX;
+            let has_lasted = started.elapsed() > RETRY_DELAY_MAX;
             delay = if has_lasted { RETRY_DELAY } else { (delay * 2).min(RETRY_DELAY_MAX) };
             sleep(delay).await;
         }
     }
 
     fn is_producer(&self) -> bool {
-        matches!(self.kind, Kind::Producer { .. })
+        matches!(self.kind, AppenderKind::Producer { .. })
     }
 
-    /// One session: from the connection to its first loss or refusal.
+    /// Runs one session until the connection is lost or an append is refused.
     async fn session(&mut self, client: &Client) -> anyhow::Result<()> {
         self.prepare(client).await?;
         let (requests, receiver) = mpsc::channel(self.kind.window());
-        let mut answers =
-            timeout(ANSWER_TIMEOUT, client.append(ReceiverStream::new(receiver))).await??;
-        // What waits is sent first, in its order; `sent` counts the items that are on their way.
+        let mut responses =
+            timeout(RESPONSE_TIMEOUT, client.append(ReceiverStream::new(receiver))).await??;
+        // Pending items are sent first and in order. `sent` counts those in flight.
         let mut attempts: VecDeque<Attempt> = VecDeque::new();
         let mut sent = 0;
         let mut broken = false;
         let result = loop {
             while !broken && sent < self.kind.window() {
                 if sent == self.items.len() {
-                    // Waits for allowance only while no answer is due.
+                    // Block on the allowance only if no response is outstanding.
                     match self.next_item(attempts.is_empty()).await {
                         Some(item) => self.items.push_back(item),
                         None => break,
@@ -196,47 +199,47 @@ impl Appender {
                 let request = self.request(&item);
                 attempts.push_back(Attempt { op: self.invoke(&item), numbers: item.numbers });
                 sent += 1;
-                // If the other end is gone, the answers end too.
+                // If the peer is gone, the response stream ends too.
                 drop(requests.send(request).await);
             }
             let Some(attempt) = attempts.pop_front() else { break Ok(()) };
-            let answer = match timeout(ANSWER_TIMEOUT, answers.message()).await {
-                Ok(Ok(Some(answer))) => answer,
+            let response = match timeout(RESPONSE_TIMEOUT, responses.message()).await {
+                Ok(Ok(Some(response))) => response,
                 lost => {
                     attempts.push_front(attempt);
                     break Err(anyhow::anyhow!("{lost:?}"));
                 }
             };
-            match self.answered(&attempt, answer)? {
-                Next::Remove => {
+            match self.handle_response(&attempt, response)? {
+                SessionStep::Remove => {
                     self.items.retain(|item| item.numbers != attempt.numbers);
                     sent -= 1;
                 }
-                Next::Break => broken = true,
+                SessionStep::Break => broken = true,
             }
         };
         for Attempt { op, .. } in &attempts {
             self.load.recorder.unknown(&self.name, *op, "the session broke");
         }
-        if self.kind == Kind::Plain {
+        if self.kind == AppenderKind::Plain {
             self.items.clear();
         }
         result
     }
 
-    /// What has to be known before a session begins.
+    /// Fetches the producer state or the tail that a new session needs.
     async fn prepare(&mut self, client: &Client) -> anyhow::Result<()> {
         match self.kind {
-            Kind::Plain => Ok(()),
-            Kind::Producer { sessions_per_epoch } => {
+            AppenderKind::Plain => Ok(()),
+            AppenderKind::Producer { sessions_per_epoch } => {
                 let is_due = self.sessions.is_multiple_of(sessions_per_epoch);
                 if self.producer.is_none() || self.may_be_fenced || is_due {
                     self.init_producer(client).await?;
                 }
                 Ok(())
             }
-            Kind::Conditional => {
-                // An append that may have been written is tried again at the same place.
+            AppenderKind::Conditional => {
+                // An append with an unknown outcome is retried at the same offset.
                 if self.items.is_empty() {
                     self.end = Some(self.tail(client).await?);
                 }
@@ -248,42 +251,45 @@ impl Appender {
     async fn init_producer(&mut self, client: &Client) -> anyhow::Result<()> {
         let recorder = Arc::clone(&self.load.recorder);
         let (stream, name) = (self.stream.clone(), self.name.clone());
-        // Set by all who have ever sent: a Writer that forgot us must not begin at 0.
+        // A producer that has sent before resumes its sequence, so that a Writer that has forgotten
+        // it does not restart at 0.
         let first = self.items.front().map_or(self.next_sequence, |item| item.sequence);
         let resume_sequence = self.producer.map(|_| first);
         let op = recorder
             .invoke(&self.name, Call::InitProducer { stream: stream.clone(), name: name.clone() });
         let request = InitProducerRequest { stream, name, resume_sequence };
-        match timeout(ANSWER_TIMEOUT, client.init_producer(request)).await {
-            Ok(Ok(answer)) => {
-                let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } = answer;
+        match timeout(RESPONSE_TIMEOUT, client.init_producer(request)).await {
+            Ok(Ok(response)) => {
+                let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } = response;
                 recorder.ok(&self.name, op, Outcome::InitProducer { id, epoch, next_sequence });
                 ensure!(
                     known == self.producer.is_some() || self.producer.is_none(),
-                    Wrong(format!("a known producer was made anew: {answer:?}"))
+                    ProtocolViolation(format!("the Writer forgot a known producer: {response:?}"))
                 );
                 self.producer = Some((id, epoch));
                 self.may_be_fenced = false;
-                // What was written without an answer; the history shows it as unknown and found.
-                let unanswered = self.items.len();
+                // Drop the appends that were written without a response. The history counts them as
+                // unknown and found.
+                let pending = self.items.len();
                 self.items.retain(|item| item.sequence >= next_sequence);
-                let written = (unanswered - self.items.len()) as u64;
-                self.load.answers_lost.fetch_add(written, Ordering::Relaxed);
+                let written = (pending - self.items.len()) as u64;
+                self.load.responses_lost.fetch_add(written, Ordering::Relaxed);
                 let first = self.items.front().map_or(next_sequence, |item| item.sequence);
                 ensure!(
                     first == next_sequence,
-                    Wrong(format!(
+                    ProtocolViolation(format!(
                         "next sequence {next_sequence}, but {first} was not acknowledged"
                     ))
                 );
-                self.next_sequence = self.items.back().map_or(next_sequence, Item::next_sequence);
+                self.next_sequence =
+                    self.items.back().map_or(next_sequence, PendingAppend::next_sequence);
                 Ok(())
             }
             lost => {
-                let why = why(lost);
-                recorder.unknown(&self.name, op, why.as_str());
+                let reason = describe_failure(lost);
+                recorder.unknown(&self.name, op, reason.as_str());
                 self.may_be_fenced = true;
-                anyhow::bail!("no producer: {why}")
+                anyhow::bail!("InitProducer failed: {reason}")
             }
         }
     }
@@ -293,21 +299,21 @@ impl Appender {
         let call = Call::Tail { stream: self.stream.clone(), session: 0 };
         let op = recorder.invoke(&self.name, call);
         let request = GetStreamRequest { stream: self.stream.clone(), min_next_offset: None };
-        match timeout(ANSWER_TIMEOUT, client.get_stream(request)).await {
+        match timeout(RESPONSE_TIMEOUT, client.get_stream(request)).await {
             Ok(Ok(stream)) => {
                 recorder.ok(&self.name, op, Outcome::Tail { next: stream.next_offset });
                 Ok((stream.next_offset, stream.epoch))
             }
             lost => {
-                let why = why(lost);
-                recorder.fail(&self.name, op, why.as_str());
-                anyhow::bail!("no end of the stream: {why}")
+                let reason = describe_failure(lost);
+                recorder.fail(&self.name, op, reason.as_str());
+                anyhow::bail!("tail query failed: {reason}")
             }
         }
     }
 
-    /// The next records to send, or `None` if nothing may be sent now.
-    async fn next_item(&mut self, wait: bool) -> Option<Item> {
+    /// Returns the next append to send, or `None` if nothing may be sent now.
+    async fn next_item(&mut self, wait: bool) -> Option<PendingAppend> {
         let stop = self.load.stop.clone();
         if stop.is_cancelled() {
             return None;
@@ -324,14 +330,14 @@ impl Appender {
             load.allowance.try_acquire_many(records_max).ok()?
         };
         permit.forget();
-        let item = self.make_item(self.end);
-        // What was taken too much is given back.
+        let item = self.generate_item(self.end);
+        // Return the unused permits.
         let used = u32::try_from(item.numbers.len()).unwrap_or(records_max);
         load.allowance.add_permits((records_max - used) as usize);
         Some(item)
     }
 
-    fn make_item(&mut self, expected: Option<(u64, u32)>) -> Item {
+    fn generate_item(&mut self, expected: Option<(u64, u32)>) -> PendingAppend {
         let Sizes { records_max, value_bytes } = self.load.sizes.clone();
         let count = u64::from(self.rng.random_range(1..=records_max));
         let first = self.load.next_number.fetch_add(count, Ordering::Relaxed);
@@ -346,10 +352,10 @@ impl Appender {
         let records = Records::encode(&records).expect("the append is within all limits");
         let sequence = self.next_sequence;
         self.next_sequence += count;
-        Item { numbers, records: records.bytes().clone(), sequence, expected }
+        PendingAppend { numbers, records: records.bytes().clone(), sequence, expected }
     }
 
-    fn request(&self, item: &Item) -> AppendRequest {
+    fn request(&self, item: &PendingAppend) -> AppendRequest {
         AppendRequest {
             stream: self.stream.clone(),
             stream_id: None,
@@ -365,7 +371,7 @@ impl Appender {
         }
     }
 
-    fn invoke(&self, item: &Item) -> u64 {
+    fn invoke(&self, item: &PendingAppend) -> u64 {
         let producer =
             self.producer.map(|(id, epoch)| Producer { id, epoch, sequence: item.sequence });
         let call = Call::Append {
@@ -378,28 +384,32 @@ impl Appender {
         self.load.recorder.invoke(&self.name, call)
     }
 
-    fn answered(&mut self, attempt: &Attempt, answer: AppendResponse) -> anyhow::Result<Next> {
+    fn handle_response(
+        &mut self,
+        attempt: &Attempt,
+        response: AppendResponse,
+    ) -> anyhow::Result<SessionStep> {
         let recorder = Arc::clone(&self.load.recorder);
-        match answer.answer.context("an answer says something")? {
+        match response.answer.context("append response is empty")? {
             Answer::Appended(pb::Appended {
                 first_offset, next_offset, epoch, duplicate, ..
             }) => {
-                if self.kind == Kind::Conditional {
+                if self.kind == AppenderKind::Conditional {
                     self.end = next_offset.map(|next| (next, epoch));
                 }
                 let outcome =
                     Outcome::Appended { first: first_offset, next: next_offset, duplicate };
                 recorder.ok(&self.name, attempt.op, outcome);
-                self.load.answers_lost.fetch_add(u64::from(duplicate), Ordering::Relaxed);
+                self.load.responses_lost.fetch_add(u64::from(duplicate), Ordering::Relaxed);
                 let records = attempt.numbers.len() as u64;
                 self.load.acknowledged.send_modify(|acknowledged| *acknowledged += records);
-                Ok(Next::Remove)
+                Ok(SessionStep::Remove)
             }
             Answer::Refused(refusal) => self.refused(attempt, &refusal),
         }
     }
 
-    fn refused(&mut self, attempt: &Attempt, refusal: &Refusal) -> anyhow::Result<Next> {
+    fn refused(&mut self, attempt: &Attempt, refusal: &Refusal) -> anyhow::Result<SessionStep> {
         let recorder = &self.load.recorder;
         let reason = format!("{:?}: {}", refusal.reason(), refusal.message);
         let next = match refusal.detail {
@@ -409,22 +419,27 @@ impl Appender {
         match refusal.effect() {
             Effect::NoEffect => recorder.refused(&self.name, attempt.op, reason.clone(), next),
             Effect::Unknown => recorder.unknown(&self.name, attempt.op, reason.clone()),
-            Effect::Unspecified => anyhow::bail!(Wrong(format!("no effect is told: {reason}"))),
+            Effect::Unspecified => {
+                anyhow::bail!(ProtocolViolation(format!("refusal has no effect field: {reason}")))
+            }
         }
-        // Of a conditional append: somebody else was faster, or its own first attempt was.
-        if self.kind == Kind::Conditional && refusal.reason() == Reason::WrongOffset {
-            ensure!(next.is_some(), Wrong(format!("no next offset is told: {reason}")));
+        // Another appender, or this one's own earlier attempt, advanced the stream.
+        if self.kind == AppenderKind::Conditional && refusal.reason() == Reason::WrongOffset {
+            ensure!(
+                next.is_some(),
+                ProtocolViolation(format!("refusal has no next offset: {reason}"))
+            );
             self.items.clear();
-            return Ok(Next::Break);
+            return Ok(SessionStep::Break);
         }
         if refusal.reason() == Reason::WalFull {
             let remedies = ["free space on the volume", "raise --wal-bytes-max"];
             let helps = refusal.retry && remedies.iter().any(|it| refusal.message.contains(it));
-            ensure!(helps, Wrong(format!("no remedy is told: {reason}")));
+            ensure!(helps, ProtocolViolation(format!("refusal suggests no remedy: {reason}")));
             self.load.refused.send_modify(|refused| *refused += 1);
         }
-        // Behind an attempt that was refused or lost, or while the Writer comes and goes.
-        let may_be = matches!(
+        // These refusals are expected after a refused or lost attempt, or during a Writer restart.
+        let is_expected = matches!(
             refusal.reason(),
             Reason::SessionBroken
                 | Reason::Dropped
@@ -433,68 +448,65 @@ impl Appender {
                 | Reason::ResourceExhausted
                 | Reason::WalFull
         ) || self.is_producer() && refusal.reason() == Reason::OutOfOrder;
-        ensure!(may_be, Wrong(format!("an append was refused: {reason}")));
-        Ok(Next::Break)
+        ensure!(is_expected, ProtocolViolation(format!("unexpected refusal: {reason}")));
+        Ok(SessionStep::Break)
     }
 }
 
-impl Item {
+impl PendingAppend {
     fn next_sequence(&self) -> u64 {
         self.sequence + self.numbers.len() as u64
     }
 }
 
-/// What follows from an answer.
-enum Next {
-    /// The append is done with.
+/// What a session does after a response.
+enum SessionStep {
+    /// The append is complete and leaves the queue.
     Remove,
     /// Nothing more is sent in this session.
     Break,
 }
 
-/// The Writer or the pusher did something that it never may.
+/// A protocol violation by the Writer or the pusher.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Wrong(String);
+struct ProtocolViolation(String);
 
 /// The service that an appender or reader calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     Writer,
-    /// That of the pusher, for its application.
+    /// The pusher's local service for its application.
     Local,
 }
 
-/// Where an appender or reader connects.
+/// The service and address that an appender or reader connects to.
 #[derive(Clone)]
-pub struct Door {
+pub struct Endpoint {
     pub service: Service,
     pub connect: Arc<dyn Connect>,
-    /// `host:port`
+    /// The address as `host:port`.
     pub address: String,
 }
 
-impl Door {
-    /// A channel that connects at its first call and again after each loss.
-    ///
-    /// # Errors
-    /// The address is none.
+impl Endpoint {
+    /// Returns a channel that connects on first use and reconnects after each failure.
     pub fn open(&self) -> anyhow::Result<Channel> {
         Ok(channel(Arc::clone(&self.connect), &self.address)?)
     }
 }
 
-/// The calls of an appender, through either door.
+/// A client for either service.
 enum Client {
     Writer(WriterClient<Channel>),
     Local(LocalClient<Channel>),
 }
 
 impl Client {
-    fn new(door: &Door) -> anyhow::Result<Self> {
-        Ok(match door.service {
-            Service::Writer => Self::Writer(WriterClient::new(door.open()?)),
-            Service::Local => Self::Local(LocalClient::new(door.open()?)),
+    fn new(endpoint: &Endpoint) -> anyhow::Result<Self> {
+        Ok(match endpoint.service {
+            Service::Writer => Self::Writer(WriterClient::new(endpoint.open()?)),
+            Service::Local => Self::Local(LocalClient::new(endpoint.open()?)),
         })
     }
 
@@ -529,43 +541,43 @@ impl Client {
     }
 }
 
-/// Why there is no answer. Without the headers of the status, which tell the time of day.
-fn why<T>(lost: Result<Result<T, Status>, Elapsed>) -> String {
+/// Describes why a call failed. The status metadata is omitted because it contains the wall time.
+fn describe_failure<T>(lost: Result<Result<T, Status>, Elapsed>) -> String {
     match lost {
-        Ok(Ok(_)) => "an answer of another kind".to_owned(),
+        Ok(Ok(_)) => "unexpected response".to_owned(),
         Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
         Err(elapsed) => elapsed.to_string(),
     }
 }
 
-/// After so long without what it needs, a test is given up. It is no limit for speed: a busy
-/// machine may be many times slower than an idle one.
+/// The time after which a test without progress fails. It is not a performance limit, because a
+/// busy machine can be many times slower than an idle one.
 pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often a wait for acknowledged records checks whether appenders may still send.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What all appenders share.
+/// The state that all appenders share.
 #[derive(Debug)]
 pub struct Load {
     pub recorder: Arc<Recorder>,
     sizes: Sizes,
-    /// Numbers of records; each is given out once.
+    /// The next unused record number.
     next_number: AtomicU64,
-    /// Records that may still be sent. It keeps the run at a size that is judged quickly.
+    /// The number of records that may still be sent. It keeps the history small enough to check.
     pub allowance: Semaphore,
-    /// Records that were acknowledged.
+    /// The number of acknowledged records.
     pub acknowledged: watch::Sender<u64>,
-    /// Appends of producers that were written although their answer was lost. It is known once the
-    /// producer sends them again or is initialized again.
-    pub answers_lost: AtomicU64,
-    /// Appends that were refused because the log had no room.
+    /// The number of producer appends that were written but lost their response. They are detected
+    /// when the producer retries or is initialized again.
+    pub responses_lost: AtomicU64,
+    /// The number of appends that were refused because the WAL was full.
     pub refused: watch::Sender<u64>,
     pub stop: CancellationToken,
 }
 
 impl Load {
-    /// Nothing may be sent yet: add to `allowance`.
+    /// Creates a load that sends nothing until permits are added to `allowance`.
     #[must_use]
     pub fn new(recorder: Arc<Recorder>, sizes: Sizes) -> Arc<Self> {
         Arc::new(Self {
@@ -574,32 +586,26 @@ impl Load {
             next_number: AtomicU64::new(1),
             allowance: Semaphore::new(0),
             acknowledged: watch::Sender::new(0),
-            answers_lost: AtomicU64::new(0),
+            responses_lost: AtomicU64::new(0),
             refused: watch::Sender::new(0),
             stop: CancellationToken::new(),
         })
     }
 
-    /// Waits until so many more records are acknowledged. What went into a session that broke never
-    /// is: others may then be sent in its place.
-    ///
-    /// # Errors
-    /// They are not, in time.
-    pub async fn acknowledges(&self, records: u64) -> anyhow::Result<()> {
+    /// Waits until this many more records are acknowledged. Records of broken sessions never are,
+    /// so the allowance is topped up to replace them.
+    pub async fn wait_acknowledged(&self, records: u64) -> anyhow::Result<()> {
         let total = *self.acknowledged.borrow() + records;
-        self.acknowledges_in_total(total).await
+        self.wait_acknowledged_total(total).await
     }
 
-    /// Waits until so many records are acknowledged since the start.
-    ///
-    /// # Errors
-    /// They are not, in time.
-    pub async fn acknowledges_in_total(&self, mark: u64) -> anyhow::Result<()> {
+    /// Waits until `mark` records have been acknowledged in total.
+    pub async fn wait_acknowledged_total(&self, mark: u64) -> anyhow::Result<()> {
         let mut acknowledged = self.acknowledged.subscribe();
         let append_max = self.sizes.records_max as usize;
-        let came = async {
+        let reached = async {
             while timeout(STALL_TIMEOUT, acknowledged.wait_for(|now| *now >= mark)).await.is_err() {
-                // Appenders that may still send are only slow.
+                // If permits are left, the appenders are merely slow.
                 if self.allowance.available_permits() < append_max {
                     let missing = mark.saturating_sub(*self.acknowledged.borrow());
                     self.allowance.add_permits(usize::try_from(missing)?.max(append_max));
@@ -607,8 +613,8 @@ impl Load {
             }
             anyhow::Ok(())
         };
-        timeout(PROGRESS_TIMEOUT, came)
+        timeout(PROGRESS_TIMEOUT, reached)
             .await
-            .with_context(|| format!("{mark} acknowledged records did not come"))?
+            .with_context(|| format!("timed out waiting for {mark} acknowledged records"))?
     }
 }

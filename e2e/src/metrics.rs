@@ -1,10 +1,10 @@
-//! The pages on which programs tell their metrics.
+//! Fetches and parses metrics in the Prometheus text format.
 
 use anyhow::{Context, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// One value, with its name and the text of its labels.
+/// One sample of a metric.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sample<'a> {
     pub name: &'a str,
@@ -13,7 +13,7 @@ pub struct Sample<'a> {
 }
 
 impl<'a> Sample<'a> {
-    /// The value of a label. Those that are read here hold no quotes.
+    /// Returns the value of a label. Values with quotes or commas are not supported.
     pub fn label(&self, name: &str) -> Option<&'a str> {
         self.labels.split(',').find_map(|label| {
             let (key, value) = label.split_once('=')?;
@@ -22,7 +22,7 @@ impl<'a> Sample<'a> {
     }
 }
 
-/// All samples of a page; time stamps are passed over.
+/// Parses all samples of a metrics page and ignores their timestamps.
 pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
     page.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
         let (name, labels, rest) = match line.split_once('{') {
@@ -40,16 +40,13 @@ pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
     })
 }
 
-/// The page that a program serves at this address and path, as plain HTTP.
-///
-/// # Errors
-/// It does not answer, or has no such page.
+/// Fetches a page over plain HTTP and fails unless the status is 200.
 pub async fn page(address: &str, path: &str) -> anyhow::Result<String> {
     let mut connection = TcpStream::connect(address).await.context(address.to_owned())?;
     connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    let (head, page) = answer.split_once("\r\n\r\n").context("a head and a page")?;
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    let (head, page) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
     ensure!(head.contains(" 200 "), "{head}");
     Ok(page.to_owned())
 }

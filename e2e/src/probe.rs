@@ -1,17 +1,7 @@
-//! What `pyramid-probe` does in a Pod: the calls that a pusher makes, and those that it would not.
+//! The commands of `pyramid-probe`: the calls that a pusher makes, and some that it never would.
 //!
-//! Each prints one line of JSON, and ends well if it was answered at all: `{"done": …}`, or
-//! `{"refused": {"reason": …, "message": …}}`.
-//!
-//! A token for a certificate, with requests that a pusher would not make.
-//!
-//! Calls of a Writer with a certificate that a folder holds.
-//!
-//! Calls of the webhook by a program that is not the API server.
-//!
-//! A stand-in for the proxy of a mesh: it is slow to begin, and ends when it is told to.
-//!
-//! It takes no traffic: that needs rights that no Pod of the suites has.
+//! Each command prints one line of JSON, either `{"done": …}` or `{"refused": {"reason": …,
+//! "message": …}}`, and succeeds if it received any response.
 
 pub mod latency;
 
@@ -57,15 +47,15 @@ use tonic::transport::Channel;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
-/// Where everybody is.
+/// The location of the bootstrap configuration.
 #[derive(Clone, Debug, Args)]
-pub struct Places {
-    /// The ConfigMap that the operator gives to pushers, mounted.
+pub struct BootstrapDir {
+    /// Mount path of the bootstrap ConfigMap that the operator provides to pushers.
     #[arg(long, default_value = "/bootstrap")]
     bootstrap: PathBuf,
 }
 
-impl Places {
+impl BootstrapDir {
     fn read(&self, key: &str) -> anyhow::Result<String> {
         let path = self.bootstrap.join(key);
         std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
@@ -75,18 +65,18 @@ impl Places {
         self.read(TRUST_BUNDLE_KEY)
     }
 
-    fn known(&self) -> anyhow::Result<Bootstrap> {
+    fn config(&self) -> anyhow::Result<Bootstrap> {
         Ok(serde_json::from_str(&self.read(BOOTSTRAP_KEY)?)?)
     }
 }
 
-/// What was answered.
+/// The result of a probe command.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// What the answer holds.
+    /// The content of a successful response.
     Done(Value),
-    /// Why not: reason and message.
+    /// The reason and message of a refusal.
     Refused(Value),
 }
 
@@ -96,16 +86,13 @@ impl Outcome {
         Self::Refused(json!({"reason": reason, "message": message}))
     }
 
-    /// Prints it.
-    ///
-    /// # Errors
-    /// Nobody reads standard output.
-    pub fn say(&self) -> anyhow::Result<()> {
+    /// Prints the outcome as one line of JSON.
+    pub fn print(&self) -> anyhow::Result<()> {
         Ok(writeln!(io::stdout(), "{}", serde_json::to_string(self)?)?)
     }
 }
 
-/// What a file holds; `-` is standard input.
+/// Reads a file, or standard input if the path is `-`.
 fn read_all(path: &Path) -> anyhow::Result<Vec<u8>> {
     if path != Path::new("-") {
         return std::fs::read(path).with_context(|| format!("read {}", path.display()));
@@ -115,61 +102,58 @@ fn read_all(path: &Path) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Asks the issuer for a certificate.
+/// Requests a certificate from the issuer.
 #[derive(Clone, Debug, Args)]
 pub struct Issue {
     #[command(flatten)]
-    places: Places,
-    /// The file with the token; - is standard input.
+    bootstrap_dir: BootstrapDir,
+    /// File that contains the token, or - for standard input.
     #[arg(long)]
     token: PathBuf,
-    /// A folder that gets key, certificate and roots.
+    /// Directory to write the key, certificate and trust bundle to.
     #[arg(long)]
     into: Option<PathBuf>,
-    /// A URI that the request names.
+    /// URI to request as a subject alternative name.
     #[arg(long)]
     uri: Option<String>,
-    /// A host that the request names.
+    /// DNS name to request as a subject alternative name.
     #[arg(long)]
     dns: Option<String>,
-    /// Request an authority that may vouch for others.
+    /// Request a CA certificate.
     #[arg(long)]
     authority: bool,
 }
 
 impl Issue {
-    /// Asks.
-    ///
-    /// # Errors
-    /// The request could not be made, or what came back is no certificate.
+    /// Sends the request and returns the fields of the issued certificate.
     pub async fn run(self) -> anyhow::Result<Outcome> {
-        let known = self.places.known()?;
-        let bundle_pem = self.places.bundle_pem()?;
+        let config = self.bootstrap_dir.config()?;
+        let bundle_pem = self.bootstrap_dir.bundle_pem()?;
         let token = String::from_utf8(read_all(&self.token)?)?.trim().to_owned();
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let csr_pem = self.request(&key)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let connect = connect_without_identity(
             &bundle_pem,
-            &self.places.bootstrap,
-            SpiffeId::operator(&known.trust_domain)?,
+            &self.bootstrap_dir.bootstrap,
+            SpiffeId::operator(&config.trust_domain)?,
             &clock,
             Arc::new(TcpConnect),
         )?;
-        let channel = net::channel(Arc::new(connect), &known.issuer)?;
-        let answer = IssuerClient::new(channel).issue(IssueRequest { token, csr_pem }).await;
-        let answer = match answer {
-            Ok(answer) => answer.into_inner(),
+        let channel = net::channel(Arc::new(connect), &config.issuer)?;
+        let response = IssuerClient::new(channel).issue(IssueRequest { token, csr_pem }).await;
+        let response = match response {
+            Ok(response) => response.into_inner(),
             Err(status) => return Ok(Outcome::refused(&Refusal::from_status(&status))),
         };
-        let granted = fields(&answer.certificate_pem)?;
-        if let Some(folder) = self.into {
+        let granted = fields(&response.certificate_pem)?;
+        if let Some(dir) = self.into {
             let issued = Issued {
                 key_pem: key.serialize_pem(),
-                chain_pem: answer.certificate_pem,
-                not_after_ms: answer.not_after_ms,
+                chain_pem: response.certificate_pem,
+                not_after_ms: response.not_after_ms,
             };
-            write_directory(&folder, &issued, &answer.trust_bundle_pem)?;
+            write_directory(&dir, &issued, &response.trust_bundle_pem)?;
         }
         Ok(Outcome::Done(granted))
     }
@@ -187,12 +171,12 @@ impl Issue {
     }
 }
 
-/// What a certificate says that a request might want to say.
+/// Extracts the certificate fields that a malicious request might try to influence.
 fn fields(certificate_pem: &str) -> anyhow::Result<Value> {
     let (rest, pem) = parse_x509_pem(certificate_pem.as_bytes())?;
-    ensure!(rest.trim_ascii().is_empty(), "more than a leaf");
+    ensure!(rest.trim_ascii().is_empty(), "expected a single certificate");
     let leaf = pem.parse_x509()?;
-    let names = leaf.subject_alternative_name()?.context("names")?;
+    let names = leaf.subject_alternative_name()?.context("certificate has no alternative names")?;
     let (mut uris, mut others) = (Vec::new(), Vec::new());
     for name in &names.value.general_names {
         if let GeneralName::URI(uri) = name {
@@ -201,9 +185,10 @@ fn fields(certificate_pem: &str) -> anyhow::Result<Value> {
             others.push(name.to_string());
         }
     }
-    let purposes = leaf.extended_key_usage()?.context("purposes")?.value;
+    let purposes =
+        leaf.extended_key_usage()?.context("certificate has no extended key usage")?.value;
     let validity = leaf.validity();
-    let begin = validity.not_before.timestamp() + i64::try_from(BACKDATED.as_secs())?;
+    let start = validity.not_before.timestamp() + i64::try_from(BACKDATED.as_secs())?;
     Ok(json!({
         "uris": uris,
         "other_names": others,
@@ -211,32 +196,32 @@ fn fields(certificate_pem: &str) -> anyhow::Result<Value> {
         "is_authority": leaf.is_ca(),
         "for_servers": purposes.server_auth,
         "for_clients": purposes.client_auth,
-        "life_seconds": validity.not_after.timestamp() - begin,
+        "life_seconds": validity.not_after.timestamp() - start,
     }))
 }
 
-/// A Writer that does not answer is a failure and no refusal.
+/// The timeout for calls to the Writer. A timeout is an error, not a refusal.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One stream or subscription, and who calls.
+/// A call to a Writer with a given identity.
 #[derive(Clone, Debug, Args)]
 pub struct Call {
     #[command(flatten)]
-    places: Places,
-    /// The folder with key, certificate and roots.
+    bootstrap_dir: BootstrapDir,
+    /// Directory that contains the key, certificate and trust bundle.
     #[arg(long)]
     identity: PathBuf,
     /// The Writer, as namespace/name.
     #[arg(long, default_value = "pyramid-system/default")]
     writer: String,
-    /// What is asked for, as namespace/name.
+    /// The stream or subscription, as namespace/name.
     name: String,
 }
 
 impl Call {
     fn client(&self) -> anyhow::Result<Client> {
-        let known = self.places.known()?;
-        let writer = known.writers.get(&self.writer).context("the Writer is not known")?;
+        let config = self.bootstrap_dir.config()?;
+        let writer = config.writers.get(&self.writer).context("unknown Writer")?;
         let tls = Tls::open(&self.identity, Arc::new(SystemClock))?;
         let connect = Arc::new(tls.connect(Arc::new(TcpConnect)));
         let addresses = writer.replicas.clone();
@@ -244,9 +229,6 @@ impl Call {
     }
 
     /// Appends one record.
-    ///
-    /// # Errors
-    /// Nobody answered.
     pub async fn append(self) -> anyhow::Result<Outcome> {
         let session = AppendSession::new(self.client()?, append::Options::default());
         let record = Record { value: "probed".into(), ..Record::default() };
@@ -255,17 +237,15 @@ impl Call {
             records: Records::encode(&[record])?.bytes().clone(),
             ..AppendRequest::default()
         };
-        let answer = timeout(WRITER_TIMEOUT, async { session.append(request).await.await }).await?;
-        Ok(match answer {
+        let response =
+            timeout(WRITER_TIMEOUT, async { session.append(request).await.await }).await?;
+        Ok(match response {
             Ok(appended) => Outcome::Done(json!({"offset": appended.first_offset})),
             Err(refusal) => Outcome::refused(&refusal),
         })
     }
 
-    /// Reads what is there.
-    ///
-    /// # Errors
-    /// Nobody answered.
+    /// Reads the whole stream and counts its records.
     pub async fn read(self) -> anyhow::Result<Outcome> {
         let stream = self.name.parse()?;
         let options = read::Options::new(stream, Start::Offset(Offset::new(0)));
@@ -286,27 +266,27 @@ impl Call {
         Ok(Outcome::Done(json!({"records": records})))
     }
 
-    /// Attaches to a subscription, as a pusher does, and hears the first answer.
-    ///
-    /// # Errors
-    /// Nobody answered.
+    /// Attaches to a subscription like a pusher and returns the first response.
     pub async fn attach(self) -> anyhow::Result<Outcome> {
         let client = self.client()?;
         let hello = AttachHello { subscription: self.name, ..AttachHello::default() };
         let hello = AttachRequest { message: Some(ToWriter::Hello(hello)) };
-        // An end of what is said would end the attachment.
-        let said = stream::iter([hello]).chain(stream::pending());
+        // The request stream stays open, because closing it would detach.
+        let requests = stream::iter([hello]).chain(stream::pending());
         let first = async {
             let mut calls = client.writer().calls();
-            calls.attach(said).await?.into_inner().message().await
+            calls.attach(requests).await?.into_inner().message().await
         };
         let message = match timeout(WRITER_TIMEOUT, first).await? {
-            Ok(answer) => answer.and_then(|answer| answer.message).context("an answer")?,
+            Ok(response) => response
+                .and_then(|response| response.message)
+                .context("attach response is empty")?,
             Err(status) => return Ok(Outcome::refused(&Refusal::from_status(&status))),
         };
         Ok(match message {
-            FromWriter::Assignment(told) => {
-                let names: Vec<_> = told.streams.into_iter().map(|stream| stream.stream).collect();
+            FromWriter::Assignment(assignment) => {
+                let names: Vec<_> =
+                    assignment.streams.into_iter().map(|stream| stream.stream).collect();
                 Outcome::Done(json!({"streams": names}))
             }
             FromWriter::Refused(refusal) => Outcome::refused(&refusal),
@@ -314,63 +294,63 @@ impl Call {
     }
 }
 
-/// The webhook answers sooner or not at all.
+/// The timeout for requests to the webhook.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(40);
-/// The webhook, as the chart installs it.
+/// The address of the webhook in a default installation.
 const ADDRESS: &str = "pyramid-operator.pyramid-system.svc:443";
 
-/// Opens connections as a client without a certificate.
-fn connect(places: &Places, inner: Arc<dyn Connect>) -> anyhow::Result<Arc<dyn Connect>> {
+/// Returns a connector without a client certificate.
+fn connect(
+    bootstrap_dir: &BootstrapDir,
+    inner: Arc<dyn Connect>,
+) -> anyhow::Result<Arc<dyn Connect>> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let operator = SpiffeId::operator(&places.known()?.trust_domain)?;
-    let (bundle_pem, bundle_path) = (places.bundle_pem()?, &places.bootstrap);
+    let operator = SpiffeId::operator(&bootstrap_dir.config()?.trust_domain)?;
+    let (bundle_pem, bundle_path) = (bootstrap_dir.bundle_pem()?, &bootstrap_dir.bootstrap);
     let connect = connect_without_identity(&bundle_pem, bundle_path, operator, &clock, inner)?;
     Ok(Arc::new(connect))
 }
 
-/// Posts something to the webhook.
+/// Sends a request to the webhook.
 #[derive(Clone, Debug, Args)]
 pub struct Post {
     #[command(flatten)]
-    places: Places,
-    /// host:port of the webhook.
+    bootstrap_dir: BootstrapDir,
+    /// Address of the webhook, as host:port.
     #[arg(long, default_value = ADDRESS)]
     address: String,
-    /// What is asked for.
+    /// Request path.
     #[arg(long, default_value = "/inject")]
     path: String,
-    /// How it is asked for.
+    /// HTTP method.
     #[arg(long, default_value = "POST")]
     method: http::Method,
-    /// The file with what is posted; - is standard input.
+    /// File that contains the request body, or - for standard input.
     #[arg(long, default_value = "-")]
     body: PathBuf,
-    /// Never end the body.
+    /// Never finish sending the body.
     #[arg(long)]
     endless: bool,
 }
 
 impl Post {
-    /// Posts; the status of the answer, and its body: what it says in JSON, or its text.
-    ///
-    /// # Errors
-    /// There was no whole answer.
+    /// Sends the request and returns the status and the body, parsed as JSON if possible.
     pub async fn run(self) -> anyhow::Result<Outcome> {
-        let connect = connect(&self.places, Arc::new(TcpConnect))?;
+        let connect = connect(&self.bootstrap_dir, Arc::new(TcpConnect))?;
         let mut channel = net::channel(connect, &self.address)?;
         let frame = Ok::<_, tonic::Status>(Frame::data(Bytes::from(read_all(&self.body)?)));
-        let begin = stream::iter([frame]);
+        let start = stream::iter([frame]);
         let body = if self.endless {
-            Body::new(StreamBody::new(begin.chain(stream::pending())))
+            Body::new(StreamBody::new(start.chain(stream::pending())))
         } else {
-            Body::new(StreamBody::new(begin))
+            Body::new(StreamBody::new(start))
         };
         let request = http::Request::builder()
             .method(self.method)
             .uri(self.path)
             .header("content-type", "application/json")
             .body(body)?;
-        let answer = async {
+        let response = async {
             poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
             let (head, body) = channel.call(request).await?.into_parts();
             let body = body.collect().await?.to_bytes();
@@ -378,27 +358,27 @@ impl Post {
                 .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&body).into_owned()));
             anyhow::Ok(json!({"status": head.status.as_u16(), "body": body}))
         };
-        Ok(Outcome::Done(timeout(WEBHOOK_TIMEOUT, answer).await??))
+        Ok(Outcome::Done(timeout(WEBHOOK_TIMEOUT, response).await??))
     }
 }
 
-/// Starts requests to the webhook and ends none of them.
+/// Opens requests to the webhook and never completes them.
 #[derive(Clone, Debug, Args)]
 pub struct Flood {
     #[command(flatten)]
-    places: Places,
-    /// host:port of the webhook.
+    bootstrap_dir: BootstrapDir,
+    /// Address of the webhook, as host:port.
     #[arg(long, default_value = ADDRESS)]
     address: String,
-    /// Requests that are started in a second, each on a connection of its own.
+    /// Requests to open per second, each on its own connection.
     #[arg(long, default_value_t = 200)]
     rate: u32,
-    /// How long requests are started. Unit: seconds.
+    /// Duration of the flood in seconds.
     #[arg(long, default_value_t = 10)]
     seconds: u32,
 }
 
-/// Connects to this address, whatever the name. Thousands of lookups would be a flood of their own.
+/// Connects to a fixed address, because thousands of DNS lookups would be a flood of their own.
 struct Resolved(SocketAddr);
 
 #[tonic::async_trait]
@@ -409,19 +389,17 @@ impl Connect for Resolved {
 }
 
 impl Flood {
-    /// Floods the webhook; how many requests were started.
-    ///
-    /// # Errors
-    /// The webhook has no address.
+    /// Floods the webhook and returns the number of opened requests.
     pub async fn run(self) -> anyhow::Result<Outcome> {
-        let address = lookup_host(&self.address).await?.next().context("an address")?;
-        let connect = connect(&self.places, Arc::new(Resolved(address)))?;
+        let address = lookup_host(&self.address).await?.next().context("webhook host not found")?;
+        let connect = connect(&self.bootstrap_dir, Arc::new(Resolved(address)))?;
         let mut pace = interval(Duration::from_secs(1) / self.rate);
         let mut requests = JoinSet::new();
         let count = self.rate * self.seconds;
         for _ in 0..count {
             pace.tick().await;
-            requests.spawn(half_a_request(net::channel(Arc::clone(&connect), &self.address)?));
+            requests
+                .spawn(send_partial_request(net::channel(Arc::clone(&connect), &self.address)?));
             while requests.try_join_next().is_some() {}
         }
         Ok(Outcome::Done(json!({"started": count})))
@@ -429,42 +407,41 @@ impl Flood {
 }
 
 /// Sends the first byte of a review, and waits until the webhook gives up.
-async fn half_a_request(mut channel: Channel) -> anyhow::Result<()> {
-    let begin = Ok::<_, tonic::Status>(Frame::data(Bytes::from_static(b"{")));
-    let body = Body::new(StreamBody::new(stream::iter([begin]).chain(stream::pending())));
+async fn send_partial_request(mut channel: Channel) -> anyhow::Result<()> {
+    let start = Ok::<_, tonic::Status>(Frame::data(Bytes::from_static(b"{")));
+    let body = Body::new(StreamBody::new(stream::iter([start]).chain(stream::pending())));
     let request = http::Request::post("/inject").body(body)?;
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
     channel.call(request).await?;
     Ok(())
 }
 
-/// Stands in for the proxy of a mesh.
+/// Simulates a service mesh proxy that starts slowly and exits on SIGTERM.
+///
+/// It intercepts no traffic, because that needs privileges that test Pods do not have.
 #[derive(Clone, Debug, Args)]
 pub struct Mesh {
-    /// Where it takes connections once it is ready.
+    /// Port to accept connections on once ready.
     #[arg(long, default_value_t = 15021)]
     port: u16,
-    /// How long it takes until then. Unit: seconds.
+    /// Startup delay in seconds.
     #[arg(long, default_value_t = 4)]
     ready_after_seconds: u64,
 }
 
 impl Mesh {
-    /// Runs until it is told to end.
-    ///
-    /// # Errors
-    /// It cannot listen.
+    /// Runs until SIGTERM.
     pub async fn run(self) -> anyhow::Result<()> {
-        let mut told_to_end = signal(SignalKind::terminate())?;
+        let mut sigterm = signal(SignalKind::terminate())?;
         tokio::select! {
             failed = self.serve() => failed.map(|never| match never {}),
-            _ = told_to_end.recv() => Ok(()),
+            _ = sigterm.recv() => Ok(()),
         }
     }
 
     async fn serve(&self) -> anyhow::Result<Infallible> {
         sleep(Duration::from_secs(self.ready_after_seconds)).await;
-        // It takes IPv4, too.
+        // The socket accepts IPv4 connections too.
         let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, self.port)).await?;
         loop {
             drop(listener.accept().await?);

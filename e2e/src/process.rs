@@ -1,6 +1,5 @@
-//! Real programs as processes: started, killed, started again, and never left behind.
-//!
-//! Programs that run to their end.
+//! Starts, kills and restarts real programs, and runs commands to completion. Child processes are
+//! killed when their handles are dropped.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -20,140 +19,133 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// The longest that a test waits for anything. It only ends a wait without hope: what a test waits for
-/// takes less, also on a machine that is busy with something else.
+/// The timeout for every wait in a test. It only ends waits that would never finish, so it is far
+/// longer than anything takes, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(600);
 
-/// Where programs write while a test runs: removed if it passes, kept and named if it panics.
+/// A temporary directory that is removed if the test passes, and kept and printed if it panics.
 #[derive(Debug)]
-pub struct Folder {
-    /// `None` once it is given up, so that it stays.
-    folder: Option<TempDir>,
+pub struct TestDir {
+    /// The guard that removes the directory, or `None` if it is kept.
+    dir: Option<TempDir>,
     path: PathBuf,
 }
 
-impl Folder {
-    /// A new one.
-    ///
-    /// # Errors
-    /// The machine's temporary folder takes none.
+impl TestDir {
+    /// Creates an empty directory.
     pub fn new() -> anyhow::Result<Self> {
-        let folder = tempfile::Builder::new().prefix("pyramid-e2e-").tempdir()?;
-        Ok(Self { path: folder.path().to_owned(), folder: Some(folder) })
+        let dir = tempfile::Builder::new().prefix("pyramid-e2e-").tempdir()?;
+        Ok(Self { path: dir.path().to_owned(), dir: Some(dir) })
     }
 
-    /// A place in it.
+    /// Returns the path of an entry in the directory.
     #[must_use]
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         self.path.join(name)
     }
 
-    /// Keeps it, to be looked at.
+    /// Keeps the directory for inspection and returns its path.
     pub fn keep(&mut self) -> &Path {
-        if let Some(folder) = self.folder.take() {
-            // What is given back is the path that we have.
-            drop(folder.keep());
+        if let Some(dir) = self.dir.take() {
+            // The returned path equals `self.path`.
+            drop(dir.keep());
         }
         &self.path
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let path = self.keep().display().to_string();
-            tell(&format!("logs and data of the failed test are kept in {path}"));
+            log_line(&format!("logs and data of the failed test are kept in {path}"));
         }
     }
 }
 
-/// Writes a line to standard error, also from a test that passes.
-pub fn tell(text: &str) {
-    // There is nobody to tell that standard error is closed.
+/// Writes a line to standard error, bypassing the output capture of the test harness.
+pub fn log_line(text: &str) {
+    // A closed standard error cannot be reported anywhere.
     drop(writeln!(std::io::stderr(), "{text}"));
 }
 
-/// The program of this name that was built together with this test.
-///
-/// # Errors
-/// It is not there.
+/// Returns the path of a binary that was built together with this test.
 pub fn program(name: &str) -> anyhow::Result<PathBuf> {
-    let program = above_this_test(PROFILE_ABOVE_TEST)?.join(name);
-    ensure!(program.is_file(), "{} is not there; build it with `make build`", program.display());
+    let program = ancestor_of_test(PROFILE_ABOVE_TEST)?.join(name);
+    ensure!(program.is_file(), "{} not found; build it with `make build`", program.display());
     Ok(program)
 }
 
-/// The program of this name as it is published: static and fully optimised. Benchmarks measure it.
-///
-/// # Errors
-/// It is not there.
-pub fn published_program(name: &str) -> anyhow::Result<PathBuf> {
+/// Returns the path of a static, optimised release binary, as used by benchmarks.
+pub fn release_program(name: &str) -> anyhow::Result<PathBuf> {
     let platform = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
-    let program = above_this_test(TARGET_ABOVE_TEST)?.join(platform).join("dist").join(name);
-    ensure!(program.is_file(), "{} is not there; build it with `make programs`", program.display());
+    let program = ancestor_of_test(TARGET_ABOVE_TEST)?.join(platform).join("dist").join(name);
+    ensure!(program.is_file(), "{} not found; build it with `make programs`", program.display());
     Ok(program)
 }
 
-fn above_this_test(levels: usize) -> anyhow::Result<PathBuf> {
-    let test = std::env::current_exe().context("find this test")?;
-    Ok(test.ancestors().nth(levels).context("find the target folder")?.to_owned())
+fn ancestor_of_test(levels: usize) -> anyhow::Result<PathBuf> {
+    let test = std::env::current_exe().context("locate the test executable")?;
+    Ok(test.ancestors().nth(levels).context("locate the target directory")?.to_owned())
 }
 
-/// A loopback port on which nobody listens, outside of the range of the kernel.
+/// Returns an unused loopback port outside the kernel's ephemeral range.
 ///
-/// A port of that range could go to some client's connection while its program is down.
-///
-/// # Errors
-/// None of the ports is free.
+/// An ephemeral port could be assigned to an outgoing connection while its server is down.
 pub fn free_port() -> anyhow::Result<u16> {
     use std::sync::atomic::{AtomicU16, Ordering};
 
     const FIRST: u16 = 20_000;
     const COUNT: u16 = 10_000;
-    /// Distance between two processes' ranges. Few of them run at a time.
+    /// The distance between the starting ports of two processes. Few run at the same time.
     const STRIDE: u32 = 97;
     static TAKEN: AtomicU16 = AtomicU16::new(0);
 
-    let begin = std::process::id().wrapping_mul(STRIDE);
+    let start = std::process::id().wrapping_mul(STRIDE);
     for _ in 0..COUNT {
         let step = u32::from(TAKEN.fetch_add(1, Ordering::Relaxed));
-        let place = begin.wrapping_add(step) % u32::from(COUNT);
-        let port = FIRST + u16::try_from(place).context("a place below a u16")?;
+        let offset = start.wrapping_add(step) % u32::from(COUNT);
+        let port = FIRST + u16::try_from(offset).context("port offset exceeds u16")?;
         if TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok() {
             return Ok(port);
         }
     }
-    bail!("no free port from {FIRST} on")
+    bail!("no free port at or above {FIRST}")
 }
 
-/// How to start a program, as often as it takes.
+/// Describes how to start a program, so that it can be restarted.
 #[derive(Clone, Debug)]
-pub struct Recipe {
-    /// For messages and logs, such as `writer`.
+pub struct ProcessSpec {
+    /// The name used in messages and logs, such as `writer`.
     pub name: String,
     pub program: PathBuf,
     pub arguments: Vec<String>,
-    /// The line that tells that it serves begins so.
+    /// The prefix of the output line that signals readiness.
     pub ready: String,
-    /// Gets what the program says, over all its starts.
+    /// The file that collects the program's output across restarts.
     pub log: PathBuf,
 }
 
-/// A test lies in `<target>/<profile>/deps`.
+/// Test executables are in `<target>/<profile>/deps`.
 const PROFILE_ABOVE_TEST: usize = 2;
 const TARGET_ABOVE_TEST: usize = 3;
 
-/// What a failed start tells of the log. Unit: bytes.
-const LOG_TAIL_BYTES: usize = 4000;
+/// Returns the last few kilobytes of a log file, for error messages.
+pub(crate) fn log_tail(path: &Path) -> String {
+    const TAIL_BYTES: usize = 4000;
+    let log = std::fs::read(path).unwrap_or_default();
+    let start = log.len().saturating_sub(TAIL_BYTES);
+    String::from_utf8_lossy(log.get(start..).unwrap_or_default()).into_owned()
+}
 
 /// A running program. It is killed when this is dropped.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     child: Child,
-    /// The line that says that it serves; empty if the start did not wait for it.
+    /// The readiness line, which is empty if the start did not wait for it.
     ready: String,
-    /// Copies its later output into its log.
+    /// The task that copies further output into the log.
     _output: JoinSet<()>,
 }
 
@@ -163,28 +155,26 @@ struct OutputLog {
     log: File,
 }
 
-impl Recipe {
-    /// Starts the program and waits until it serves.
+impl ProcessSpec {
+    /// Starts the program and waits until it is ready.
     ///
     /// # Errors
-    /// It ended, or does not serve within the [`DEADLINE`]; the error has the end of its log.
+    /// Fails if the program exits or is not ready within [`DEADLINE`]. The error includes the end
+    /// of its log.
     pub async fn start(&self) -> anyhow::Result<Process> {
         let (mut child, mut output) = self.launch()?;
         let ready = match timeout(DEADLINE, output.wait_for(&self.ready)).await {
             Ok(Ok(ready)) => ready,
             Ok(Err(error)) => {
                 let status = child.wait().await?;
-                bail!("{}: {error:#}; {status}\n{}", self.name, self.log_tail());
+                bail!("{}: {error:#}; {status}\n{}", self.name, log_tail(&self.log));
             }
-            Err(_) => bail!("{} does not serve after {DEADLINE:?}\n{}", self.name, self.log_tail()),
+            Err(_) => bail!("{} not ready after {DEADLINE:?}\n{}", self.name, log_tail(&self.log)),
         };
         Ok(Process { name: self.name.clone(), child, ready, _output: output.follow() })
     }
 
-    /// Starts the program and does not wait until it serves.
-    ///
-    /// # Errors
-    /// It cannot be started.
+    /// Starts the program without waiting until it is ready.
     pub fn spawn(&self) -> anyhow::Result<Process> {
         let (child, output) = self.launch()?;
         let (name, ready) = (self.name.clone(), String::new());
@@ -192,7 +182,8 @@ impl Recipe {
     }
 
     fn launch(&self) -> anyhow::Result<(Child, OutputLog)> {
-        let mut log = self.open_log()?;
+        let log = OpenOptions::new().create(true).append(true).open(&self.log);
+        let mut log = log.with_context(|| format!("open {}", self.log.display()))?;
         writeln!(log, "--- {} {}", self.program.display(), self.arguments.join(" "))?;
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
@@ -202,29 +193,17 @@ impl Recipe {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("start {}", self.program.display()))?;
-        let stdout = child.stdout.take().context("standard output is a pipe")?;
+        let stdout = child.stdout.take().context("standard output is not piped")?;
         Ok((child, OutputLog { lines: BufReader::new(stdout), log }))
-    }
-
-    fn open_log(&self) -> anyhow::Result<File> {
-        let log = OpenOptions::new().create(true).append(true).open(&self.log);
-        log.with_context(|| format!("open {}", self.log.display()))
-    }
-
-    /// The end of what the program said.
-    fn log_tail(&self) -> String {
-        let log = std::fs::read(&self.log).unwrap_or_default();
-        let begin = log.len().saturating_sub(LOG_TAIL_BYTES);
-        String::from_utf8_lossy(log.get(begin..).unwrap_or(&[])).into_owned()
     }
 }
 
 impl OutputLog {
-    /// Copies lines into the log up to the first one that starts with `ready`, and returns that one.
+    /// Copies lines into the log until one starts with `ready`, and returns that line.
     async fn wait_for(&mut self, ready: &str) -> anyhow::Result<String> {
         loop {
             let mut line = String::new();
-            ensure!(self.lines.read_line(&mut line).await? > 0, "ended before it served");
+            ensure!(self.lines.read_line(&mut line).await? > 0, "exited before it was ready");
             self.log.write_all(line.as_bytes())?;
             if line.starts_with(ready) {
                 return Ok(line.trim_end().to_owned());
@@ -238,7 +217,7 @@ impl OutputLog {
         copying.spawn(async move {
             let mut line = String::new();
             while let Ok(1..) = self.lines.read_line(&mut line).await {
-                // A full disk shows elsewhere.
+                // A full disk causes visible failures elsewhere.
                 drop(self.log.write_all(line.as_bytes()));
                 line.clear();
             }
@@ -248,97 +227,69 @@ impl OutputLog {
 }
 
 impl Process {
-    /// The value of `key=value` in the line that told that the program serves.
-    ///
-    /// # Errors
-    /// It is not there.
+    /// Returns the value of a `key=value` pair in the readiness line.
     pub fn value(&self, key: &str) -> anyhow::Result<&str> {
         let value = self
             .ready
             .split_whitespace()
             .find_map(|word| word.strip_prefix(key).and_then(|rest| rest.strip_prefix('=')));
-        value.with_context(|| format!("{} said {:?}, without {key}=", self.name, self.ready))
+        value.with_context(|| format!("{} printed {:?}, which lacks {key}=", self.name, self.ready))
     }
 
-    /// kill -9: returns when the process is gone, and fails if anything else had ended it.
-    ///
-    /// # Errors
-    /// It had ended by itself.
+    /// Sends SIGKILL and waits for the process to exit. Fails if it had already exited.
     pub async fn kill(mut self) -> anyhow::Result<()> {
         self.signal(Signal::SIGKILL)?;
         let status = self.child.wait().await?;
         ensure!(
             status.signal() == Some(Signal::SIGKILL as i32),
-            "{} had ended by itself: {status}",
+            "{} had already exited: {status}",
             self.name
         );
         Ok(())
     }
 
-    /// Returns how the process ended by itself.
-    ///
-    /// # Errors
-    /// It did not end in time; it is killed then.
-    pub async fn ended(mut self, within: Duration) -> anyhow::Result<ExitStatus> {
+    /// Waits for the process to exit. On timeout, the process is killed and an error is returned.
+    pub async fn wait_for_exit(mut self, within: Duration) -> anyhow::Result<ExitStatus> {
         let ended = timeout(within, self.child.wait()).await;
-        Ok(ended.with_context(|| format!("{} goes on", self.name))??)
+        Ok(ended.with_context(|| format!("{} is still running", self.name))??)
     }
 
-    /// SIGTERM: returns how the process ended.
-    ///
-    /// # Errors
-    /// It did not end in time; it is killed then.
-    pub async fn terminate(mut self, within: Duration) -> anyhow::Result<ExitStatus> {
+    /// Sends SIGTERM and waits like [`Self::wait_for_exit`].
+    pub async fn terminate(self, within: Duration) -> anyhow::Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
-        let ended = timeout(within, self.child.wait()).await;
-        Ok(ended.with_context(|| format!("{} goes on after SIGTERM", self.name))??)
+        self.wait_for_exit(within).await.context("wait for exit after SIGTERM")
     }
 
-    /// SIGSTOP: returns when the process stands still. Its connections stay open, and the kernel
-    /// still ends what it was asked for before, such as a sync.
-    ///
-    /// # Errors
-    /// It has ended.
+    /// Sends SIGSTOP and waits until all threads have stopped. Connections stay open, and the
+    /// kernel still completes pending system calls such as a sync.
     pub async fn pause(&self) -> anyhow::Result<()> {
         self.signal(Signal::SIGSTOP)?;
         let id = self.id()?;
-        let stands_still = async || {
-            // A thread that waits for the disk stops before it hears of the answer.
+        let is_stopped = async || {
+            // A thread that is waiting for the disk stops before it sees the result.
             Ok(thread_states(id)?.iter().all(|state| matches!(state, 'T' | 'D')))
         };
-        wait_until("it stands still", DEADLINE, stands_still).await
+        wait_until("the process has stopped", DEADLINE, is_stopped).await
     }
 
-    /// SIGCONT: the process goes on.
-    ///
-    /// # Errors
-    /// It has ended.
+    /// Sends SIGCONT.
     pub fn resume(&self) -> anyhow::Result<()> {
         self.signal(Signal::SIGCONT)
     }
 
-    /// The id of the process.
-    ///
-    /// # Errors
-    /// It has ended.
+    /// Returns the process id.
     pub fn id(&self) -> anyhow::Result<Pid> {
-        // `None` once it was waited for: its id may be another's by now.
-        let id = self.child.id().with_context(|| format!("{} has ended", self.name))?;
+        // There is no id once the process was reaped, because it may have been reused.
+        let id = self.child.id().with_context(|| format!("{} has exited", self.name))?;
         Ok(Pid::from_raw(i32::try_from(id)?))
     }
 
-    /// Resident memory, now and at most since the start. Unit: bytes.
-    ///
-    /// # Errors
-    /// It has ended.
-    pub fn memory_bytes(&self) -> anyhow::Result<(u64, u64)> {
+    /// Returns a memory figure of `/proc/<id>/status`, such as `VmRSS`, in bytes.
+    pub fn memory_bytes(&self, field: &str) -> anyhow::Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.id()?))?;
-        let value = |key: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(key)).context("a line")?;
-            let kib: u64 = line.split_whitespace().next().context("a value")?.parse()?;
-            anyhow::Ok(kib * 1024)
-        };
-        Ok((value("VmRSS:")?, value("VmHWM:")?))
+        let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let kib = value.and_then(|value| value.split_whitespace().next());
+        Ok(kib.with_context(|| format!("process status has no {field}"))?.parse::<u64>()? * 1024)
     }
 
     fn signal(&self, signal: Signal) -> anyhow::Result<()> {
@@ -346,31 +297,28 @@ impl Process {
     }
 }
 
-/// The letter of each thread's state, as the kernel tells it.
+/// Returns the state letter of each thread, as shown in `/proc`.
 fn thread_states(id: Pid) -> anyhow::Result<Vec<char>> {
     let mut states = Vec::new();
     for thread in std::fs::read_dir(format!("/proc/{id}/task"))? {
-        // One that has ended meanwhile has no state.
+        // A thread may exit during the listing.
         let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else { continue };
         let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-        states.push(state.context("a state behind the name")?);
+        states.push(state.context("thread has no state")?);
     }
     Ok(states)
 }
 
-/// Asks again and again until the answer is yes.
-///
-/// # Errors
-/// It was not within the time, or asking failed.
+/// Polls `condition` until it returns true. Fails on timeout or on the first error.
 pub async fn wait_until(
     what: &str,
     within: Duration,
     mut condition: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
     const PERIOD: Duration = Duration::from_millis(50);
-    let asking = async {
+    let polling = async {
         let mut ticks = interval(PERIOD);
-        // After a slow answer the next question waits as well.
+        // A slow poll must not cause a burst of further polls.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -379,28 +327,25 @@ pub async fn wait_until(
             }
         }
     };
-    timeout(within, asking).await.with_context(|| format!("{what}: not within {within:?}"))?
+    timeout(within, polling).await.with_context(|| format!("{what}: not within {within:?}"))?
 }
 
-/// Runs a program; what it wrote to standard output.
-///
-/// # Errors
-/// It is not there, or it failed; the error has what it wrote to standard error.
+/// Runs a program and returns its standard output.
 pub(crate) async fn run<A: AsRef<OsStr>>(
     program: impl AsRef<OsStr>,
     arguments: &[A],
 ) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments);
-    said(&mut command, None).await
+    stdout_of(&mut command, None).await
 }
 
-/// Runs a command with this on its standard input; what it wrote to standard output.
+/// Runs a command with optional standard input and returns its standard output.
 ///
 /// # Errors
-/// It is not there, or it failed; the error has what it wrote to standard error.
-pub(crate) async fn said(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
-    let output = finish(command, input).await?;
+/// Fails if the command cannot start or is unsuccessful. The error includes its output.
+pub async fn stdout_of(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
+    let output = run_to_end(command, input).await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
         let line = line(command);
@@ -410,20 +355,34 @@ pub(crate) async fn said(command: &mut Command, input: Option<&str>) -> anyhow::
     Ok(text)
 }
 
-/// Runs a command with this on its standard input, also if it fails.
-///
-/// # Errors
-/// It is not there.
-pub(crate) async fn finish(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
+/// The result of a command that is allowed to fail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommandOutput {
+    pub success: bool,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+/// Runs a command with optional standard input and returns its result, even if it is unsuccessful.
+pub async fn output_of(
+    command: &mut Command,
+    input: Option<&str>,
+) -> anyhow::Result<CommandOutput> {
+    let Output { status, stdout, stderr } = run_to_end(command, input).await?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Ok(CommandOutput { success: status.success(), stdout: text(&stdout), stderr: text(&stderr) })
+}
+
+async fn run_to_end(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
     let start = format!("start {}", command.as_std().get_program().display());
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let Some(input) = input else {
         return command.stdin(Stdio::null()).output().await.context(start);
     };
     let mut child = command.stdin(Stdio::piped()).spawn().context(start)?;
-    let mut pipe = child.stdin.take().context("standard input is a pipe")?;
+    let mut pipe = child.stdin.take().context("standard input is not piped")?;
     let write = async {
-        // A program that ends before it has read all tells why by itself.
+        // A program that exits without reading all input reports the reason itself.
         drop(pipe.write_all(input.as_bytes()).await);
         drop(pipe);
     };
@@ -442,93 +401,95 @@ mod tests {
 
     use super::*;
 
-    fn recipe(folder: &Folder, script: &str) -> Recipe {
-        Recipe {
+    fn spec(dir: &TestDir, script: &str) -> ProcessSpec {
+        ProcessSpec {
             name: "sample".into(),
             program: "/bin/sh".into(),
             arguments: vec!["-c".into(), script.into()],
             ready: "ready ".into(),
-            log: folder.join("sample.log"),
+            log: dir.join("sample.log"),
         }
     }
 
-    const SERVES: &str = "echo hello; echo ready port=7 admin=8; while :; do sleep 1; done";
+    const READY_SCRIPT: &str = "echo hello; echo ready port=7 admin=8; while :; do sleep 1; done";
 
     #[tokio::test]
-    async fn a_program_that_serves_is_started_and_killed() {
-        let folder = Folder::new().unwrap();
-        let process = recipe(&folder, SERVES).start().await.unwrap();
+    async fn ready_program_is_started_and_killed() {
+        let dir = TestDir::new().unwrap();
+        let process = spec(&dir, READY_SCRIPT).start().await.unwrap();
         assert_eq!(process.value("admin").unwrap(), "8");
         assert!(process.value("writer").is_err());
         process.kill().await.unwrap();
-        let log = std::fs::read_to_string(folder.join("sample.log")).unwrap();
+        let log = std::fs::read_to_string(dir.join("sample.log")).unwrap();
         assert!(log.contains("\nhello\nready port=7 admin=8\n"), "{log}");
     }
 
     #[tokio::test]
-    async fn a_program_is_killed_before_it_serves() {
-        let folder = Folder::new().unwrap();
-        let process = recipe(&folder, "while :; do sleep 1; done").spawn().unwrap();
+    async fn program_can_be_killed_before_it_is_ready() {
+        let dir = TestDir::new().unwrap();
+        let process = spec(&dir, "while :; do sleep 1; done").spawn().unwrap();
         assert!(process.value("admin").is_err());
         process.kill().await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_program_that_ends_before_it_serves_is_told_with_its_log() {
-        let folder = Folder::new().unwrap();
-        let error = recipe(&folder, "echo no disk >&2; exit 74").start().await.unwrap_err();
+    async fn early_exit_is_reported_with_the_log() {
+        let dir = TestDir::new().unwrap();
+        let error = spec(&dir, "echo no disk >&2; exit 74").start().await.unwrap_err();
         let error = error.to_string();
-        assert!(error.starts_with("sample: ended before it served; exit status: 74\n"), "{error}");
+        assert!(
+            error.starts_with("sample: exited before it was ready; exit status: 74\n"),
+            "{error}"
+        );
         assert!(error.ends_with("no disk\n"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_program_that_ended_by_itself_was_not_killed() {
-        let folder = Folder::new().unwrap();
-        let mut process = recipe(&folder, "echo ready x=1; exit 3").start().await.unwrap();
-        // Its exit is there before our signal; a signal to what has ended changes nothing.
+    async fn kill_fails_if_the_program_already_exited() {
+        let dir = TestDir::new().unwrap();
+        let process = spec(&dir, "echo ready x=1; exit 3").start().await.unwrap();
+        // Wait for the exit first. Signalling a zombie does not change its exit status.
         let id = process.id().unwrap();
         let ended = async || Ok(thread_states(id)? == ['Z']);
-        wait_until("it ends", DEADLINE, ended).await.unwrap();
-        process.name = "sample".into();
+        wait_until("the process has exited", DEADLINE, ended).await.unwrap();
         let error = process.kill().await.unwrap_err();
-        assert_eq!(error.to_string(), "sample had ended by itself: exit status: 3");
+        assert_eq!(error.to_string(), "sample had already exited: exit status: 3");
     }
 
     #[tokio::test]
-    async fn a_paused_program_stands_still_until_it_is_resumed() {
-        let folder = Folder::new().unwrap();
-        let process = recipe(&folder, SERVES).start().await.unwrap();
+    async fn paused_program_stays_stopped_until_resumed() {
+        let dir = TestDir::new().unwrap();
+        let process = spec(&dir, READY_SCRIPT).start().await.unwrap();
         let id = process.id().unwrap();
         process.pause().await.unwrap();
-        // A shell that is just starting a program waits for that first, as for a disk.
-        let stands_still = async || Ok(thread_states(id)? == ['T']);
-        wait_until("it stands still", DEADLINE, stands_still).await.unwrap();
+        // A shell that is spawning a child first waits in state D.
+        let is_stopped = async || Ok(thread_states(id)? == ['T']);
+        wait_until("the process has stopped", DEADLINE, is_stopped).await.unwrap();
         process.resume().unwrap();
-        let goes_on = async || Ok(thread_states(id)? != ['T']);
-        wait_until("it goes on", DEADLINE, goes_on).await.unwrap();
+        let is_running = async || Ok(thread_states(id)? != ['T']);
+        wait_until("the process has resumed", DEADLINE, is_running).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_program_ends_at_sigterm() {
-        let folder = Folder::new().unwrap();
+    async fn terminate_returns_the_exit_status() {
+        let dir = TestDir::new().unwrap();
         let script = "trap 'exit 0' TERM; echo ready x=1; while :; do sleep 0.1; done";
-        let process = recipe(&folder, script).start().await.unwrap();
+        let process = spec(&dir, script).start().await.unwrap();
         let status = process.terminate(DEADLINE).await.unwrap();
         assert!(status.success(), "{status}");
     }
 
     #[tokio::test]
-    async fn a_condition_that_never_comes_is_named() {
+    async fn timeout_error_names_the_condition() {
         let never = wait_until("the moon", Duration::from_millis(50), async || Ok(false)).await;
         assert_eq!(never.unwrap_err().to_string(), "the moon: not within 50ms");
     }
 
     #[test]
-    fn a_program_that_is_not_built_is_told_with_the_command() {
+    fn missing_binary_is_reported_with_build_command() {
         let error = program("no-such-program").unwrap_err().to_string();
         assert!(error.ends_with("build it with `make build`"), "{error}");
-        let error = published_program("no-such-program").unwrap_err().to_string();
+        let error = release_program("no-such-program").unwrap_err().to_string();
         assert!(error.ends_with("build it with `make programs`"), "{error}");
     }
 
@@ -540,18 +501,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_program_says_is_given_back_or_told() {
+    async fn command_output_is_returned_or_reported() {
         let script = "cat; echo done; exit $0";
-        let said = async |code: &str| {
-            said(Command::new("sh").args(["-c", script, code]), Some("word ")).await
+        let run_script = async |code: &str| {
+            stdout_of(Command::new("sh").args(["-c", script, code]), Some("word ")).await
         };
-        assert_eq!(said("0").await.unwrap(), "word done\n");
-        let error = said("3").await.unwrap_err().to_string();
+        assert_eq!(run_script("0").await.unwrap(), "word done\n");
+        let error = run_script("3").await.unwrap_err().to_string();
         assert_eq!(error, format!("sh -c {script} 3: exit status: 3\nword done"));
     }
 
     #[tokio::test]
-    async fn a_program_that_is_not_there_is_named() {
+    async fn missing_program_is_named_in_the_error() {
         let error = run::<&str>("no-such-program", &[]).await.unwrap_err().to_string();
         assert_eq!(error, "start no-such-program");
     }

@@ -1,4 +1,4 @@
-//! Readers: live from the Writer, through chunks, and through the pusher.
+//! Readers that record what they receive from the Writer, from chunks and through the pusher.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,44 +21,44 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::history::{Call, Outcome, Piece, ReadPath, Recorder, record_number};
-use crate::load::{Door, PROGRESS_TIMEOUT};
+use crate::load::{Endpoint, PROGRESS_TIMEOUT};
 
-/// Between two attempts to begin a read.
+/// The delay between attempts to start a read.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Between two questions for the end of a stream.
+/// The delay between tail queries.
 const TAIL_DELAY: Duration = Duration::from_millis(100);
 
-/// Between two reads through chunks. Each has half of the stream on average, so that many of them
-/// would take the processor from the programs under test.
+/// The delay between chunk reads. Each covers half of the stream on average, so frequent reads
+/// would take CPU time from the programs under test.
 const READ_DELAY: Duration = Duration::from_millis(700);
 
-/// By which ways a stream is read.
+/// The endpoints and clients that readers use.
 #[derive(Clone)]
-pub struct Ways {
-    pub writer: Door,
-    /// The service of a pusher.
-    pub local: Door,
-    /// Opens the chunks that the Writer names.
+pub struct ReaderConfig {
+    pub writer: Endpoint,
+    /// The pusher's local service.
+    pub local: Endpoint,
+    /// Downloads the chunks whose locations the Writer returns.
     pub fetcher: Fetcher,
-    /// Jitter of retries.
+    /// The source of retry jitter.
     pub entropy: Arc<dyn Entropy>,
-    /// The object store may say now and then that a chunk is missing or has other bytes.
-    pub store_lies: bool,
+    /// Whether the object store may occasionally report a chunk as missing or corrupt it.
+    pub store_is_faulty: bool,
 }
 
-/// One stream, for readers.
+/// A stream that readers consume.
 #[derive(Clone)]
 pub struct Source {
     stream: String,
-    ways: Ways,
+    reader_config: ReaderConfig,
     recorder: Arc<Recorder>,
 }
 
 impl Source {
     #[must_use]
-    pub fn new(stream: &str, ways: Ways, recorder: &Arc<Recorder>) -> Self {
-        Self { stream: stream.to_owned(), ways, recorder: Arc::clone(recorder) }
+    pub fn new(stream: &str, reader_config: ReaderConfig, recorder: &Arc<Recorder>) -> Self {
+        Self { stream: stream.to_owned(), reader_config, recorder: Arc::clone(recorder) }
     }
 
     fn call(&self, path: ReadPath, session: u64, from: u64, complete: bool) -> Call {
@@ -74,53 +74,51 @@ impl Source {
         }
     }
 
-    /// Follows the stream from its first record on, as the Writer sends it.
+    /// Follows the stream through the Writer, starting at offset 0.
     ///
     /// # Errors
-    /// The Writer did something that it never may.
+    /// Fails if the Writer violates the protocol.
     pub async fn follow(self) -> anyhow::Result<()> {
         let name = format!("follower-{}", self.stream);
-        let (mut writer, mut due) = (self.writer()?, 0);
+        let (mut writer, mut next_offset) = (self.writer()?, 0);
         loop {
-            let answers = writer.read(self.request(due, true)).await;
-            if let Ok(answers) = answers {
-                self.follow_one(&name, answers.into_inner(), &mut due).await?;
+            let responses = writer.read(self.request(next_offset, true)).await;
+            if let Ok(responses) = responses {
+                self.follow_one(&name, responses.into_inner(), &mut next_offset).await?;
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// One call, until it is lost.
+    /// Consumes one read call until it fails.
     async fn follow_one(
         &self,
         name: &str,
-        mut answers: Streaming<ReadResponse>,
-        due: &mut u64,
+        mut responses: Streaming<ReadResponse>,
+        next_offset: &mut u64,
     ) -> anyhow::Result<()> {
         loop {
-            let op = self.recorder.invoke(name, self.call(ReadPath::Writer, 0, *due, false));
-            let item = match answers.message().await {
+            let op =
+                self.recorder.invoke(name, self.call(ReadPath::Writer, 0, *next_offset, false));
+            let item = match responses.message().await {
                 Ok(Some(ReadResponse { item: Some(item) })) => item,
                 lost => {
-                    let why = lost.err().map(|status| status.message().to_owned());
-                    self.recorder.fail(name, op, why.unwrap_or_default());
+                    let reason = lost.err().map(|status| status.message().to_owned());
+                    self.recorder.fail(name, op, reason.unwrap_or_default());
                     return Ok(());
                 }
             };
-            if self.ways.store_lies && is_damage(&item) {
+            if self.reader_config.store_is_faulty && is_damage(&item) {
                 self.recorder.fail(name, op, "a chunk is damaged");
                 return Ok(());
             }
-            let (pieces, caught_up) = taken(item)?;
-            *due = pieces.last().map_or(*due, next_of);
+            let (pieces, caught_up) = decode_item(item)?;
+            *next_offset = pieces.last().map_or(*next_offset, next_of);
             self.recorder.ok(name, op, Outcome::Read { pieces, caught_up });
         }
     }
 
-    /// Asks again and again where the stream ends.
-    ///
-    /// # Errors
-    /// The address is none.
+    /// Queries the tail of the stream in a loop.
     pub async fn watch_end(self) -> anyhow::Result<()> {
         let name = format!("watcher-{}", self.stream);
         let mut writer = self.writer()?;
@@ -139,10 +137,10 @@ impl Source {
         }
     }
 
-    /// Reads from a random place to the end, again and again, opening chunks itself.
+    /// Repeatedly reads from a random offset to the end, fetching chunks directly.
     ///
     /// # Errors
-    /// The Writer or the object store did something that it never may.
+    /// Fails if the Writer or the object store returns invalid data.
     pub async fn read_chunks(self, seed: u64) -> anyhow::Result<()> {
         let name = format!("chunk-reader-{}", self.stream);
         let mut rng = StdRng::seed_from_u64(seed);
@@ -150,17 +148,17 @@ impl Source {
         loop {
             let from = rng.random_range(0..=reach);
             let op = self.recorder.invoke(&name, self.call(ReadPath::Chunks, 0, from, false));
-            let (pieces, end) = self.through_chunks(from).await?;
+            let (pieces, end) = self.read_via_chunks(from).await?;
             reach = reach.max(end);
             self.recorder.ok(&name, op, Outcome::Read { pieces, caught_up: Some(end) });
             sleep(READ_DELAY).await;
         }
     }
 
-    /// Everything from an offset to the end, with the client that opens chunks. It waits for the
-    /// Writer as long as it takes.
-    async fn through_chunks(&self, from: u64) -> anyhow::Result<(Vec<Piece>, u64)> {
-        let Ways { writer, fetcher, entropy, .. } = &self.ways;
+    /// Reads from an offset to the end with the chunk-fetching client. It retries indefinitely
+    /// while the Writer is unavailable.
+    async fn read_via_chunks(&self, from: u64) -> anyhow::Result<(Vec<Piece>, u64)> {
+        let ReaderConfig { writer, fetcher, entropy, .. } = &self.reader_config;
         let client = Client::new(connection::Options {
             connect: Arc::clone(&writer.connect),
             entropy: Arc::clone(entropy),
@@ -181,84 +179,78 @@ impl Source {
                 Item::Started { .. } | Item::Interrupted(_) => {}
             }
         }
-        bail!("the read ended without saying so")
+        bail!("the read ended before it caught up")
     }
 
-    /// A read of everything by one way, when nothing is appended any more.
-    ///
-    /// # Errors
-    /// Not everything was read in time, or it was no stream of ours.
+    /// Records the final read of the whole stream, after all appends have stopped.
     pub async fn complete(&self, path: ReadPath) -> anyhow::Result<()> {
-        self.everything(path, true).await
+        self.read_all(path, true).await
     }
 
-    /// A read of everything by one way, in the middle of a run.
-    ///
-    /// # Errors
-    /// Not everything was read in time, or it was no stream of ours.
-    pub async fn so_far(&self, path: ReadPath) -> anyhow::Result<()> {
-        self.everything(path, false).await
+    /// Records a read of the whole stream in the middle of a run.
+    pub async fn read_snapshot(&self, path: ReadPath) -> anyhow::Result<()> {
+        self.read_all(path, false).await
     }
 
-    async fn everything(&self, path: ReadPath, complete: bool) -> anyhow::Result<()> {
-        let name = "judge";
+    async fn read_all(&self, path: ReadPath, complete: bool) -> anyhow::Result<()> {
+        let name = "checker";
         let op = self.recorder.invoke(name, self.call(path, path as u64, 0, complete));
         let read = async {
             match path {
                 ReadPath::Writer => {
                     let writer = self.writer()?;
                     let read = async |request| writer.clone().read(request).await;
-                    self.to_the_end(read).await
+                    self.read_to_end(read).await
                 }
                 ReadPath::Pusher => {
-                    let local = LocalClient::new(self.ways.local.open()?);
+                    let local = LocalClient::new(self.reader_config.local.open()?);
                     let read = async |request| local.clone().read(request).await;
-                    self.to_the_end(read).await
+                    self.read_to_end(read).await
                 }
-                ReadPath::Chunks => self.through_chunks(0).await,
+                ReadPath::Chunks => self.read_via_chunks(0).await,
             }
         };
         let read = timeout(PROGRESS_TIMEOUT, read).await;
-        let (pieces, end) = read.with_context(|| format!("read by {path:?}"))??;
+        let (pieces, end) = read.with_context(|| format!("read via {path:?}"))??;
         self.recorder.ok(name, op, Outcome::Read { pieces, caught_up: Some(end) });
         Ok(())
     }
 
-    /// Asks again where a read stops before its end, as `Moved` demands, and as every client does
-    /// after a lost connection or a refusal that may be retried.
-    async fn to_the_end(
+    /// Reads to the end. Like every client, it resumes after `Moved`, a lost connection or a
+    /// retryable refusal.
+    async fn read_to_end(
         &self,
         read: impl AsyncFn(ReadRequest) -> Result<Response<Streaming<ReadResponse>>, Status>,
     ) -> anyhow::Result<(Vec<Piece>, u64)> {
         let mut all = Vec::new();
         loop {
-            let due = all.last().map_or(0, next_of);
+            let next_offset = all.last().map_or(0, next_of);
             let before = all.len();
-            match until_it_stops(read(self.request(due, false)).await, &mut all).await {
+            match read_call(read(self.request(next_offset, false)).await, &mut all).await {
                 Ok(Some(end)) => return Ok((all, end)),
-                Ok(None) => ensure!(all.len() > before, "the read stopped at {due}"),
-                Err(error) if is_passing(&error) => sleep(RETRY_DELAY).await,
+                Ok(None) => ensure!(all.len() > before, "the read stopped at {next_offset}"),
+                Err(error) if is_retryable(&error) => sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
             }
         }
     }
 
     fn writer(&self) -> anyhow::Result<WriterClient<Channel>> {
-        Ok(WriterClient::new(self.ways.writer.open()?))
+        Ok(WriterClient::new(self.reader_config.writer.open()?))
     }
 }
 
-/// Takes what one call brings; the end if all is sent.
-async fn until_it_stops(
-    answers: Result<Response<Streaming<ReadResponse>>, Status>,
+/// Collects the pieces of one call and returns the end offset if the read caught up.
+async fn read_call(
+    responses: Result<Response<Streaming<ReadResponse>>, Status>,
     all: &mut Vec<Piece>,
 ) -> anyhow::Result<Option<u64>> {
-    let mut answers = answers?.into_inner();
-    while let Some(ReadResponse { item: Some(item) }) = answers.message().await? {
+    let mut responses = responses?.into_inner();
+    while let Some(ReadResponse { item: Some(item) }) = responses.message().await? {
         if let read_response::Item::Refused(refusal) = item {
             return Err(Status::from(refusal).into());
         }
-        let (pieces, caught_up) = taken(item)?;
+        let (pieces, caught_up) = decode_item(item)?;
         all.extend(pieces);
         if caught_up.is_some() {
             return Ok(caught_up);
@@ -267,8 +259,8 @@ async fn until_it_stops(
     Ok(None)
 }
 
-/// Whether the same call may succeed later.
-fn is_passing(error: &anyhow::Error) -> bool {
+/// Returns whether the call may succeed when it is retried.
+fn is_retryable(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| Refusal::from_status(status).retry)
 }
 
@@ -276,8 +268,8 @@ fn is_damage(item: &read_response::Item) -> bool {
     matches!(item, read_response::Item::Refused(refusal) if refusal.reason() == Reason::Damaged)
 }
 
-/// What one item brings: pieces, and the end if all is sent.
-fn taken(item: read_response::Item) -> anyhow::Result<(Vec<Piece>, Option<u64>)> {
+/// Decodes an item into its pieces, and the end offset if the read caught up.
+fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<Piece>, Option<u64>)> {
     match item {
         read_response::Item::Start(_) | read_response::Item::Moved(_) => Ok((vec![], None)),
         read_response::Item::Batches(batches) => {
@@ -285,20 +277,17 @@ fn taken(item: read_response::Item) -> anyhow::Result<(Vec<Piece>, Option<u64>)>
             Ok((pieces.collect::<anyhow::Result<_>>()?, None))
         }
         read_response::Item::CaughtUp(caught_up) => Ok((vec![], Some(caught_up.next_offset))),
-        read_response::Item::Chunk(location) => bail!("nobody asked for a chunk: {location:?}"),
+        read_response::Item::Chunk(location) => bail!("unrequested chunk location: {location:?}"),
         read_response::Item::Refused(refusal) => {
-            // The Writer ends; the call is made again.
-            let goes_on = refusal.retry || refusal.reason() == Reason::Unavailable;
-            ensure!(goes_on, "the read was refused: {refusal:?}");
+            // The Writer is shutting down, and the caller retries.
+            let is_retryable_refusal = refusal.retry || refusal.reason() == Reason::Unavailable;
+            ensure!(is_retryable_refusal, "the read was refused: {refusal:?}");
             Ok((vec![], None))
         }
     }
 }
 
-/// The numbers of a batch's records.
-///
-/// # Errors
-/// The batch was changed.
+/// Verifies a batch and extracts its record numbers.
 pub fn piece(batch: &Batch) -> anyhow::Result<Piece> {
     batch.verify()?;
     let first = batch.base_offset.get();
@@ -306,7 +295,7 @@ pub fn piece(batch: &Batch) -> anyhow::Result<Piece> {
         .iter()
         .map(|record| {
             let (offset, record) = record?;
-            record_number(&record.value).with_context(|| format!("record {offset} was changed"))
+            record_number(&record.value).with_context(|| format!("record {offset} is corrupt"))
         })
         .collect::<anyhow::Result<_>>()?;
     Ok(Piece { first, records })

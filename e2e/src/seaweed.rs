@@ -1,17 +1,16 @@
-//! A real S3 server: `SeaweedFS` as a process, on loopback ports and a folder of its own.
+//! A real S3 server: a `SeaweedFS` process with its own loopback ports and directory.
 //!
-//! It runs below a small shell that waits for the end of its standard input. So the server and its
-//! folder are gone with the process that started it, also if that one is killed, and one server can
-//! be shared by all tests of a program.
+//! The server runs under a small shell that waits for its standard input to close. The server and
+//! its directory are therefore removed even if the parent is killed, and all tests of a binary can
+//! share one server.
 //!
-//! What suites rely on, found by asking version 4.48:
+//! The tests rely on this behaviour, observed with version 4.48:
 //!
-//! - It checks `x-amz-checksum-crc32c` and `Content-MD5` of a put and stores nothing that differs
-//!   from them; it does not check the signed digest of the payload.
+//! - A put is verified against `x-amz-checksum-crc32c` and `Content-MD5`, but not against the
+//!   signed payload digest.
 //! - Conditional puts are atomic.
-//! - What it answered is there after a kill; it does not sync, so a power cut is another matter.
-//!
-//! A private authority and the server's certificate.
+//! - Acknowledged objects survive a kill. The server does not sync, so they may not survive a power
+//!   failure.
 
 pub mod signed;
 
@@ -20,42 +19,39 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio::sync::OnceCell;
 
 use self::signed::Request;
-use crate::process::{DEADLINE, free_port, wait_until};
+use crate::process::{DEADLINE, free_port, log_tail, wait_until};
 
-/// What a failed start tells of the log. Unit: bytes.
-const LOG_TAIL_BYTES: usize = 4000;
-
-/// Where it is thought to be. It does not care.
+/// The region that clients name. The server ignores it.
 pub const REGION: &str = "us-east-1";
 
-/// The shell around the server: `$1` is its folder, `$2` its ports, the rest its command line. The
-/// word `kill` ends the server, the end of the input takes the folder, too. (The server puts sockets
-/// into `/tmp`, whatever it is told.)
-const KEEPER: &str = r#"
-folder=$1 ports=$2
+/// The supervisor script. `$1` is the server's directory, `$2` lists its ports, and the rest is its
+/// command line. The input line `kill` stops the server, and the end of input also removes the
+/// directory and the sockets that the server always creates in `/tmp`.
+const SUPERVISOR: &str = r#"
+dir=$1 ports=$2
 shift 2
-"$@" >>"$folder/log" 2>&1 </dev/null &
+"$@" >>"$dir/log" 2>&1 </dev/null &
 echo $!
 read -r word
 kill -9 $!
 wait $! 2>/dev/null
 [ "$word" = kill ] && exit 0
-rm -rf "$folder"
+rm -rf "$dir"
 for port in $ports; do rm -f /tmp/seaweedfs-*-"$port".sock; done
 exit 0
 "#;
 
-/// Who asks.
+/// The access key and secret key of an S3 user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
     pub access_key: String,
@@ -67,37 +63,34 @@ impl Credentials {
         Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }
     }
 
-    /// May do everything.
+    /// Returns a user with all permissions.
     #[must_use]
     pub fn admin() -> Self {
         Self::new("pyramid-admin", "the-admin-is-trusted")
     }
 
-    /// May read and list everything, and write nothing.
+    /// Returns a user that can read and list but not write.
     #[must_use]
     pub fn reader() -> Self {
         Self::new("pyramid-reader", "the-reader-looks-only")
     }
 
-    /// Known to the server, and without any right.
+    /// Returns a known user without permissions on the test buckets.
     #[must_use]
     pub fn stranger() -> Self {
         Self::new("pyramid-stranger", "the-stranger-stays-out")
     }
 
-    /// Writes them as the Writer takes them: a folder with `accessKeyId` and `secretAccessKey`.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
-    pub fn write_into(&self, folder: &Path) -> anyhow::Result<()> {
-        std::fs::create_dir_all(folder)?;
-        // Each whole or not at all: others may read them meanwhile.
+    /// Writes the files `accessKeyId` and `secretAccessKey`, in the layout that the Writer reads.
+    pub fn write_into(&self, dir: &Path) -> anyhow::Result<()> {
+        std::fs::create_dir_all(dir)?;
+        // Each file is replaced atomically, because the Writer may read it concurrently.
         for (name, text) in
             [("accessKeyId", &self.access_key), ("secretAccessKey", &self.secret_key)]
         {
-            let mut file = tempfile::NamedTempFile::new_in(folder)?;
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
             file.write_all(text.as_bytes())?;
-            file.persist(folder.join(name))?;
+            file.persist(dir.join(name))?;
         }
         Ok(())
     }
@@ -125,62 +118,53 @@ impl Ports {
     }
 }
 
-/// The server. It ends when this is dropped, or with this process.
+/// A running server, which stops when it is dropped or this process exits.
 #[derive(Debug)]
 pub struct Seaweed {
-    folder: PathBuf,
+    dir: PathBuf,
     ports: Ports,
     buckets: AtomicU32,
-    keeper: Mutex<Option<Keeper>>,
+    supervisor: Mutex<Option<Supervisor>>,
 }
 
-/// The shell, while the server runs.
+/// The shell that supervises the running server.
 #[derive(Debug)]
-struct Keeper {
+struct Supervisor {
     shell: Child,
     input: ChildStdin,
 }
 
 impl Seaweed {
-    /// Starts a server with nothing in it and waits until it serves.
-    ///
-    /// # Errors
-    /// The program is not there, which the error tells how to mend; or it does not serve.
+    /// Starts an empty server and waits until it is ready.
     pub async fn start() -> anyhow::Result<Self> {
-        let folder = tempfile::Builder::new().prefix("pyramid-s3-").tempdir()?.keep();
-        std::fs::create_dir(folder.join("data"))?;
-        std::fs::write(folder.join("identities.json"), identities())?;
-        write_certificates(&folder)?;
+        let dir = tempfile::Builder::new().prefix("pyramid-s3-").tempdir()?.keep();
+        std::fs::create_dir(dir.join("data"))?;
+        std::fs::write(dir.join("identities.json"), identities())?;
+        write_certificates(&dir)?;
         let ports = Ports::free()?;
-        let server = Self { folder, ports, buckets: AtomicU32::new(0), keeper: Mutex::new(None) };
-        server.start_again().await?;
+        let server = Self { dir, ports, buckets: AtomicU32::new(0), supervisor: Mutex::new(None) };
+        server.restart().await?;
         Ok(server)
     }
 
-    /// The server that all tests of this program share. It must not be killed.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
+    /// Returns the server that all tests of this binary share. Tests must not kill it.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<Seaweed> = OnceCell::const_new();
         SHARED.get_or_try_init(Self::start).await
     }
 
-    /// Starts it again after [`Self::kill`], on the same folder and ports.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub async fn start_again(&self) -> anyhow::Result<()> {
-        let keeper = self.spawn()?;
-        *self.keeper()? = Some(keeper);
-        let serving = wait_until("SeaweedFS serves", DEADLINE, async || {
-            Ok(self.create_bucket("ready").await.is_ok() && self.stores().await)
+    /// Restarts the server after [`Self::kill`], with the same directory and ports.
+    pub async fn restart(&self) -> anyhow::Result<()> {
+        let supervisor = self.spawn()?;
+        *self.supervisor.lock() = Some(supervisor);
+        let serving = wait_until("SeaweedFS is ready", DEADLINE, async || {
+            Ok(self.create_bucket("ready").await.is_ok() && self.accepts_writes().await)
         });
-        serving.await.with_context(|| self.log_tail())
+        serving.await.with_context(|| log_tail(&self.dir.join("log")))
     }
 
-    /// Whether it takes content. Buckets are known sooner than volumes.
-    async fn stores(&self) -> bool {
+    /// Tests a write and a read. The server knows buckets before its volumes are ready.
+    async fn accepts_writes(&self) -> bool {
         let object = |method| Request::new(method, "/ready/content".to_owned());
         let content = Bytes::from_static(b"content");
         let put = self.send(object(Method::PUT).body(content.clone())).await;
@@ -188,10 +172,10 @@ impl Seaweed {
         matches!(put, Ok((StatusCode::OK, _))) && got.is_ok_and(|(_, body)| body == content)
     }
 
-    fn spawn(&self) -> anyhow::Result<Keeper> {
-        let path = |name: &str| self.folder.join(name).display().to_string();
+    fn spawn(&self) -> anyhow::Result<Supervisor> {
+        let path = |name: &str| self.dir.join(name).display().to_string();
         let Ports { master, volume, filer, s3, https } = self.ports;
-        let mut arguments = vec!["server".to_owned(), "-filer".to_owned(), "-s3".to_owned()];
+        let mut arguments = common_arguments();
         let mut set = |flag: &str, value: String| arguments.push(format!("-{flag}={value}"));
         set("ip", "127.0.0.1".into());
         set("ip.bind", "127.0.0.1".into());
@@ -205,26 +189,12 @@ impl Seaweed {
         set("s3.port.https", https.to_string());
         set("s3.cert.file", path("server.crt"));
         set("s3.key.file", path("server.key"));
-        // Catalogs of table formats, which would take fixed ports.
-        set("s3.port.iceberg", "0".into());
-        set("s3.port.lance", "0".into());
         set("s3.config", path("identities.json"));
-        set("s3.iam", "false".into());
-        // Else a put into a missing bucket creates it.
-        set("s3.autoCreateBucket", "false".into());
-        // Each bucket takes several volumes.
-        set("volume.max", "2000".into());
-        // Else it refuses puts as soon as 1% of a disk is left, which may be gigabytes.
+        // By default, puts fail once less than 1% of the disk is free, which may be gigabytes.
         set("volume.minFreeSpace", "100MiB".into());
-        set("master.volumeSizeLimitMB", "64".into());
-        set("master.telemetry", "false".into());
-        // Alone, it may elect itself at once, also when it starts again.
-        set("master.electionTimeout", "500ms".into());
-        set("master.heartbeatInterval", "100ms".into());
-        set("master.resumeState", "false".into());
         let mut shell = Command::new("/bin/sh")
-            .args(["-c", KEEPER, "keeper"])
-            .arg(&self.folder)
+            .args(["-c", SUPERVISOR, "supervisor"])
+            .arg(&self.dir)
             .arg(self.ports.words())
             .arg(program()?)
             .args(arguments)
@@ -233,86 +203,76 @@ impl Seaweed {
             .stderr(Stdio::null())
             .spawn()
             .context("start /bin/sh")?;
-        let input = shell.stdin.take().context("standard input is a pipe")?;
-        let output = shell.stdout.take().context("standard output is a pipe")?;
+        let input = shell.stdin.take().context("standard input is not piped")?;
+        let output = shell.stdout.take().context("standard output is not piped")?;
         let mut id = String::new();
         BufReader::new(output).read_line(&mut id)?;
-        ensure!(id.trim().parse::<u32>().is_ok(), "the shell started nothing: {id:?}");
-        Ok(Keeper { shell, input })
+        ensure!(
+            id.trim().parse::<u32>().is_ok(),
+            "expected a process id from the shell, got {id:?}"
+        );
+        Ok(Supervisor { shell, input })
     }
 
-    /// kill -9: returns when the process is gone. What it stored stays.
-    ///
-    /// # Errors
-    /// It does not run.
+    /// Kills the server with SIGKILL and waits until it has exited. Stored objects are kept.
     pub fn kill(&self) -> anyhow::Result<()> {
-        let Keeper { mut shell, mut input } =
-            self.keeper()?.take().context("SeaweedFS does not run")?;
+        let Supervisor { mut shell, mut input } =
+            self.supervisor.lock().take().context("SeaweedFS is not running")?;
         input.write_all(b"kill\n")?;
         let status = shell.wait()?;
-        ensure!(status.success(), "the shell around SeaweedFS ended with {status}");
+        ensure!(status.success(), "the SeaweedFS supervisor failed: {status}");
         Ok(())
     }
 
-    fn keeper(&self) -> anyhow::Result<std::sync::MutexGuard<'_, Option<Keeper>>> {
-        self.keeper.lock().map_err(|_poisoned| anyhow::anyhow!("another test panicked here"))
-    }
-
-    /// Where it speaks HTTP.
+    /// Returns the HTTP address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         let [port, _] = self.ports.s3;
         (Ipv4Addr::LOCALHOST, port).into()
     }
 
-    /// Where it speaks HTTP, as a URL.
+    /// Returns the HTTP URL.
     #[must_use]
     pub fn http(&self) -> String {
         format!("http://{}", self.address())
     }
 
-    /// Where it speaks HTTPS, with a certificate of [`Self::ca`].
+    /// Returns the HTTPS address. The certificate is signed by [`Self::ca`].
     #[must_use]
     pub fn https_address(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.ports.https).into()
     }
 
-    /// Where it speaks HTTPS, as a URL.
+    /// Returns the HTTPS URL.
     #[must_use]
     pub fn https(&self) -> String {
         format!("https://{}", self.https_address())
     }
 
-    /// The authority of its certificate, as PEM.
+    /// Returns the PEM file of the CA that signed the server's certificate.
     #[must_use]
     pub fn ca(&self) -> PathBuf {
-        self.folder.join("ca.crt")
+        self.dir.join("ca.crt")
     }
 
-    /// Another authority of the same name, as PEM.
+    /// Returns the PEM file of an unrelated CA with the same name.
     #[must_use]
     pub fn other_ca(&self) -> PathBuf {
-        self.folder.join("other-ca.crt")
+        self.dir.join("other-ca.crt")
     }
 
-    /// Creates a bucket of its own for a test.
-    ///
-    /// # Errors
-    /// The server's answer.
+    /// Creates a bucket with a unique name.
     pub async fn new_bucket(&self) -> anyhow::Result<String> {
         let bucket = format!("bucket-{}", self.buckets.fetch_add(1, Ordering::Relaxed));
         self.create_bucket(&bucket).await?;
         Ok(bucket)
     }
 
-    /// Creates this bucket, if it is not there.
-    ///
-    /// # Errors
-    /// The server's answer.
+    /// Creates a bucket unless it already exists.
     pub async fn create_bucket(&self, name: &str) -> anyhow::Result<()> {
         let request = Request::new(Method::PUT, format!("/{name}"));
         let (status, body) = self.send(request).await?;
-        // A server that was started again has it already.
+        // After a restart, the bucket already exists.
         ensure!(
             status == StatusCode::OK || status == StatusCode::CONFLICT,
             "create bucket {name}: {status} {}",
@@ -321,49 +281,61 @@ impl Seaweed {
         Ok(())
     }
 
-    /// Sends a request as the admin, straight to the server.
-    ///
-    /// # Errors
-    /// The connection failed.
+    /// Sends a request directly to the server as the admin user.
     pub async fn send(&self, request: Request) -> anyhow::Result<(StatusCode, Bytes)> {
         request.send(self.address(), &Credentials::admin()).await
-    }
-
-    /// The end of what it said.
-    #[must_use]
-    pub fn log_tail(&self) -> String {
-        let log = std::fs::read(self.folder.join("log")).unwrap_or_default();
-        let begin = log.len().saturating_sub(LOG_TAIL_BYTES);
-        String::from_utf8_lossy(log.get(begin..).unwrap_or(&[])).into_owned()
     }
 }
 
 impl Drop for Seaweed {
     fn drop(&mut self) {
-        let Ok(keeper) = self.keeper.get_mut() else { return };
-        let folder = match keeper.take() {
-            Some(Keeper { mut shell, input }) => {
+        let dir = match self.supervisor.get_mut().take() {
+            Some(Supervisor { mut shell, input }) => {
                 drop(input);
-                shell.wait().err().map(|_| &self.folder)
+                shell.wait().err().map(|_| &self.dir)
             }
-            None => Some(&self.folder),
+            None => Some(&self.dir),
         };
-        if let Some(folder) = folder {
-            // What is left of it is in the machine's temporary folder.
-            drop(std::fs::remove_dir_all(folder));
+        if let Some(dir) = dir {
+            // Leftovers in the temporary directory are harmless.
+            drop(std::fs::remove_dir_all(dir));
         }
     }
 }
 
-/// The program, as `make tools` installs it.
+/// Returns the arguments that the standalone server and the cluster's server have in common.
+pub(crate) fn common_arguments() -> Vec<String> {
+    let arguments = [
+        "server",
+        "-filer",
+        "-s3",
+        // The table catalogs would use fixed ports.
+        "-s3.port.iceberg=0",
+        "-s3.port.lance=0",
+        "-s3.iam=false",
+        // A put into a missing bucket must fail.
+        "-s3.autoCreateBucket=false",
+        // Each bucket uses several volumes.
+        "-volume.max=2000",
+        "-master.volumeSizeLimitMB=64",
+        "-master.telemetry=false",
+        // The single master can elect itself immediately, also after a restart.
+        "-master.electionTimeout=500ms",
+        "-master.heartbeatInterval=100ms",
+        "-master.resumeState=false",
+    ];
+    arguments.map(str::to_owned).into()
+}
+
+/// Returns the path of the binary that `make tools` installs.
 pub(crate) fn program() -> anyhow::Result<PathBuf> {
     let tools = concat!(env!("CARGO_MANIFEST_DIR"), "/../.tools/weed");
     let program = PathBuf::from(tools);
-    ensure!(File::open(&program).is_ok(), "SeaweedFS is not there; install it with `make tools`");
+    ensure!(File::open(&program).is_ok(), "SeaweedFS not found; install it with `make tools`");
     Ok(program)
 }
 
-/// The server's list of users.
+/// Returns the server's user configuration as JSON.
 pub(crate) fn identities() -> String {
     let identity = |name: &str, credentials: Credentials, actions: &[&str]| {
         serde_json::json!({
@@ -382,25 +354,25 @@ pub(crate) fn identities() -> String {
     serde_json::json!({ "identities": identities }).to_string()
 }
 
-/// Writes `ca.crt`, `server.crt` and `server.key` into a folder, and `other-ca.crt` of another
-/// authority that differs in its key alone.
-fn write_certificates(folder: &Path) -> anyhow::Result<()> {
+/// Writes `ca.crt`, `server.crt` and `server.key`, and `other-ca.crt` for a CA that differs only in
+/// its key.
+fn write_certificates(dir: &Path) -> anyhow::Result<()> {
     let (ca, other) = (KeyPair::generate()?, KeyPair::generate()?);
-    let params = authority()?;
-    std::fs::write(folder.join("ca.crt"), params.self_signed(&ca)?.pem())?;
-    std::fs::write(folder.join("other-ca.crt"), params.self_signed(&other)?.pem())?;
+    let params = ca_params()?;
+    std::fs::write(dir.join("ca.crt"), params.self_signed(&ca)?.pem())?;
+    std::fs::write(dir.join("other-ca.crt"), params.self_signed(&other)?.pem())?;
     let key = KeyPair::generate()?;
     let server = CertificateParams::new(["127.0.0.1".to_owned(), "localhost".to_owned()])?;
     let server = server.signed_by(&key, &Issuer::new(params, ca))?;
-    std::fs::write(folder.join("server.crt"), server.pem())?;
-    std::fs::write(folder.join("server.key"), key.serialize_pem())?;
+    std::fs::write(dir.join("server.crt"), server.pem())?;
+    std::fs::write(dir.join("server.key"), key.serialize_pem())?;
     Ok(())
 }
 
-fn authority() -> anyhow::Result<CertificateParams> {
+fn ca_params() -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new([])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "authority of the object store");
+    params.distinguished_name.push(DnType::CommonName, "object store CA");
     Ok(params)
 }
 

@@ -1,14 +1,14 @@
-//! A disk of its own for a program, which a test can fill and cut from its power.
+//! A private disk for a program, which a test can fill up or cut off from power.
 //!
-//! It is an ext4 image on a loop device. Its mount lies in a mount namespace of its own, which a
-//! small shell keeps until its standard input ends. So no other process of the machine can hold the
-//! mount, which would keep a file system alive that has lost its power; and nothing is left behind
-//! with the process that made it, also if that one panics or is killed.
+//! The disk is an ext4 image on a loop device. It is mounted in a separate mount namespace, which a
+//! small shell holds open until its standard input closes. No other process can pin the mount,
+//! which would keep the file system alive after a power cut, and nothing is left behind if the test
+//! panics or is killed.
 //!
-//! Power is cut by the ioctl `EXT4_IOC_SHUTDOWN`, without a flush of the journal: what was synced is
-//! there after the next mount, all else is gone. The kernel can still report an earlier sync as
-//! done after the cut, which no real disk could. So what writes there must stand still before:
-//! see [`Process::pause`](crate::process::Process::pause).
+//! Power is cut with the `EXT4_IOC_SHUTDOWN` ioctl, without flushing the journal, so only synced
+//! data survives the next mount. Unlike a real disk, the kernel may still report an earlier sync as
+//! successful after the cut. Writers must therefore be stopped first with
+//! [`Process::pause`](crate::process::Process::pause).
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
@@ -18,11 +18,11 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::process::{Recipe, run, tell};
+use crate::process::{ProcessSpec, log_line, run};
 
-/// Keeps the namespace, of which `$1` is the mounted place. At its end no process is left in it, and
-/// nothing is mounted; the device goes with the mount.
-const KEEPER: &str = r#"
+/// The script that holds the namespace open. At the end of input, it kills all processes in the
+/// namespace and unmounts `$1`, which releases the loop device.
+const SUPERVISOR: &str = r#"
 trap '' INT TERM
 echo ready
 while read -r line; do :; done
@@ -39,84 +39,83 @@ done
 ! mountpoint -q "$1"
 "#;
 
-/// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`, on the file system of a directory.
+/// Issues `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on a directory's file system.
 const CUT: &str = "import fcntl, os, struct, sys\n\
                    place = os.open(sys.argv[1], os.O_RDONLY)\n\
                    fcntl.ioctl(place, 0x8004587D, struct.pack('I', 2))\n";
 
-/// Written and not synced before a cut: if it is there afterwards, nothing was lost.
+/// A file that is written but not synced before a cut. If it survives, the cut lost nothing.
 const UNSYNCED: &str = "unsynced";
 
-/// What takes the room.
+/// The file that fills the disk.
 const BALLAST: &str = "ballast";
 
-/// Pieces in which the room is taken, the last one so small that none is left. Unit: bytes.
+/// The write sizes that fill the disk, decreasing until no byte is left.
 const PIECES: [usize; 3] = [1 << 20, 4 << 10, 1];
 
-/// The disk. It is gone when this is dropped, with all processes that run on it.
+/// A mounted disk. Dropping it unmounts the disk and kills all processes that use it.
 #[derive(Debug)]
 pub struct Volume {
     image: PathBuf,
-    /// Where programs find it that run on it.
-    place: PathBuf,
-    keeper: Child,
-    /// `None` once the keeper was told to end.
+    /// The mount point inside the namespace.
+    mount_point: PathBuf,
+    supervisor: Child,
+    /// The supervisor's standard input, or `None` once it has been closed.
     input: Option<ChildStdin>,
 }
 
 impl Volume {
-    /// Makes a disk of this size, as a new file, and mounts it at a new directory.
-    ///
-    /// # Errors
-    /// The user is not root, or the machine has no loop device left.
-    pub async fn new(image: &Path, place: &Path, bytes: u64) -> anyhow::Result<Self> {
+    /// Creates an image of this size and mounts it at a new directory. This requires root.
+    pub async fn new(image: &Path, mount_point: &Path, bytes: u64) -> anyhow::Result<Self> {
         let user = std::fs::metadata("/proc/self")?.uid();
         ensure!(user == 0, "only root can mount a disk; run this suite as root");
         File::create_new(image)?.set_len(bytes)?;
-        std::fs::create_dir(place)?;
-        // Nothing is set aside for root, which programs of this suite are.
-        let make = ["-q", "-F", "-b", "4096", "-m", "0"].map(str::to_owned);
-        run("mkfs.ext4", &[&make[..], &[text(image)]].concat())
+        std::fs::create_dir(mount_point)?;
+        // No blocks are reserved for root, because the programs under test run as root.
+        let flags = ["-q", "-F", "-b", "4096", "-m", "0"].map(str::to_owned);
+        run("mkfs.ext4", &[&flags[..], &[text(image)]].concat())
             .await
-            .context("make a file system (on Debian: apt-get install e2fsprogs)")?;
-        let mut keeper = Command::new("unshare")
-            // What the machine unmounts is unmounted here, too; what is mounted here stays here.
-            .args(["--mount", "--propagation", "slave", "sh", "-c", KEEPER, "keeper"])
-            .arg(place)
+            .context("create a file system (on Debian: apt-get install e2fsprogs)")?;
+        let mut supervisor = Command::new("unshare")
+            // Unmounts propagate from the host into the namespace, but mounts do not leak out.
+            .args(["--mount", "--propagation", "slave", "sh", "-c", SUPERVISOR, "supervisor"])
+            .arg(mount_point)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("start unshare (on Debian: apt-get install util-linux)")?;
-        let input = keeper.stdin.take();
-        let output = keeper.stdout.take().context("standard output is a pipe")?;
-        let volume = Self { image: image.to_owned(), place: place.to_owned(), keeper, input };
+        let input = supervisor.stdin.take();
+        let output = supervisor.stdout.take().context("standard output is not piped")?;
+        let volume = Self {
+            image: image.to_owned(),
+            mount_point: mount_point.to_owned(),
+            supervisor,
+            input,
+        };
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line)?;
-        ensure!(line == "ready\n", "the keeper of the disk does not run");
+        ensure!(line == "ready\n", "the mount namespace failed to start");
         volume.mount().await?;
         Ok(volume)
     }
 
-    /// The same program, on this disk.
+    /// Wraps a program so that it runs in the disk's mount namespace.
     #[must_use]
-    pub fn recipe(&self, recipe: Recipe) -> Recipe {
-        let mut arguments = vec![self.namespace(), text(&recipe.program)];
-        arguments.extend(recipe.arguments);
-        Recipe { program: "nsenter".into(), arguments, ..recipe }
+    pub fn spec(&self, spec: ProcessSpec) -> ProcessSpec {
+        let mut arguments = vec![self.namespace(), text(&spec.program)];
+        arguments.extend(spec.arguments);
+        ProcessSpec { program: "nsenter".into(), arguments, ..spec }
     }
 
-    /// Where this process finds a file of it.
+    /// Returns the path under which this process can reach a file on the disk.
     #[must_use]
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
-        let root = PathBuf::from(format!("/proc/{}/root", self.keeper.id()));
-        let place = self.place.strip_prefix("/").unwrap_or(&self.place);
-        root.join(place).join(name)
+        let root = PathBuf::from(format!("/proc/{}/root", self.supervisor.id()));
+        let mount_point = self.mount_point.strip_prefix("/").unwrap_or(&self.mount_point);
+        root.join(mount_point).join(name)
     }
 
-    /// Cuts the power. All that uses the disk must stand still before, and be killed afterwards.
-    ///
-    /// # Errors
-    /// It has no power.
+    /// Cuts the power. Processes that use the disk must be paused before and killed afterwards.
     pub async fn cut_power(&self) -> anyhow::Result<()> {
         std::fs::write(self.join(UNSYNCED), UNSYNCED)?;
         let script = ["-S", "-E", "-c", CUT].map(str::to_owned);
@@ -124,15 +123,12 @@ impl Volume {
         Ok(())
     }
 
-    /// Gives the power back; whether something that was not synced was seen to be lost.
-    ///
-    /// # Errors
-    /// Something still uses the disk, or the file system is damaged.
+    /// Remounts the disk and returns whether unsynced data was lost.
     pub async fn restore_power(&self) -> anyhow::Result<bool> {
-        self.inside(&["umount", &text(&self.place)]).await?;
+        self.inside(&["umount", &text(&self.mount_point)]).await?;
         self.mount().await?;
         let unsynced = self.join(UNSYNCED);
-        // The name may have come with somebody else's sync, and the content not.
+        // An unrelated sync may have persisted the directory entry without the content.
         let is_lost = std::fs::read(&unsynced).map_or(true, |found| found != UNSYNCED.as_bytes());
         if unsynced.exists() {
             std::fs::remove_file(unsynced)?;
@@ -140,10 +136,7 @@ impl Volume {
         Ok(is_lost)
     }
 
-    /// Takes all room that is left, to the last byte.
-    ///
-    /// # Errors
-    /// Other than that there is no room.
+    /// Fills the disk to the last byte.
     pub fn fill(&self) -> anyhow::Result<()> {
         let mut ballast = OpenOptions::new().create(true).append(true).open(self.join(BALLAST))?;
         for piece in PIECES {
@@ -159,17 +152,14 @@ impl Volume {
         Ok(())
     }
 
-    /// Gives back what [`Self::fill`] took.
-    ///
-    /// # Errors
-    /// It took nothing.
-    pub fn make_room(&self) -> anyhow::Result<()> {
-        std::fs::remove_file(self.join(BALLAST)).context("make room")
+    /// Frees the space that [`Self::fill`] used.
+    pub fn free_space(&self) -> anyhow::Result<()> {
+        std::fs::remove_file(self.join(BALLAST)).context("remove the ballast file")
     }
 
     async fn mount(&self) -> anyhow::Result<()> {
-        // The device is given back when the file system is unmounted.
-        self.inside(&["mount", "-o", "loop", &text(&self.image), &text(&self.place)]).await
+        // The loop device is released when the file system is unmounted.
+        self.inside(&["mount", "-o", "loop", &text(&self.image), &text(&self.mount_point)]).await
     }
 
     async fn inside(&self, command: &[&str]) -> anyhow::Result<()> {
@@ -177,18 +167,18 @@ impl Volume {
         Ok(())
     }
 
-    /// The flag of nsenter.
+    /// Returns the `nsenter` flag for the mount namespace.
     fn namespace(&self) -> String {
-        format!("--mount=/proc/{}/ns/mnt", self.keeper.id())
+        format!("--mount=/proc/{}/ns/mnt", self.supervisor.id())
     }
 }
 
 impl Drop for Volume {
     fn drop(&mut self) {
         drop(self.input.take());
-        match self.keeper.wait() {
+        match self.supervisor.wait() {
             Ok(status) if status.success() => {}
-            left => tell(&format!("{} may still be mounted: {left:?}", self.image.display())),
+            left => log_line(&format!("{} may still be mounted: {left:?}", self.image.display())),
         }
     }
 }
@@ -203,18 +193,18 @@ mod tests {
 
     use super::*;
     use crate::load::PROGRESS_TIMEOUT;
-    use crate::process::{Folder, wait_until};
+    use crate::process::{TestDir, wait_until};
 
     const BYTES: u64 = 32 << 20;
 
-    /// Unit: bytes.
+    /// Half the length of the test file in bytes.
     const HALF: usize = 4096;
 
-    async fn volume(folder: &Folder) -> Volume {
-        Volume::new(&folder.join("image"), &folder.join("disk"), BYTES).await.unwrap()
+    async fn volume(dir: &TestDir) -> Volume {
+        Volume::new(&dir.join("image"), &dir.join("disk"), BYTES).await.unwrap()
     }
 
-    /// Whether a loop device of the machine has this image.
+    /// Returns whether a loop device is attached to this image.
     fn is_attached(image: &Path) -> bool {
         let mut devices = std::fs::read_dir("/sys/block").unwrap();
         devices.any(|device| {
@@ -224,9 +214,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_takes_what_was_not_synced_and_nothing_else() {
-        let folder = Folder::new().unwrap();
-        let volume = volume(&folder).await;
+    async fn power_cut_loses_exactly_the_unsynced_data() {
+        let dir = TestDir::new().unwrap();
+        let volume = volume(&dir).await;
         let log = volume.join("log");
         let mut file = File::create(&log).unwrap();
         file.write_all(&[0; 2 * HALF]).unwrap();
@@ -239,43 +229,46 @@ mod tests {
             file.write_all_at(&[round; HALF], 4096).unwrap();
             drop(file);
             volume.cut_power().await.unwrap();
-            assert!(std::fs::write(volume.join("dark"), "x").is_err(), "there is no power");
-            assert!(volume.restore_power().await.unwrap(), "something was lost");
+            assert!(
+                std::fs::write(volume.join("dark"), "x").is_err(),
+                "write succeeded without power"
+            );
+            assert!(volume.restore_power().await.unwrap(), "unsynced data survived the cut");
             let found = std::fs::read(&log).unwrap();
             assert_eq!(found, [[round; HALF], [0; HALF]].concat(), "round {round}");
         }
     }
 
     #[tokio::test]
-    async fn a_full_disk_takes_no_byte_until_there_is_room() {
-        let folder = Folder::new().unwrap();
-        let volume = volume(&folder).await;
+    async fn full_disk_rejects_writes_until_space_is_freed() {
+        let dir = TestDir::new().unwrap();
+        let volume = volume(&dir).await;
         volume.fill().unwrap();
         let write = || std::fs::write(volume.join("file"), "x");
         assert_eq!(write().unwrap_err().kind(), ErrorKind::StorageFull);
-        volume.make_room().unwrap();
+        volume.free_space().unwrap();
         write().unwrap();
     }
 
     #[tokio::test]
-    async fn nothing_is_left_of_a_disk_that_was_in_use() {
-        let folder = Folder::new().unwrap();
-        let volume = volume(&folder).await;
+    async fn dropping_a_busy_disk_releases_the_device() {
+        let dir = TestDir::new().unwrap();
+        let volume = volume(&dir).await;
         let script = "cd \"$0\" && exec 3>open && echo ready && while :; do sleep 1; done";
-        let recipe = Recipe {
+        let spec = ProcessSpec {
             name: "user".into(),
             program: "/bin/sh".into(),
-            arguments: vec!["-c".into(), script.into(), text(&folder.join("disk"))],
+            arguments: vec!["-c".into(), script.into(), text(&dir.join("disk"))],
             ready: "ready".into(),
-            log: folder.join("user.log"),
+            log: dir.join("user.log"),
         };
-        let _user = volume.recipe(recipe).start().await.unwrap();
+        let _user = volume.spec(spec).start().await.unwrap();
         assert!(volume.join("open").exists());
-        assert!(!folder.join("disk/open").exists(), "only its own namespace sees it");
-        let image = folder.join("image");
+        assert!(!dir.join("disk/open").exists(), "the mount leaked out of its namespace");
+        let image = dir.join("image");
         assert!(is_attached(&image));
         drop(volume);
         let is_free = async || Ok(!is_attached(&image));
-        wait_until("the device is given back", PROGRESS_TIMEOUT, is_free).await.unwrap();
+        wait_until("the loop device is released", PROGRESS_TIMEOUT, is_free).await.unwrap();
     }
 }

@@ -1,5 +1,5 @@
-// CoreDNS with the three plugins that the cluster of the tests uses. All of them together, with the
-// clients of several clouds, take minutes to compile.
+// CoreDNS with only the three plugins that the test cluster uses. The full set includes the clients
+// of several clouds and takes minutes to compile.
 package main
 
 import (

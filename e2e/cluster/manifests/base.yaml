@@ -1,4 +1,4 @@
-# What a cluster has before anybody uses it.
+# The objects that every test cluster starts with.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -33,7 +33,7 @@ metadata:
 provisioner: kubernetes.io/no-provisioner
 volumeBindingMode: WaitForFirstConsumer
 ---
-# The object store is a process beside the control plane.
+# The object store runs as a process next to the control plane.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -63,7 +63,7 @@ ports:
 endpoints:
   - addresses: ["{plane}"]
 ---
-# Its user, as the Writer takes it.
+# The object store's credentials, in the format that the Writer reads.
 apiVersion: v1
 kind: Secret
 metadata:

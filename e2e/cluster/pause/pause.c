@@ -1,4 +1,4 @@
-/* Holds the namespaces of a pod: waits for ever, and ends when it is asked to. */
+/* Holds the namespaces of a pod open until the process is terminated. */
 #include <signal.h>
 #include <sys/wait.h>
 #include <unistd.h>

@@ -1,7 +1,6 @@
-//! Gives the bytes of libFuzzer to one decoder: the one that `PYRAMID_FUZZ` names.
+//! Feeds libFuzzer's input to the decoder that `PYRAMID_FUZZ` names.
 //!
-//! The decoders are functions of their crates, in `fuzz.rs`; `run.sh` calls this program for one after
-//! the other.
+//! Each crate defines its targets in `fuzz.rs`, and `run.sh` runs this program once per target.
 
 #![no_main]
 
@@ -18,7 +17,7 @@ static TARGET: LazyLock<Target> = LazyLock::new(|| {
     found.map_or_else(
         || {
             let names: Vec<&str> = all().map(|(name, _)| name).collect();
-            tell(&format!("PYRAMID_FUZZ names one of: {}", names.join(" ")));
+            log_line(&format!("PYRAMID_FUZZ must be one of: {}", names.join(" ")));
             exit(2)
         },
         |(_, target)| target,
@@ -35,10 +34,10 @@ fn all() -> impl Iterator<Item = (&'static str, Target)> {
         .chain(pyramid_operator::fuzz::TARGETS)
 }
 
-fn tell(text: &str) {
+fn log_line(text: &str) {
     use std::io::Write;
 
-    // There is nobody to tell that standard error is closed.
+    // A closed standard error cannot be reported anywhere.
     drop(writeln!(std::io::stderr(), "{text}"));
 }
 

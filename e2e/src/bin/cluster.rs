@@ -1,4 +1,4 @@
-//! `pyramid-cluster`: a real Kubernetes of three nodes on this machine.
+//! `pyramid-cluster` runs a three-node Kubernetes cluster on this machine.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -6,20 +6,20 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::tell;
+use pyramid_e2e::process::log_line;
 
 const USAGE: &str = "\
 usage: pyramid-cluster COMMAND [--state DIRECTORY]
 
-  up      start a cluster, or give a running one the images as they are now
-  run     start a cluster that ends with this program, however that ends
-  down    end it and remove all that belongs to it
-  status  tell what runs
-  keep    wait for the end of standard input, then do as down
+  up      start a cluster, or import the current images into a running one
+  run     start a cluster that is removed when this process exits or is killed
+  down    stop the cluster and remove its state
+  status  show which components are running
+  keep    wait until standard input is closed, then run down
 
-All of a cluster lies in its state directory; .cluster of the checkout, if none is named.";
+The state directory holds all files of a cluster. It defaults to .cluster in the checkout.";
 
-/// The state directory that people use.
+/// The default state directory.
 const STATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.cluster");
 
 #[tokio::main]
@@ -27,7 +27,7 @@ async fn main() -> ExitCode {
     match run().await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tell(&format!("pyramid-cluster: {error:#}"));
+            log_line(&format!("pyramid-cluster: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -44,27 +44,27 @@ async fn run() -> anyhow::Result<()> {
     match command.as_str() {
         "up" => {
             let cluster = Cluster::up(&state).await?;
-            say(&cluster.shell_line())
+            print(&cluster.shell_line())
         }
         "run" => {
             let cluster = Cluster::start(&state).await?;
-            say(&cluster.shell_line())?;
+            print(&cluster.shell_line())?;
             std::future::pending().await
         }
         "down" => Cluster::down(&state).await,
         "status" => {
             let cluster = Cluster::attach(&state)?;
             for (unit, runs) in cluster.status() {
-                say(&format!("{unit:<15}{}", if runs { "runs" } else { "does not run" }))?;
+                print(&format!("{unit:<15}{}", if runs { "running" } else { "stopped" }))?;
             }
-            say(&cluster.kubectl(&["get", "nodes", "-o", "wide"]).await?)?;
-            say(&cluster.shell_line())
+            print(&cluster.kubectl(&["get", "nodes", "-o", "wide"]).await?)?;
+            print(&cluster.shell_line())
         }
         "keep" => Cluster::keep(&state).await,
         _ => bail!(USAGE),
     }
 }
 
-fn say(text: &str) -> anyhow::Result<()> {
+fn print(text: &str) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{}", text.trim_end())?)
 }

@@ -1,4 +1,4 @@
-//! `pyramid-figures`: memory, times and calls of Pyramid on a cluster, as a table.
+//! `pyramid-figures` measures the memory, latency and API calls of Pyramid on a cluster.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -8,31 +8,31 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 use pyramid_e2e::cluster::{Cluster, INSTALL, PREPARE};
 use pyramid_e2e::figures::{self, Settings};
-use pyramid_e2e::process::{Folder, tell};
+use pyramid_e2e::process::{TestDir, log_line};
 
-/// Take the figures of Pyramid on a cluster.
+/// Measure the resource usage and latency of Pyramid on a cluster.
 #[derive(Debug, Parser)]
 struct Args {
-    /// The state directory of a cluster that runs, with the chart installed. Default: one of its
-    /// own.
+    /// State directory of a running cluster with the chart installed. By default, a temporary
+    /// cluster is started.
     #[arg(long, env = "PYRAMID_CLUSTER")]
     cluster: Option<PathBuf>,
-    /// Streams that are applied at once.
+    /// Number of Streams to apply in one call.
     #[arg(long, default_value_t = 1000)]
     streams: usize,
-    /// How long calls are counted while nothing changes. Unit: seconds.
+    /// Seconds to count API calls while the cluster is idle.
     #[arg(long, default_value_t = 300)]
     idle: u64,
-    /// Pods that are created on trial.
+    /// Number of Pods to create with a server-side dry run.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     trials: u32,
-    /// How long records are appended, a thousand a second. Unit: seconds.
+    /// Seconds to append records, at 1,000 per second.
     #[arg(long, default_value_t = 30)]
     seconds: usize,
-    /// The image of the probe.
+    /// Container image of the probe.
     #[arg(long, default_value = "localhost/pyramid-probe:0.1.0")]
     probe: String,
-    /// How the table is printed.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }
@@ -48,18 +48,18 @@ async fn main() -> ExitCode {
     match run(Args::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tell(&format!("pyramid-figures: {error:#}"));
+            log_line(&format!("pyramid-figures: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    let folder = Folder::new()?;
+    let dir = TestDir::new()?;
     let cluster = match &args.cluster {
         Some(state) => Cluster::open(state)?,
         None => {
-            let cluster = Cluster::start(&folder.join("cluster")).await?;
+            let cluster = Cluster::start(&dir.join("cluster")).await?;
             cluster.shell(&format!("{PREPARE}{INSTALL}")).await?;
             cluster
         }
@@ -71,7 +71,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         seconds: args.seconds,
         probe: args.probe,
     };
-    let figures = figures::take(&cluster, &settings).await?;
+    let figures = figures::measure_all(&cluster, &settings).await?;
     let mut out = std::io::stdout().lock();
     match args.output {
         Output::Text => {
@@ -81,7 +81,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         }
         Output::Json => writeln!(out, "{}", serde_json::to_string_pretty(&figures)?)?,
     }
-    let above = figures.iter().filter(|figure| figure.is_above()).count();
-    anyhow::ensure!(above == 0, "{above} figures are above their bounds");
+    let above = figures.iter().filter(|figure| figure.exceeds_limit()).count();
+    anyhow::ensure!(above == 0, "{above} figures exceed their limits");
     Ok(())
 }

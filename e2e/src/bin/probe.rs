@@ -1,18 +1,18 @@
-//! `pyramid-probe`: what suites run inside of Pods, with the means of a Pod.
+//! `pyramid-probe` is the client that the cluster tests run inside Pods.
 
 use std::process::ExitCode;
 
 use clap::Parser;
 use pyramid_e2e::probe::latency::{Consume, Produce};
 use pyramid_e2e::probe::{Call, Flood, Issue, Mesh, Post};
-use pyramid_e2e::process::tell;
+use pyramid_e2e::process::log_line;
 
-/// What suites run inside of Pods.
+/// Test client that runs inside a Pod.
 #[derive(Debug, Parser)]
 enum Probe {
-    /// Wait until somebody ends it.
+    /// Sleep until the process is terminated.
     Wait,
-    /// Ask the issuer for a certificate.
+    /// Request a certificate from the issuer.
     Issue(Issue),
     /// Append one record to a stream.
     Append(Call),
@@ -20,39 +20,39 @@ enum Probe {
     Read(Call),
     /// Attach to a subscription.
     Attach(Call),
-    /// Post something to the webhook.
+    /// Send a request to the webhook.
     Post(Post),
-    /// Start requests to the webhook and end none of them.
+    /// Open requests to the webhook and never complete them.
     Flood(Flood),
-    /// Stand in for the proxy of a mesh.
+    /// Act as a service mesh proxy.
     Mesh(Mesh),
-    /// Append at a steady rate, and say how long answers took.
+    /// Append at a steady rate and print the acknowledgement latency.
     LatencyProduce(Box<Produce>),
-    /// Take pushes, and say how long records were on their way.
+    /// Accept pushes and print the end-to-end latency.
     LatencyConsume(Consume),
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let ended = match Probe::parse() {
+    let result = match Probe::parse() {
         Probe::Wait => {
             std::future::pending::<()>().await;
             Ok(())
         }
-        Probe::Issue(issue) => issue.run().await.and_then(|outcome| outcome.say()),
-        Probe::Append(call) => call.append().await.and_then(|outcome| outcome.say()),
-        Probe::Read(call) => call.read().await.and_then(|outcome| outcome.say()),
-        Probe::Attach(call) => call.attach().await.and_then(|outcome| outcome.say()),
-        Probe::Post(post) => post.run().await.and_then(|outcome| outcome.say()),
-        Probe::Flood(flood) => flood.run().await.and_then(|outcome| outcome.say()),
+        Probe::Issue(issue) => issue.run().await.and_then(|outcome| outcome.print()),
+        Probe::Append(call) => call.append().await.and_then(|outcome| outcome.print()),
+        Probe::Read(call) => call.read().await.and_then(|outcome| outcome.print()),
+        Probe::Attach(call) => call.attach().await.and_then(|outcome| outcome.print()),
+        Probe::Post(post) => post.run().await.and_then(|outcome| outcome.print()),
+        Probe::Flood(flood) => flood.run().await.and_then(|outcome| outcome.print()),
         Probe::Mesh(mesh) => mesh.run().await,
         Probe::LatencyProduce(produce) => produce.run().await,
         Probe::LatencyConsume(consume) => consume.run().await,
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tell(&format!("pyramid-probe: {error:#}"));
+            log_line(&format!("pyramid-probe: {error:#}"));
             ExitCode::FAILURE
         }
     }

@@ -1,42 +1,43 @@
-//! The history of a Writer that was recovered with loss.
+//! Adjusts a history for a recovery with data loss.
 //!
-//! Records that were not shipped are gone with the volume, and other records have their offsets since then.
-//! [`Loss::forget`] gives the history as if no answer had named them. The rules are the same for what is
-//! left, so nothing else may be missing.
+//! Records that were not shipped are lost with the volume, and new records reuse their offsets.
+//! [`Loss::forget`] rewrites the history as if no response had mentioned them. The usual rules
+//! apply to the result, so nothing else may be missing.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::history::{Call, Event, Line, Outcome, Piece};
 
-/// What a recovery may lose.
+/// The records that a recovery is allowed to lose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// What began in the first so many lines of the history may know of lost records.
+    /// The number of history lines before the recovery. Operations that started in these lines may
+    /// have observed lost records.
     pub lines: usize,
-    /// Where the recovery has cut each stream.
+    /// The offset at which the recovery truncated each stream.
     pub cuts: BTreeMap<String, u64>,
 }
 
 impl Loss {
-    /// The history without what was lost.
+    /// Returns the history without the lost records.
     #[must_use]
     pub fn forget(&self, lines: &[Line]) -> Vec<Line> {
-        // Where the stream of each operation was cut that began before the recovery.
+        // Maps each operation that started before the recovery to the cut of its stream.
         let mut cuts: HashMap<u64, u64> = HashMap::new();
-        let forget = |(place, line): (usize, &Line)| {
+        let forget = |(index, line): (usize, &Line)| {
             let mut line = line.clone();
             line.event = match line.event {
-                Event::Invoke { op, call } if place < self.lines => {
+                Event::Invoke { op, call } if index < self.lines => {
                     let cut = stream_of(&call).and_then(|stream| self.cuts.get(stream));
                     cuts.extend(cut.map(|cut| (op, *cut)));
                     let call = match cut {
-                        Some(cut) => asked(call, *cut),
+                        Some(cut) => truncate_call(call, *cut),
                         None => call,
                     };
                     Event::Invoke { op, call }
                 }
                 Event::Ok { op, result } => match cuts.get(&op) {
-                    Some(cut) => answered(op, result, *cut),
+                    Some(cut) => truncate_outcome(op, result, *cut),
                     None => Event::Ok { op, result },
                 },
                 Event::Fail { op, reason, next } => {
@@ -64,7 +65,7 @@ fn stream_of(call: &Call) -> Option<&str> {
     }
 }
 
-fn asked(call: Call, cut: u64) -> Call {
+fn truncate_call(call: Call, cut: u64) -> Call {
     match call {
         Call::Read { stream, session, from, path, complete } => {
             Call::Read { stream, session, from: from.min(cut), path, complete }
@@ -83,13 +84,13 @@ fn asked(call: Call, cut: u64) -> Call {
     }
 }
 
-fn answered(op: u64, result: Outcome, cut: u64) -> Event {
+fn truncate_outcome(op: u64, result: Outcome, cut: u64) -> Event {
     let result = match result {
         Outcome::Appended { next: Some(next), .. } | Outcome::Tail { next } if next > cut => {
             return Event::Unknown { op, reason: "lost by a recovery".to_owned() };
         }
         Outcome::Read { pieces, caught_up } => Outcome::Read {
-            pieces: pieces.into_iter().filter_map(|piece| below(piece, cut)).collect(),
+            pieces: pieces.into_iter().filter_map(|piece| truncate_piece(piece, cut)).collect(),
             caught_up: caught_up.filter(|end| *end <= cut),
         },
         Outcome::Accepted { next } => Outcome::Accepted { next: next.min(cut) },
@@ -105,8 +106,8 @@ fn answered(op: u64, result: Outcome, cut: u64) -> Event {
     Event::Ok { op, result }
 }
 
-/// The part of a piece that was not lost.
-fn below(mut piece: Piece, cut: u64) -> Option<Piece> {
+/// Returns the part of a piece that survived the cut.
+fn truncate_piece(mut piece: Piece, cut: u64) -> Option<Piece> {
     let count = cut.checked_sub(piece.first).filter(|count| *count > 0)?;
     piece.records.truncate(usize::try_from(count).unwrap_or(usize::MAX));
     Some(piece)

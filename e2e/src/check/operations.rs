@@ -1,4 +1,4 @@
-//! Lines paired into operations, appends grouped by content, final logs.
+//! Pairs history lines into operations, groups appends by content, and builds the final logs.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,43 +6,43 @@ use crate::history::{Call, Event, Line, Outcome, Piece};
 
 use super::report::{Report, Rule};
 
-/// The lines are no history.
+/// The reason why a history is malformed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    #[error("line {line}: the clock went back")]
+    #[error("line {line}: timestamp goes backwards")]
     ClockWentBack { line: usize },
-    #[error("line {line}: operation {op} begins twice")]
-    BeginsTwice { line: usize, op: u64 },
-    #[error("line {line}: operation {op} ends, but it is not open")]
-    EndsWithoutBegin { line: usize, op: u64 },
-    #[error("line {line}: the result of operation {op} does not belong to its call")]
+    #[error("line {line}: operation {op} is invoked twice")]
+    DuplicateInvoke { line: usize, op: u64 },
+    #[error("line {line}: operation {op} completes without a pending invocation")]
+    UnmatchedCompletion { line: usize, op: u64 },
+    #[error("line {line}: result of operation {op} does not match its call")]
     WrongResult { line: usize, op: u64 },
-    #[error("line {line}: an append without records")]
+    #[error("line {line}: append has no records")]
     EmptyAppend { line: usize },
     #[error("record {record} is sent by two different appends")]
     RecordOfTwoAppends { record: u64 },
 }
 
-/// How an operation ended.
+/// How an operation completed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End<'h> {
     Ok(&'h Outcome),
     Fail {
-        /// Where the stream ended, if a conditional append was refused for that.
+        /// The stream's next offset, if a conditional append was refused because of it.
         next: Option<u64>,
     },
-    /// Also of operations that never ended.
+    /// The outcome is unknown, or the operation never completed.
     Unknown,
 }
 
-/// One call and its end. Times are numbers of lines: they have the order of the clock, without ties.
+/// A call and its completion. Times are line numbers, which follow the clock and have no ties.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Operation<'h> {
     pub op: u64,
     pub process: &'h str,
     pub call: &'h Call,
     pub invoked: usize,
-    /// `usize::MAX` if it never ended.
+    /// The line of the completion, or `usize::MAX` if the operation never completed.
     pub ended: usize,
     pub end: End<'h>,
 }
@@ -52,12 +52,12 @@ pub(super) struct Operation<'h> {
 pub(super) struct Append<'h> {
     pub stream: &'h str,
     pub records: &'h [u64],
-    /// In the order in which they began. Never empty.
+    /// The attempts in invocation order. There is always at least one.
     pub attempts: Vec<Operation<'h>>,
 }
 
 impl<'h> Append<'h> {
-    /// Offsets and the flag `duplicate` of each attempt that was acknowledged.
+    /// Returns each acknowledged attempt with its first offset, next offset and duplicate flag.
     pub(super) fn acknowledgements(
         &self,
     ) -> impl Iterator<Item = (&Operation<'h>, Option<u64>, Option<u64>, bool)> {
@@ -77,7 +77,7 @@ impl<'h> Append<'h> {
         self.attempts.iter().all(|attempt| matches!(attempt.end, End::Fail { .. }))
     }
 
-    /// Line of the first attempt.
+    /// Returns the line of the first attempt.
     pub(super) fn first_invoked(&self) -> usize {
         self.attempts.iter().map(|attempt| attempt.invoked).min().unwrap_or(usize::MAX)
     }
@@ -87,13 +87,13 @@ impl<'h> Append<'h> {
     }
 }
 
-/// A history, ready to be judged.
+/// A history, indexed for checking.
 #[derive(Debug, Default)]
 pub(super) struct Operations<'h> {
-    /// In the order in which they began.
+    /// All operations in invocation order.
     pub all: Vec<Operation<'h>>,
     pub appends: Vec<Append<'h>>,
-    /// Which append a record belongs to, as a place in `appends`.
+    /// Maps each record to the index of its append in `appends`.
     pub owner: HashMap<u64, usize>,
 }
 
@@ -106,7 +106,7 @@ impl<'h> Operations<'h> {
         Ok(operations)
     }
 
-    /// The append that a record belongs to.
+    /// Returns the append that a record belongs to.
     pub(super) fn owner_of(&self, record: u64) -> Option<&Append<'h>> {
         self.appends.get(*self.owner.get(&record)?)
     }
@@ -116,7 +116,7 @@ impl<'h> Operations<'h> {
         let Some(first) = records.first() else {
             return Err(Malformed::EmptyAppend { line: operation.invoked });
         };
-        if let Some(append) = self.owner.get(first).and_then(|place| self.appends.get_mut(*place)) {
+        if let Some(append) = self.owner.get(first).and_then(|index| self.appends.get_mut(*index)) {
             if append.stream != stream || append.records != records.as_slice() {
                 return Err(Malformed::RecordOfTwoAppends { record: *first });
             }
@@ -146,7 +146,7 @@ fn pair(lines: &[Line]) -> Result<Vec<Operation<'_>>, Malformed> {
         let (op, end) = match event {
             Event::Invoke { op, call } => {
                 if known.insert(*op, line).is_some() {
-                    return Err(Malformed::BeginsTwice { line, op: *op });
+                    return Err(Malformed::DuplicateInvoke { line, op: *op });
                 }
                 open.insert(*op, all.len());
                 let (end, ended) = (End::Unknown, usize::MAX);
@@ -158,11 +158,11 @@ fn pair(lines: &[Line]) -> Result<Vec<Operation<'_>>, Malformed> {
             Event::Unknown { op, .. } => (*op, End::Unknown),
             Event::Fault { .. } => continue,
         };
-        let Some(operation) = open.remove(&op).and_then(|place| all.get_mut(place)) else {
-            return Err(Malformed::EndsWithoutBegin { line, op });
+        let Some(operation) = open.remove(&op).and_then(|index| all.get_mut(index)) else {
+            return Err(Malformed::UnmatchedCompletion { line, op });
         };
         if let End::Ok(result) = end
-            && !belongs(operation.call, result)
+            && !matches_call(operation.call, result)
         {
             return Err(Malformed::WrongResult { line, op });
         }
@@ -172,7 +172,7 @@ fn pair(lines: &[Line]) -> Result<Vec<Operation<'_>>, Malformed> {
     Ok(all)
 }
 
-fn belongs(call: &Call, result: &Outcome) -> bool {
+fn matches_call(call: &Call, result: &Outcome) -> bool {
     match call {
         Call::Append { .. } => matches!(result, Outcome::Appended { .. }),
         Call::Read { .. } => matches!(result, Outcome::Read { .. }),
@@ -188,33 +188,33 @@ fn belongs(call: &Call, result: &Outcome) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct FinalLog {
     pub records: Vec<u64>,
-    /// Offsets of each record, ascending; one each if all is well.
-    pub places: HashMap<u64, Vec<u64>>,
+    /// The offsets of each record, ascending. A correct log has exactly one per record.
+    pub offsets: HashMap<u64, Vec<u64>>,
 }
 
 impl FinalLog {
     fn new(records: Vec<u64>) -> Self {
-        let mut places: HashMap<u64, Vec<u64>> = HashMap::new();
+        let mut offsets: HashMap<u64, Vec<u64>> = HashMap::new();
         for (offset, record) in (0_u64..).zip(&records) {
-            places.entry(*record).or_default().push(offset);
+            offsets.entry(*record).or_default().push(offset);
         }
-        Self { records, places }
+        Self { records, offsets }
     }
 
     pub(super) fn len(&self) -> u64 {
         self.records.len() as u64
     }
 
-    /// The records from an offset on, at most this many; fewer where the log ends.
-    pub(super) fn cut(&self, first: u64, count: usize) -> &[u64] {
-        let begin = usize::try_from(first).unwrap_or(usize::MAX).min(self.records.len());
-        let end = begin.saturating_add(count).min(self.records.len());
-        self.records.get(begin..end).unwrap_or(&[])
+    /// Returns up to `count` records starting at offset `first`.
+    pub(super) fn slice(&self, first: u64, count: usize) -> &[u64] {
+        let start = usize::try_from(first).unwrap_or(usize::MAX).min(self.records.len());
+        let end = start.saturating_add(count).min(self.records.len());
+        self.records.get(start..end).unwrap_or(&[])
     }
 
-    /// Offsets of a record; empty if it is not in the log.
-    pub(super) fn places_of(&self, record: u64) -> &[u64] {
-        self.places.get(&record).map_or(&[], Vec::as_slice)
+    /// Returns the offsets of a record, or an empty slice if it is not in the log.
+    pub(super) fn offsets_of(&self, record: u64) -> &[u64] {
+        self.offsets.get(&record).map_or(&[], Vec::as_slice)
     }
 }
 
@@ -223,7 +223,7 @@ impl FinalLog {
 pub(super) struct FinalLogs<'h>(pub BTreeMap<&'h str, FinalLog>);
 
 impl<'h> FinalLogs<'h> {
-    /// Takes the first complete read of each stream; the others are compared with it.
+    /// Uses the first complete read of each stream as its log and compares later ones with it.
     pub(super) fn collect(operations: &Operations<'h>, report: &mut Report) -> Self {
         let mut logs = Self::default();
         for operation in &operations.all {
@@ -233,13 +233,13 @@ impl<'h> FinalLogs<'h> {
                 continue;
             };
             let Outcome::Read { pieces, caught_up } = result else { continue };
-            let records = joined(stream, pieces, report);
+            let records = concatenate(stream, pieces, report);
             let end = records.len() as u64;
             if *caught_up != Some(end) {
                 report.violate(
                     Rule::Complete,
                     stream,
-                    format!("the read by {path:?} gave {end} records and ended at {caught_up:?}"),
+                    format!("read via {path:?} returned {end} records and ended at {caught_up:?}"),
                 );
             }
             match logs.0.get(stream.as_str()) {
@@ -253,8 +253,8 @@ impl<'h> FinalLogs<'h> {
                         Rule::Complete,
                         stream,
                         format!(
-                            "the read by {path:?} has {end} records, another one {}; they differ \
-                             from offset {} on",
+                            "read via {path:?} returned {end} records, another read {}; they \
+                             diverge at offset {}",
                             log.len(),
                             differs.count()
                         ),
@@ -265,7 +265,7 @@ impl<'h> FinalLogs<'h> {
         }
         for append in &operations.appends {
             if !logs.0.contains_key(append.stream) {
-                report.violate(Rule::Complete, append.stream, "there is no complete read");
+                report.violate(Rule::Complete, append.stream, "stream has no complete read");
                 logs.0.insert(append.stream, FinalLog::default());
             }
         }
@@ -277,8 +277,8 @@ impl<'h> FinalLogs<'h> {
     }
 }
 
-/// The records of a complete read up to its first fault.
-fn joined(stream: &str, pieces: &[Piece], report: &mut Report) -> Vec<u64> {
+/// Concatenates the records of a complete read up to its first gap or overlap.
+fn concatenate(stream: &str, pieces: &[Piece], report: &mut Report) -> Vec<u64> {
     let mut records = Vec::new();
     for piece in pieces {
         let next = records.len() as u64;
@@ -286,7 +286,7 @@ fn joined(stream: &str, pieces: &[Piece], report: &mut Report) -> Vec<u64> {
             report.violate(
                 Rule::Complete,
                 stream,
-                format!("offset {next} was due and {} came", piece.first),
+                format!("expected offset {next}, got {}", piece.first),
             );
             break;
         }

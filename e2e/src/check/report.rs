@@ -5,15 +5,15 @@ use std::fmt;
 
 use crate::history::Fault;
 
-/// Violations of one rule that are told in full; the others are only counted.
-const TOLD_PER_RULE_MAX: usize = 10;
+/// The number of violations per rule that are reported in full. The rest are only counted.
+const REPORTED_PER_RULE_MAX: usize = 10;
 
 /// A rule of the checker; see the [module](super).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
     Complete,
     Acknowledged,
-    NotMore,
+    NoExtraRecords,
     Prefix,
     Batch,
     RealTime,
@@ -28,7 +28,7 @@ impl fmt::Display for Rule {
         f.write_str(match self {
             Self::Complete => "C1 complete",
             Self::Acknowledged => "C2 acknowledged",
-            Self::NotMore => "C3 not more",
+            Self::NoExtraRecords => "C3 no extra records",
             Self::Prefix => "C4 prefix",
             Self::Batch => "C5 batch",
             Self::RealTime => "C6 real time",
@@ -40,84 +40,81 @@ impl fmt::Display for Rule {
     }
 }
 
-/// One promise that was broken.
+/// One violation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub rule: Rule,
     pub stream: String,
-    /// What was expected and what was found, with numbers.
+    /// A description of the expected and the observed values.
     pub detail: String,
 }
 
-/// What a run must at least have done to count. A count equal to the least is enough.
+/// The minimum activity, inclusive, that a run needs in order to count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Least {
+pub struct MinActivity {
     pub acknowledged_records: u64,
     pub sealed_chunks: u64,
-    /// Confirmed faults.
+    /// The number of confirmed faults of each kind.
     pub faults: BTreeMap<Fault, u64>,
 }
 
-/// How much happened. Unit of the fields without another word: records.
+/// The statistics of a run. Fields count records unless they state another unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Of appends that were acknowledged at least once.
+    /// Records of appends that were acknowledged at least once.
     pub acknowledged: u64,
-    /// Of appends whose answer never came, that are in the log.
+    /// Records with an unknown outcome that are in the log.
     pub unknown_found: u64,
-    /// Of appends whose answer never came, that are not in the log.
+    /// Records with an unknown outcome that are not in the log.
     pub unknown_not_found: u64,
-    /// Of appends that were refused for certain, at every attempt.
+    /// Records of appends that were definitely refused on every attempt.
     pub refused: u64,
-    /// Of appends that were tried more than once.
+    /// Records of appends that were retried.
     pub retried: u64,
-    /// Acknowledged, but not in the log.
+    /// Acknowledged records that are missing from the log.
     pub lost: u64,
-    /// Copies in the log beyond the first.
+    /// Extra copies of records in the log.
     pub duplicated: u64,
-    /// Acknowledged and in the log, but not at the acknowledged offset.
+    /// Records that are in the log, but not at their acknowledged offset.
     pub reordered: u64,
-    /// In the log, but never asked for or refused for certain.
+    /// Records in the log that were never sent or were definitely refused.
     pub invented: u64,
-    /// In final logs.
+    /// Records in the final logs.
     pub logged: u64,
-    /// Seen by all reads together, the complete ones included.
+    /// Records returned by all reads, including the final ones.
     pub read: u64,
-    /// Answers that told where a stream ends, refusals of conditional appends included.
-    pub ends_told: u64,
-    /// In pushes that applications accepted.
+    /// Responses that reported a stream's tail, including refused conditional appends.
+    pub tails_observed: u64,
+    /// Records in accepted pushes.
     pub pushed: u64,
     /// Rows that applications had stored at the end.
     pub effects: u64,
-    /// Records that should have been among those rows but were not.
+    /// Records that are missing from those rows.
     pub effects_lost: u64,
-    /// Rows of records that have another row too.
+    /// Rows that duplicate another row.
     pub effects_duplicated: u64,
-    /// Rows that stand at another record's offset.
+    /// Rows that are stored at the wrong offset.
     pub effects_reordered: u64,
-    /// Chunks in the object store, all streams together.
+    /// Chunks in the object store, summed over all streams.
     pub sealed_chunks: u64,
-    /// Confirmed faults.
+    /// The number of confirmed faults of each kind.
     pub faults: BTreeMap<Fault, u64>,
 }
 
-/// The verdict on a history.
+/// The result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub counts: Counts,
-    /// What happened too seldom; empty if the run counts.
+    /// The shortfalls against [`MinActivity`]. The list is empty if the run was active enough.
     pub too_quiet: Vec<String>,
     /// The first violations of each rule.
     pub violations: Vec<Violation>,
-    /// All violations of each rule.
+    /// The total number of violations of each rule.
     pub violated: BTreeMap<Rule, u64>,
 }
 
 impl Report {
-    /// Passes the report on if nothing was violated and enough happened.
-    ///
-    /// # Errors
-    /// Something was violated or the run was too quiet; the report says what.
+    /// Returns the report as an error if a rule was violated or the run was too quiet.
     pub fn verdict(self) -> Result<Self, Box<Self>> {
         let passes = self.violated.is_empty() && self.too_quiet.is_empty();
         if passes { Ok(self) } else { Err(Box::new(self)) }
@@ -126,7 +123,7 @@ impl Report {
     pub(super) fn violate(&mut self, rule: Rule, stream: &str, detail: impl Into<String>) {
         let count = self.violated.entry(rule).or_default();
         *count += 1;
-        if *count <= TOLD_PER_RULE_MAX as u64 {
+        if *count <= REPORTED_PER_RULE_MAX as u64 {
             self.violations.push(Violation {
                 rule,
                 stream: stream.to_owned(),
@@ -146,7 +143,7 @@ impl fmt::Display for Report {
         writeln!(f, "retried                 {}", counts.retried)?;
         writeln!(f, "in the final logs       {}", counts.logged)?;
         writeln!(f, "read                    {}", counts.read)?;
-        writeln!(f, "ends told               {}", counts.ends_told)?;
+        writeln!(f, "tails observed          {}", counts.tails_observed)?;
         writeln!(f, "pushed                  {}", counts.pushed)?;
         writeln!(f, "sealed chunks           {}", counts.sealed_chunks)?;
         for (fault, count) in &counts.faults {

@@ -1,10 +1,12 @@
+//! The invariants C2 to C10, each checked against the final logs.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::operations::{Append, End, FinalLog, FinalLogs, Operation, Operations};
 use super::report::{Report, Rule};
 use crate::history::{Call, Outcome, Producer};
 
-/// C2, C3 and C5: what was appended against what is in the log.
+/// C2, C3 and C5: compares the appends with the final log.
 pub(super) fn check_appends(
     operations: &Operations<'_>,
     logs: &FinalLogs<'_>,
@@ -14,10 +16,10 @@ pub(super) fn check_appends(
         let Some(log) = logs.of(append.stream) else { continue };
         count(append, log, report);
         acknowledged(append, log, report);
-        together(append, log, report);
+        check_contiguous(append, log, report);
     }
     for (stream, log) in &logs.0 {
-        not_more(stream, log, operations, report);
+        check_no_extra_records(stream, log, operations, report);
     }
 }
 
@@ -32,7 +34,7 @@ fn count(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
         counts.refused += append.len();
     } else {
         for record in append.records {
-            if log.places_of(*record).is_empty() {
+            if log.offsets_of(*record).is_empty() {
                 counts.unknown_not_found += 1;
             } else {
                 counts.unknown_found += 1;
@@ -41,22 +43,22 @@ fn count(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
     }
 }
 
-/// C2. Each acknowledged append is in the log exactly once, at its acknowledged offset.
-/// Copies are found by [`not_more`].
+/// C2: each acknowledged append is in the log at its acknowledged offset.
+/// [`check_no_extra_records`] detects duplicates.
 fn acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
     if !append.acknowledged() {
         return;
     }
     for record in append.records {
-        if log.places_of(*record).is_empty() {
+        if log.offsets_of(*record).is_empty() {
             report.counts.lost += 1;
-            let place = append.acknowledgements().find_map(|(_, first, _, _)| first);
+            let position = append.acknowledgements().find_map(|(_, first, _, _)| first);
             report.violate(
                 Rule::Acknowledged,
                 append.stream,
                 format!(
-                    "record {record} is lost: acknowledged from offset {place:?} on, the log ends \
-                     at {}",
+                    "record {record} is lost: acknowledged at offset {position:?}, but the log \
+                     ends at {}",
                     log.len()
                 ),
             );
@@ -82,21 +84,26 @@ fn acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
             );
         }
         for (offset, record) in (first..).zip(append.records) {
-            let places = log.places_of(*record);
-            if !places.is_empty() && !places.contains(&offset) {
+            let offsets = log.offsets_of(*record);
+            if !offsets.is_empty() && !offsets.contains(&offset) {
                 report.counts.reordered += 1;
                 report.violate(
                     Rule::Acknowledged,
                     append.stream,
-                    format!("record {record} was acknowledged at {offset} and is at {places:?}"),
+                    format!("record {record} was acknowledged at {offset} and is at {offsets:?}"),
                 );
             }
         }
     }
 }
 
-/// C3. Each record of the log was asked for, was not refused for certain, and is there once.
-fn not_more(stream: &str, log: &FinalLog, operations: &Operations<'_>, report: &mut Report) {
+/// C3: each record in the log was sent, was not definitely refused, and appears once.
+fn check_no_extra_records(
+    stream: &str,
+    log: &FinalLog,
+    operations: &Operations<'_>,
+    report: &mut Report,
+) {
     for (offset, record) in (0_u64..).zip(&log.records) {
         let detail = match operations.owner_of(*record) {
             None => format!("record {record} at {offset} was never sent"),
@@ -104,46 +111,46 @@ fn not_more(stream: &str, log: &FinalLog, operations: &Operations<'_>, report: &
                 format!("record {record} at {offset} was sent to stream {}", append.stream)
             }
             Some(append) if append.refused() => {
-                format!("record {record} at {offset} was refused for certain")
+                format!("record {record} at {offset} was refused")
             }
             Some(_) => {
-                let places = log.places_of(*record);
-                if places.first() != Some(&offset) {
+                let offsets = log.offsets_of(*record);
+                if offsets.first() != Some(&offset) {
                     report.counts.duplicated += 1;
-                    let detail = format!("record {record} is at {places:?}");
-                    report.violate(Rule::NotMore, stream, detail);
+                    let detail = format!("record {record} is at {offsets:?}");
+                    report.violate(Rule::NoExtraRecords, stream, detail);
                 }
                 continue;
             }
         };
         report.counts.invented += 1;
-        report.violate(Rule::NotMore, stream, detail);
+        report.violate(Rule::NoExtraRecords, stream, detail);
     }
 }
 
-/// C5. The records of one append stand together in their order, or none is there.
-fn together(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
-    let found = append.records.iter().filter_map(|record| log.places_of(*record).first());
+/// C5: the records of an append are contiguous and in order, or none of them is in the log.
+fn check_contiguous(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
+    let found = append.records.iter().filter_map(|record| log.offsets_of(*record).first());
     let Some(first) = found.min() else { return };
-    let there = log.cut(*first, append.records.len());
-    if there != append.records {
+    let actual = log.slice(*first, append.records.len());
+    if actual != append.records {
         report.violate(
             Rule::Batch,
             append.stream,
-            format!("from offset {first} on stand {there:?} in place of {:?}", append.records),
+            format!("expected {:?} at offset {first}, found {actual:?}", append.records),
         );
     }
 }
 
-/// C4: every read ever made is a cut of the final log, and nothing is read before it is sent.
+/// C4: every read returns a slice of the final log, and no record is read before it is sent.
 pub(super) fn check_reads(operations: &Operations<'_>, logs: &FinalLogs<'_>, report: &mut Report) {
     for operation in &operations.all {
-        read(operation, operations, logs, report);
+        check_read(operation, operations, logs, report);
     }
     report.counts.sealed_chunks = newest_chunk_counts(operations);
 }
 
-fn read(
+fn check_read(
     operation: &Operation<'_>,
     operations: &Operations<'_>,
     logs: &FinalLogs<'_>,
@@ -154,26 +161,29 @@ fn read(
     else {
         return;
     };
-    let mut due = *from;
+    let mut expected_next = *from;
     for piece in pieces {
-        if piece.first != due {
-            report.violate(
-                Rule::Prefix,
-                stream,
-                format!("operation {}: offset {due} was due, {} came", operation.op, piece.first),
-            );
-        }
-        due = piece.first.saturating_add(piece.records.len() as u64);
-        report.counts.read += piece.records.len() as u64;
-        let there =
-            logs.of(stream).map_or(&[][..], |log| log.cut(piece.first, piece.records.len()));
-        if there != piece.records {
-            let same = there.iter().zip(&piece.records).take_while(|(a, b)| a == b).count() as u64;
+        if piece.first != expected_next {
             report.violate(
                 Rule::Prefix,
                 stream,
                 format!(
-                    "operation {}: what was read from offset {} on is not in the final log",
+                    "operation {}: expected offset {expected_next}, got {}",
+                    operation.op, piece.first
+                ),
+            );
+        }
+        expected_next = piece.first.saturating_add(piece.records.len() as u64);
+        report.counts.read += piece.records.len() as u64;
+        let actual =
+            logs.of(stream).map_or(&[][..], |log| log.slice(piece.first, piece.records.len()));
+        if actual != piece.records {
+            let same = actual.iter().zip(&piece.records).take_while(|(a, b)| a == b).count() as u64;
+            report.violate(
+                Rule::Prefix,
+                stream,
+                format!(
+                    "operation {}: read diverges from the final log at offset {}",
                     operation.op,
                     piece.first.saturating_add(same)
                 ),
@@ -194,17 +204,20 @@ fn read(
         }
     }
     if let Some(caught_up) = caught_up
-        && *caught_up != due
+        && *caught_up != expected_next
     {
         report.violate(
             Rule::Prefix,
             stream,
-            format!("operation {}: the read ended at {due} and said {caught_up}", operation.op),
+            format!(
+                "operation {}: read ended at {expected_next} but reported {caught_up}",
+                operation.op
+            ),
         );
     }
 }
 
-/// The last count of each stream, summed.
+/// Sums the most recent chunk count of each stream.
 fn newest_chunk_counts(operations: &Operations<'_>) -> u64 {
     let mut newest = BTreeMap::new();
     for operation in &operations.all {
@@ -217,70 +230,76 @@ fn newest_chunk_counts(operations: &Operations<'_>) -> u64 {
     newest.values().sum()
 }
 
-/// Where an operation stands in the order of its stream.
+/// The position of an operation in the linearization order of its stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
-    /// Where the stream ends then.
+struct Position {
+    /// The stream's next offset after the operation.
     end: u64,
-    /// It was only told that end. Behind the append that made it; among themselves in any order.
-    is_told: bool,
+    /// Whether the operation only observed that offset. Observers sort after the append that
+    /// produced the offset, and in any order among themselves.
+    is_observer: bool,
 }
 
-/// An operation that took effect at its place, some time between two lines.
-struct Placed {
+/// An operation that took effect at `position`, between its invocation and its response.
+struct Positioned {
     op: u64,
-    place: Place,
-    asked: usize,
-    /// `usize::MAX` if no answer tells that it has taken effect.
-    answered: usize,
+    position: Position,
+    invoked: usize,
+    /// The line of the response, or `usize::MAX` if no response confirms the effect.
+    responded: usize,
 }
 
-/// C6: appends, conditional appends and questions for the end are linearizable.
+/// C6: appends, conditional appends and tail queries are linearizable.
 ///
-/// They behave as if they were done one at a time, each between its request and its answer. The
-/// final log tells in which order: an append stands where its records end, and whoever was told an
-/// end stands behind the append that ends there. So it is enough that each place is possible, and
-/// that nothing stands before what was answered before it was asked: one sort and one sweep.
+/// The final log determines the order: an append is placed where its records end, and an operation
+/// that observed a tail is placed after the append that ends there. It is therefore enough to check
+/// that each position is possible, and that no operation is ordered before one that completed
+/// before it was invoked. That takes one sort and one sweep.
 pub(super) fn check_real_time(
     operations: &Operations<'_>,
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
-    let mut streams: BTreeMap<&str, Vec<Placed>> = BTreeMap::new();
+    let mut streams: BTreeMap<&str, Vec<Positioned>> = BTreeMap::new();
     for append in &operations.appends {
         let Some(log) = logs.of(append.stream) else { continue };
-        if let Some(placed) = written(append, log, report) {
-            streams.entry(append.stream).or_default().push(placed);
+        if let Some(positioned) = position_of_append(append, log, report) {
+            streams.entry(append.stream).or_default().push(positioned);
         }
     }
     for operation in &operations.all {
-        let Some((stream, end)) = told(operation) else { continue };
+        let Some((stream, end)) = observed_tail(operation) else { continue };
         let Some(log) = logs.of(stream) else { continue };
-        report.counts.ends_told += 1;
-        if let Some(wrong) = impossible(operation, end, log, operations) {
-            let detail = format!("operation {} was told an end of {end}, {wrong}", operation.op);
+        report.counts.tails_observed += 1;
+        if let Some(wrong) = why_impossible(operation, end, log, operations) {
+            let detail = format!("operation {} observed tail {end}, {wrong}", operation.op);
             report.violate(Rule::RealTime, stream, detail);
             continue;
         }
-        streams.entry(stream).or_default().push(Placed {
+        streams.entry(stream).or_default().push(Positioned {
             op: operation.op,
-            place: Place { end, is_told: true },
-            asked: operation.invoked,
-            answered: operation.ended,
+            position: Position { end, is_observer: true },
+            invoked: operation.invoked,
+            responded: operation.ended,
         });
     }
-    for (stream, placed) in streams {
-        check_order(stream, placed, report);
+    for (stream, positioned) in streams {
+        check_order(stream, positioned, report);
     }
 }
 
-/// The place of an append that is in the log. What is wrong with the log itself, others tell.
-fn written(append: &Append<'_>, log: &FinalLog, report: &mut Report) -> Option<Placed> {
-    let first = *log.places_of(*append.records.first()?).first()?;
+/// Positions an append that is in the log. Other rules report defects of the log itself.
+fn position_of_append(
+    append: &Append<'_>,
+    log: &FinalLog,
+    report: &mut Report,
+) -> Option<Positioned> {
+    let first = *log.offsets_of(*append.records.first()?).first()?;
     if append.refused() {
         return None;
     }
-    // The attempt that was told so has written it; else the first one that can have.
+    // The attempt acknowledged as new wrote the records. Without such an attempt, assume the
+    // earliest one that could have.
     let writer = append.acknowledgements().find(|(_, _, _, duplicate)| !duplicate);
     let writer = writer.map(|(attempt, ..)| attempt.op);
     let can_have_written = |attempt: &&Operation<'_>| {
@@ -290,27 +309,27 @@ fn written(append: &Append<'_>, log: &FinalLog, report: &mut Report) -> Option<P
     };
     let Some(attempt) = append.attempts.iter().find(can_have_written) else {
         let ops: Vec<u64> = append.attempts.iter().map(|attempt| attempt.op).collect();
-        let detail = format!("operations {ops:?}: written at {first}, where it was not expected");
+        let detail = format!("operations {ops:?}: written at {first}, not at the expected offset");
         report.violate(Rule::RealTime, append.stream, detail);
         return None;
     };
-    let answers = append.acknowledgements().map(|(attempt, ..)| attempt.ended);
-    Some(Placed {
+    let responses = append.acknowledgements().map(|(attempt, ..)| attempt.ended);
+    Some(Positioned {
         op: attempt.op,
-        place: Place { end: first.saturating_add(append.len()), is_told: false },
-        asked: attempt.invoked,
-        answered: answers.min().unwrap_or(usize::MAX),
+        position: Position { end: first.saturating_add(append.len()), is_observer: false },
+        invoked: attempt.invoked,
+        responded: responses.min().unwrap_or(usize::MAX),
     })
 }
 
-/// Where the stream must end for this append.
+/// Returns the next offset that a conditional append expects.
 fn expected(operation: &Operation<'_>) -> Option<u64> {
     let Call::Append { expected, .. } = operation.call else { return None };
     *expected
 }
 
-/// The stream whose end an operation was told, because it had asked or was refused for it.
-fn told<'h>(operation: &Operation<'h>) -> Option<(&'h str, u64)> {
+/// Returns the stream and tail that a tail query or a refused conditional append observed.
+fn observed_tail<'h>(operation: &Operation<'h>) -> Option<(&'h str, u64)> {
     match (operation.call, operation.end) {
         (Call::Tail { stream, .. }, End::Ok(Outcome::Tail { next })) => Some((stream, *next)),
         (Call::Append { stream, .. }, End::Fail { next }) => Some((stream, next?)),
@@ -318,8 +337,8 @@ fn told<'h>(operation: &Operation<'h>) -> Option<(&'h str, u64)> {
     }
 }
 
-/// Why this end can never have been told, whenever it was asked. An end of 0 always can.
-fn impossible(
+/// Explains why this tail could never have been observed. A tail of 0 is always possible.
+fn why_impossible(
     operation: &Operation<'_>,
     end: u64,
     log: &FinalLog,
@@ -328,7 +347,7 @@ fn impossible(
     if expected(operation) == Some(end) {
         return Some("which it had expected");
     }
-    match log.cut(end.checked_sub(1)?, 2) {
+    match log.slice(end.checked_sub(1)?, 2) {
         [] => Some("beyond the final log"),
         [below, above] if operations.owner.get(below) == operations.owner.get(above) => {
             Some("in the middle of an append")
@@ -337,52 +356,53 @@ fn impossible(
     }
 }
 
-/// Nothing stands before what was answered before it was asked.
-fn check_order(stream: &str, mut placed: Vec<Placed>, report: &mut Report) {
-    placed.sort_by_key(|one| one.asked);
-    let mut answered: Vec<&Placed> = placed.iter().collect();
-    answered.sort_by_key(|one| one.answered);
-    let mut answered = answered.into_iter().peekable();
-    let mut last: Option<&Placed> = None;
-    for one in &placed {
-        while let Some(earlier) = answered.next_if(|earlier| earlier.answered < one.asked) {
-            if last.is_none_or(|last| last.place < earlier.place) {
+/// Checks that no operation is ordered before one that completed before it was invoked.
+fn check_order(stream: &str, mut positioned: Vec<Positioned>, report: &mut Report) {
+    positioned.sort_by_key(|one| one.invoked);
+    let mut responded: Vec<&Positioned> = positioned.iter().collect();
+    responded.sort_by_key(|one| one.responded);
+    let mut responded = responded.into_iter().peekable();
+    let mut last: Option<&Positioned> = None;
+    for one in &positioned {
+        while let Some(earlier) = responded.next_if(|earlier| earlier.responded < one.invoked) {
+            if last.is_none_or(|last| last.position < earlier.position) {
                 last = Some(earlier);
             }
         }
         if let Some(last) = last
-            && one.place < last.place
+            && one.position < last.position
         {
-            let detail = format!("{}; before that was asked, {}", one.deed(), last.deed());
+            let detail =
+                format!("{}, but before it was invoked {}", one.describe(), last.describe());
             report.violate(Rule::RealTime, stream, detail);
         }
     }
 }
 
-impl Placed {
-    fn deed(&self) -> String {
-        let Place { end, is_told } = self.place;
-        let what = if is_told { "was told an end of" } else { "wrote up to" };
+impl Positioned {
+    fn describe(&self) -> String {
+        let Position { end, is_observer } = self.position;
+        let what = if is_observer { "observed tail" } else { "wrote up to" };
         format!("operation {} {what} {end}", self.op)
     }
 }
 
-/// One observation of a session: when it was asked, when it came, how far the stream reached.
-struct Seen<'h> {
+/// What one operation of a session observed about the length of a stream.
+struct Observation<'h> {
     operation: Operation<'h>,
-    /// The stream reaches at least this far.
+    /// A lower bound on the length of the stream.
     reach: u64,
-    /// Where the answer says that the stream ends or ended, if it says so. A new append is put at
-    /// the end, so it must lie at or above all that was seen.
+    /// The tail that the response reports, if any. A new append is written at the tail, so its
+    /// first offset must not be below anything observed earlier.
     end: Option<u64>,
 }
 
-/// C7: a session never goes back, and it sees its own appends.
+/// C7: a session has monotonic reads and reads its own writes.
 ///
-/// Every answer that a session gets puts a bound under all that it asks afterwards: the stream
-/// reaches at least that far. Only what was asked after the answer came is bound by it.
+/// Each response sets a lower bound on the length of the stream. The bound applies only to
+/// operations that the session invokes after that response arrived.
 pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
-    let mut sessions: BTreeMap<(&str, u64, &str), Vec<Seen<'_>>> = BTreeMap::new();
+    let mut sessions: BTreeMap<(&str, u64, &str), Vec<Observation<'_>>> = BTreeMap::new();
     for operation in &operations.all {
         let End::Ok(result) = operation.end else { continue };
         let (Call::Append { stream, session, .. }
@@ -392,27 +412,27 @@ pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
             continue;
         };
         if let Some((reach, end)) = observed(operation.call, result) {
-            let seen = Seen { operation: *operation, reach, end };
-            sessions.entry((operation.process, *session, stream)).or_default().push(seen);
+            let observations = Observation { operation: *operation, reach, end };
+            sessions.entry((operation.process, *session, stream)).or_default().push(observations);
         }
     }
-    for ((process, session, stream), seen) in sessions {
-        check_one(process, session, stream, &seen, report);
+    for ((process, session, stream), observations) in sessions {
+        check_session(process, session, stream, &observations, report);
     }
 }
 
-/// How far the stream reaches, and its end where the answer names it.
+/// Returns a lower bound on the stream's length, and the tail if the response reports it.
 fn observed(call: &Call, result: &Outcome) -> Option<(u64, Option<u64>)> {
     match (call, result) {
         (Call::Append { .. }, Outcome::Appended { first, next, duplicate }) => {
-            // A duplicate tells of an end of long ago.
+            // A duplicate reports an old offset, not the current tail.
             let end = if *duplicate { None } else { *first };
             Some(((*next)?, end))
         }
         (Call::Read { from, .. }, Outcome::Read { pieces, caught_up }) => {
-            let came =
+            let ends =
                 pieces.iter().map(|piece| piece.first.saturating_add(piece.records.len() as u64));
-            let reach = came.max().unwrap_or(*from);
+            let reach = ends.max().unwrap_or(*from);
             Some((caught_up.map_or(reach, |end| end.max(reach)), *caught_up))
         }
         (Call::Tail { .. }, Outcome::Tail { next }) => Some((*next, Some(*next))),
@@ -420,13 +440,19 @@ fn observed(call: &Call, result: &Outcome) -> Option<(u64, Option<u64>)> {
     }
 }
 
-fn check_one(process: &str, session: u64, stream: &str, seen: &[Seen<'_>], report: &mut Report) {
-    // One sweep: `seen` is in the order of the begins; `ended` gives the bounds that hold by then.
-    let mut ended: Vec<&Seen<'_>> = seen.iter().collect();
-    ended.sort_by_key(|seen| seen.operation.ended);
+fn check_session(
+    process: &str,
+    session: u64,
+    stream: &str,
+    observations: &[Observation<'_>],
+    report: &mut Report,
+) {
+    // `observations` is in invocation order, and `ended` supplies the bounds that apply by then.
+    let mut ended: Vec<&Observation<'_>> = observations.iter().collect();
+    ended.sort_by_key(|observations| observations.operation.ended);
     let mut ended = ended.into_iter().peekable();
     let mut bound = 0;
-    for Seen { operation, end, .. } in seen {
+    for Observation { operation, end, .. } in observations {
         while let Some(earlier) = ended.next_if(|e| e.operation.ended < operation.invoked) {
             bound = bound.max(earlier.reach);
         }
@@ -437,8 +463,8 @@ fn check_one(process: &str, session: u64, stream: &str, seen: &[Seen<'_>], repor
                 Rule::Session,
                 stream,
                 format!(
-                    "{process}, session {session}: operation {} met an end of {end} after {bound} \
-                     had been seen",
+                    "{process}, session {session}: operation {} observed tail {end} after the \
+                     session had observed {bound}",
                     operation.op
                 ),
             );
@@ -451,11 +477,11 @@ struct Written<'a, 'h> {
     append: &'a Append<'h>,
     sequence: u64,
     first: u64,
-    /// Of the attempts; the smallest may have written it.
+    /// The epochs of all attempts. The oldest one may have written the append.
     epochs: BTreeSet<u32>,
 }
 
-/// C8: a producer writes each sequence once, in order, and an older epoch writes no more.
+/// C8: a producer writes each sequence once and in order, and older epochs are fenced.
 pub(super) fn check_producers(
     operations: &Operations<'_>,
     logs: &FinalLogs<'_>,
@@ -463,13 +489,13 @@ pub(super) fn check_producers(
 ) {
     let mut producers: BTreeMap<(&str, u64), Vec<&Append<'_>>> = BTreeMap::new();
     for append in &operations.appends {
-        same_offsets(append, report);
+        check_retry_offsets(append, report);
         let mut named: BTreeSet<(u64, u64)> = BTreeSet::new();
         for producer in append.attempts.iter().filter_map(producer_of) {
             named.insert((producer.id, producer.sequence));
         }
         if named.len() > 1 {
-            let detail = format!("one append was sent as {named:?}: the history is not usable");
+            let detail = format!("invalid history: one append was sent as {named:?}");
             report.violate(Rule::Producer, append.stream, detail);
             continue;
         }
@@ -479,10 +505,10 @@ pub(super) fn check_producers(
     }
     for ((stream, id), appends) in producers {
         if let Some(log) = logs.of(stream) {
-            in_order(stream, id, &appends, log, report);
+            check_sequence_order(stream, id, &appends, log, report);
         }
     }
-    fenced(operations, report);
+    check_fencing(operations, report);
 }
 
 fn producer_of(operation: &Operation<'_>) -> Option<Producer> {
@@ -490,8 +516,8 @@ fn producer_of(operation: &Operation<'_>) -> Option<Producer> {
     *producer
 }
 
-/// A retry returns the offsets of the first try.
-fn same_offsets(append: &Append<'_>, report: &mut Report) {
+/// Checks that a retry returns the offsets of the first attempt.
+fn check_retry_offsets(append: &Append<'_>, report: &mut Report) {
     let offsets: BTreeSet<u64> =
         append.acknowledgements().filter_map(|(_, first, _, _)| first).collect();
     if offsets.len() > 1 {
@@ -503,12 +529,18 @@ fn same_offsets(append: &Append<'_>, report: &mut Report) {
     }
 }
 
-/// Sequence order is offset order and epoch order, and below what was acknowledged nothing lacks.
-fn in_order(stream: &str, id: u64, appends: &[&Append<'_>], log: &FinalLog, report: &mut Report) {
+/// Checks that sequence, offset and epoch order agree, with no gap below an acknowledged append.
+fn check_sequence_order(
+    stream: &str,
+    id: u64,
+    appends: &[&Append<'_>],
+    log: &FinalLog,
+    report: &mut Report,
+) {
     let mut written: Vec<Written<'_, '_>> = appends
         .iter()
         .filter_map(|append| {
-            let first = *log.places_of(*append.records.first()?).first()?;
+            let first = *log.offsets_of(*append.records.first()?).first()?;
             let producers = append.attempts.iter().filter_map(producer_of);
             let epochs: BTreeSet<u32> = producers.clone().map(|producer| producer.epoch).collect();
             let sequence = producers.map(|producer| producer.sequence).min()?;
@@ -516,17 +548,17 @@ fn in_order(stream: &str, id: u64, appends: &[&Append<'_>], log: &FinalLog, repo
         })
         .collect();
     written.sort_by_key(|written| written.sequence);
-    // A gap counts only below an acknowledged append: what follows the last one may be cut anywhere.
+    // Only gaps below an acknowledged append count, because any later append may be lost.
     let acknowledged = written.iter().rposition(|written| written.append.acknowledged());
     let mut before: Option<&Written<'_, '_>> = None;
-    let mut due = 0;
-    let mut least_epoch = 0;
-    for (place, now) in written.iter().enumerate() {
-        if now.sequence != due && Some(place) <= acknowledged {
+    let mut expected_next = 0;
+    let mut min_epoch = 0;
+    for (position, now) in written.iter().enumerate() {
+        if now.sequence != expected_next && Some(position) <= acknowledged {
             report.violate(
                 Rule::Producer,
                 stream,
-                format!("producer {id}: sequence {due} was due, {} is in the log", now.sequence),
+                format!("producer {id}: expected sequence {expected_next}, found {}", now.sequence),
             );
         }
         if let Some(before) = before
@@ -542,25 +574,25 @@ fn in_order(stream: &str, id: u64, appends: &[&Append<'_>], log: &FinalLog, repo
             );
         }
         let newest = now.epochs.last().copied().unwrap_or(0);
-        if newest < least_epoch {
+        if newest < min_epoch {
             report.violate(
                 Rule::Producer,
                 stream,
                 format!(
-                    "producer {id}: sequence {} of epoch {newest} follows epoch {least_epoch}",
+                    "producer {id}: sequence {} of epoch {newest} follows epoch {min_epoch}",
                     now.sequence
                 ),
             );
         }
-        least_epoch = least_epoch.max(now.epochs.first().copied().unwrap_or(0));
-        due = now.sequence.saturating_add(now.append.len());
+        min_epoch = min_epoch.max(now.epochs.first().copied().unwrap_or(0));
+        expected_next = now.sequence.saturating_add(now.append.len());
         before = Some(now);
     }
 }
 
-/// What was sent in an older epoch after a newer one was acknowledged is never newly written.
-fn fenced(operations: &Operations<'_>, report: &mut Report) {
-    // When each epoch was first known: the end of its InitProducer or of its first append.
+/// Checks that an append sent with an old epoch is not written once a newer one is acknowledged.
+fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
+    // An epoch is known once its `InitProducer` or its first append has completed.
     let mut known: BTreeMap<(u64, u32), usize> = BTreeMap::new();
     for operation in &operations.all {
         let End::Ok(result) = operation.end else { continue };
@@ -574,13 +606,13 @@ fn fenced(operations: &Operations<'_>, report: &mut Report) {
         let since = known.entry(epoch).or_insert(usize::MAX);
         *since = operation.ended.min(*since);
     }
-    // The earliest end of this or any newer epoch.
+    // Replace each entry with the earliest line at which this or any newer epoch was known.
     let mut newest: Option<(u64, usize)> = None;
     for ((id, _), since) in known.iter_mut().rev() {
-        if let Some((newer, least)) = newest
+        if let Some((newer, earliest)) = newest
             && newer == *id
         {
-            *since = least.min(*since);
+            *since = earliest.min(*since);
         }
         newest = Some((*id, *since));
     }
@@ -604,14 +636,14 @@ fn fenced(operations: &Operations<'_>, report: &mut Report) {
     }
 }
 
-/// C9: the pushes that an application accepted follow each other without gap or repeat.
+/// C9: the pushes that an application accepted follow each other without gaps or repeats.
 ///
-/// A push without a base that is accepted begins a new chain: the application had no position.
+/// An accepted push without a base starts a new chain, because the application had no position.
 ///
-/// They follow each other in the order in which they were accepted. A slow application may still work on
-/// a push that the pusher has given up and repeated.
+/// Pushes are checked in the order of their acceptance. A slow application may still be processing
+/// a push that the pusher has abandoned and repeated.
 pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, report: &mut Report) {
-    // What each application stored last.
+    // The position that each application stored last.
     let mut stored: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
     let mut ended: Vec<_> = operations.all.iter().collect();
     ended.sort_by_key(|operation| operation.ended);
@@ -626,28 +658,29 @@ pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, re
         report.counts.pushed += records.len() as u64;
         let application = (operation.process, subscription.as_str(), stream.as_str());
         let before = stored.insert(application, *accepted);
-        let begin = base.unwrap_or(*next);
+        let start = base.unwrap_or(*next);
         let op = operation.op;
         if base.is_some() && before != *base {
             let detail = format!("operation {op}: base {base:?} was accepted at {before:?}");
             report.violate(Rule::Push, stream, detail);
         }
-        if begin.checked_add(records.len() as u64) != Some(*next) {
-            let detail = format!("operation {op}: {} records for {begin} to {next}", records.len());
+        if start.checked_add(records.len() as u64) != Some(*next) {
+            let detail = format!("operation {op}: {} records for {start} to {next}", records.len());
             report.violate(Rule::Push, stream, detail);
         }
-        if *accepted < begin || *accepted > *next {
-            let detail = format!("operation {op}: {accepted} was accepted of {begin} to {next}");
+        if *accepted < start || *accepted > *next {
+            let detail =
+                format!("operation {op}: accepted offset {accepted} is outside {start} to {next}");
             report.violate(Rule::Push, stream, detail);
         }
-        if logs.of(stream).map_or(&[][..], |log| log.cut(begin, records.len())) != records {
-            let detail = format!("operation {op}: what was pushed at {begin} is not in the log");
+        if logs.of(stream).map_or(&[][..], |log| log.slice(start, records.len())) != records {
+            let detail = format!("operation {op}: records pushed at {start} are not in the log");
             report.violate(Rule::Push, stream, detail);
         }
     }
 }
 
-/// C10: what an application stored is the log up to its position, each record once.
+/// C10: an application has stored exactly the log up to its position, each record once.
 pub(super) fn check_effects(
     operations: &Operations<'_>,
     logs: &FinalLogs<'_>,
@@ -666,17 +699,19 @@ pub(super) fn check_effects(
         if *complete {
             report.counts.effects += rows.len() as u64;
         }
-        stored(application, stream, log, rows, *position, report);
+        check_table(application, stream, log, rows, *position, report);
         if *complete && *position != Some(log.len()) {
-            let detail =
-                format!("{application} is at {position:?} at the end, the log at {}", log.len());
+            let detail = format!(
+                "{application} finished at {position:?}, but the log ends at {}",
+                log.len()
+            );
             report.violate(Rule::Effects, stream, detail);
         }
     }
 }
 
 /// Compares the table with the log up to the stored position.
-fn stored(
+fn check_table(
     application: &str,
     stream: &str,
     log: &FinalLog,
@@ -695,11 +730,11 @@ fn stored(
             report.counts.effects_duplicated += 1;
             let detail = format!("{application} has record {record} twice, again at {offset}");
             report.violate(Rule::Effects, stream, detail);
-        } else if log.cut(*offset, 1) != [*record] {
+        } else if log.slice(*offset, 1) != [*record] {
             report.counts.effects_reordered += 1;
-            let places = log.places_of(*record);
+            let offsets = log.offsets_of(*record);
             let detail =
-                format!("{application} has record {record} at {offset}, it is at {places:?}");
+                format!("{application} has record {record} at {offset}, the log at {offsets:?}");
             report.violate(Rule::Effects, stream, detail);
         }
         if *offset >= position {
@@ -707,8 +742,8 @@ fn stored(
             report.violate(Rule::Effects, stream, detail);
         }
     }
-    let due = log.cut(0, usize::try_from(position).unwrap_or(usize::MAX));
-    for (offset, record) in (0_u64..).zip(due) {
+    let expected_next = log.slice(0, usize::try_from(position).unwrap_or(usize::MAX));
+    for (offset, record) in (0_u64..).zip(expected_next) {
         if !records.contains(record) {
             report.counts.effects_lost += 1;
             let detail = format!("{application} lacks record {record} of offset {offset}");

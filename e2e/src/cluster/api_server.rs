@@ -1,9 +1,9 @@
-//! An API server with its etcd and nothing else, on loopback: what it is told it keeps, and no
-//! controller, scheduler or kubelet does anything about it.
+//! A standalone API server with its etcd, on loopback. It stores objects, but no controller,
+//! scheduler or kubelet acts on them.
 //!
-//! Both run below a small shell that waits for the end of its standard input, in a session of its
-//! own that hears no Ctrl-C. So they and their folder are gone with the process that started them,
-//! however that one ends, and one server can be shared by all tests of a program.
+//! Both processes run under a small shell that waits for its standard input to close. The shell has
+//! its own session and does not receive Ctrl-C. The processes and their directory are therefore
+//! removed however the parent exits, and all tests of a binary can share one server.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,38 +18,35 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
-use crate::cluster::certificates::Authority;
-use crate::cluster::control_plane::{ACCOUNT_ISSUER, EtcdPorts, any_api_server, etcd, flags};
+use crate::cluster::certificates::Ca;
+use crate::cluster::control_plane::{ACCOUNT_ISSUER, EtcdPorts, api_server_flags, etcd, flags};
 use crate::cluster::tools::api_server_programs;
 use crate::cluster::unit::{Process, quoted};
-use crate::process::{DEADLINE, free_port, wait_until};
+use crate::process::{DEADLINE, free_port, log_tail, wait_until};
 
-/// What a failed start tells of each log. Unit: bytes.
-const LOG_TAIL_BYTES: usize = 4000;
-
-/// Addresses of Services. Nobody is reached at them.
+/// The Service address range. Nothing is reachable at these addresses.
 const SERVICES: &str = "10.96.0.0/16";
 
-/// Half of a signature. Unit: bytes.
+/// The length in bytes of each of the two integers in an ECDSA signature.
 const HALF_LEN: usize = 32;
 
-/// An API server. It ends with this process.
+/// An API server that runs until this process exits.
 #[derive(Debug)]
 pub struct ApiServer {
-    folder: PathBuf,
+    dir: PathBuf,
     address: SocketAddr,
-    /// Signs the tokens of service accounts.
+    /// The key that signs service account tokens.
     account_key: KeyPair,
-    /// The shell waits for its end.
+    /// Closing this pipe makes the shell clean up.
     _input: ChildStdin,
 }
 
 impl ApiServer {
-    /// The server that all tests of this program share. When it is there it listens; it may still
-    /// fill itself: ask `/readyz` first.
+    /// Returns the server that all tests of this binary share. It is listening but may still be
+    /// initializing, so callers should poll `/readyz` first.
     ///
     /// # Errors
-    /// A program is not there, which the error tells how to mend; or one ended, with its log.
+    /// Fails if a binary is missing or exits during startup. The error includes the logs.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<ApiServer> = OnceCell::const_new();
         SHARED.get_or_try_init(Self::start).await
@@ -57,57 +54,54 @@ impl ApiServer {
 
     async fn start() -> anyhow::Result<Self> {
         let programs = api_server_programs()?;
-        let folder = tempfile::Builder::new().prefix("pyramid-api-").tempdir()?.keep();
-        let pki = folder.join("pki");
-        let authority = Authority::new(&pki)?;
-        authority.issue("apiserver", "kube-apiserver", "", &[], &[Ipv4Addr::LOCALHOST.into()])?;
-        authority.issue("admin", "admin", "system:masters", &[], &[])?;
-        let account_key = authority.make_account_key()?;
+        let dir = tempfile::Builder::new().prefix("pyramid-api-").tempdir()?.keep();
+        let pki = dir.join("pki");
+        let ca = Ca::new(&pki)?;
+        ca.issue("apiserver", "kube-apiserver", "", &[], &[Ipv4Addr::LOCALHOST.into()])?;
+        ca.issue("admin", "admin", "system:masters", &[], &[])?;
+        let account_key = ca.create_account_key()?;
         let address = (Ipv4Addr::LOCALHOST, free_port()?).into();
-        authority.kubeconfig(&folder.join("kubeconfig"), "admin", address)?;
+        ca.kubeconfig(&dir.join("kubeconfig"), "admin", address)?;
         let mut shell = Command::new("setsid")
-            .args(["sh", "-c", &script(&folder, &programs, address.port())?])
+            .args(["sh", "-c", &script(&dir, &programs, address.port())?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
             .context("start setsid")?;
-        let input = shell.stdin.take().context("standard input is a pipe")?;
-        let output = shell.stdout.take().context("standard output is a pipe")?;
-        let server = Self { folder, address, account_key, _input: input };
-        server.wait_until_it_listens(output).await?;
+        let input = shell.stdin.take().context("standard input is not piped")?;
+        let output = shell.stdout.take().context("standard output is not piped")?;
+        let server = Self { dir, address, account_key, _input: input };
+        server.wait_until_listening(output).await?;
         Ok(server)
     }
 
-    /// The shell tells the ids of both processes in a line.
-    async fn wait_until_it_listens(&self, output: ChildStdout) -> anyhow::Result<()> {
+    /// Waits until the server listens. The shell prints both process ids on its first line.
+    async fn wait_until_listening(&self, output: ChildStdout) -> anyhow::Result<()> {
         let mut ids = String::new();
         BufReader::new(output).read_line(&mut ids)?;
         let processes = ids.split_whitespace().map(|id| Ok(Process::now(id.parse()?)));
         let processes: Vec<Option<Process>> = processes.collect::<anyhow::Result<_>>()?;
-        ensure!(processes.len() == 2, "the shell started {ids:?}, not two processes");
+        ensure!(processes.len() == 2, "expected two process ids from the shell, got {ids:?}");
         let listening = wait_until("the API server listens", DEADLINE, async || {
-            let run = processes.iter().all(|process| process.is_some_and(Process::runs));
-            ensure!(run, "the API server or its etcd has ended");
+            let run = processes.iter().all(|process| process.is_some_and(Process::is_running));
+            ensure!(run, "the API server or etcd has exited");
             Ok(TcpStream::connect(self.address).await.is_ok())
         });
         let listening = listening.await;
         listening.with_context(|| format!("{}{}", self.tail("etcd"), self.tail("api")))
     }
 
-    /// How its administrator reaches it.
+    /// Returns the path of the administrator's kubeconfig.
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.join("kubeconfig")
+        self.dir.join("kubeconfig")
     }
 
-    /// A token of its issuer with these claims, besides the issuer: one as it gives out itself, or
-    /// one that it would not.
-    ///
-    /// # Errors
-    /// The claims are no object.
+    /// Signs a token with these claims and the server's issuer. Tests use this to forge tokens that
+    /// the server would never issue.
     pub fn sign_token(&self, claims: &Value) -> anyhow::Result<String> {
-        let mut claims = claims.as_object().context("claims are an object")?.clone();
+        let mut claims = claims.as_object().context("claims are not a JSON object")?.clone();
         claims.insert("iss".to_owned(), ACCOUNT_ISSUER.into());
         let header = json!({"alg": "ES256", "typ": "JWT"});
         let encoded = |value: String| URL_SAFE_NO_PAD.encode(value);
@@ -116,33 +110,31 @@ impl ApiServer {
             encoded(header.to_string()),
             encoded(Value::Object(claims).to_string())
         );
-        let signature = halves(&self.account_key.sign(signed.as_bytes())?)?;
+        let signature = signature_integers(&self.account_key.sign(signed.as_bytes())?)?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature.concat())))
     }
 
-    /// The end of what one of the two said.
+    /// Returns the end of the named process's log.
     fn tail(&self, name: &str) -> String {
-        let log = std::fs::read(self.folder.join(format!("{name}.log"))).unwrap_or_default();
-        let begin = log.len().saturating_sub(LOG_TAIL_BYTES);
-        format!("--- {name}\n{}", String::from_utf8_lossy(log.get(begin..).unwrap_or_default()))
+        format!("--- {name}\n{}", log_tail(&self.dir.join(format!("{name}.log"))))
     }
 }
 
-/// Runs both, tells their ids, and ends them with its input.
-fn script(folder: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<String> {
+/// Builds the script that starts both processes, prints their ids and kills them on end of input.
+fn script(dir: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<String> {
     let ports = EtcdPorts { client: free_port()?, peer: free_port()? };
-    let mut api = any_api_server(&folder.join("pki"), ports, port);
+    let mut api = api_server_flags(&dir.join("pki"), ports, port);
     api.extend(flags(&[
         ("bind-address", Ipv4Addr::LOCALHOST.to_string()),
         ("service-cluster-ip-range", SERVICES.into()),
-        // Else it makes itself a Service, which must not lead to loopback.
+        // The default reconciler would publish a loopback endpoint, which is not allowed.
         ("endpoint-reconciler-type", "none".into()),
         ("authorization-mode", "RBAC".into()),
     ]));
     let mut script = String::new();
-    let all = [("etcd", etcd(&folder.join("etcd"), ports)), ("api", api)];
+    let all = [("etcd", etcd(&dir.join("etcd"), ports)), ("api", api)];
     for ((name, arguments), program) in all.into_iter().zip(programs) {
-        let log = quoted(&folder.join(format!("{name}.log")).display().to_string());
+        let log = quoted(&dir.join(format!("{name}.log")).display().to_string());
         script += &quoted(&program.display().to_string());
         for argument in &arguments {
             script.push(' ');
@@ -150,31 +142,32 @@ fn script(folder: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<S
         }
         script += &format!(" >{log} 2>&1 </dev/null &\n{name}=$!\n");
     }
-    let folder = quoted(&folder.display().to_string());
+    let dir = quoted(&dir.display().to_string());
     script += &format!(
-        "echo $etcd $api\nexec >/dev/null\nread -r _\nkill -9 $etcd $api\nwait\nrm -rf {folder}\n"
+        "echo $etcd $api\nexec >/dev/null\nread -r _\nkill -9 $etcd $api\nwait\nrm -rf {dir}\n"
     );
     Ok(script)
 }
 
-/// The two numbers of a signature, which a token holds bare and a certificate as DER.
-fn halves(der: &[u8]) -> anyhow::Result<[[u8; HALF_LEN]; 2]> {
-    let [0x30, _len, numbers @ ..] = der else { bail!("a signature is a sequence") };
+/// Converts a DER-encoded ECDSA signature into the two fixed-length integers that a JWT uses.
+fn signature_integers(der: &[u8]) -> anyhow::Result<[[u8; HALF_LEN]; 2]> {
+    let [0x30, _len, numbers @ ..] = der else { bail!("signature is not a DER sequence") };
     let (first, rest) = number(numbers)?;
     let (second, rest) = number(rest)?;
-    ensure!(rest.is_empty(), "a signature has two numbers");
+    ensure!(rest.is_empty(), "signature has trailing bytes");
     Ok([first, second])
 }
 
 fn number(der: &[u8]) -> anyhow::Result<([u8; HALF_LEN], &[u8])> {
-    let [0x02, len, rest @ ..] = der else { bail!("a signature has two numbers") };
-    let (digits, rest) = rest.split_at_checked(usize::from(*len)).context("a number is whole")?;
-    // The sign takes a byte of its own, and zeros in front are left out.
+    let [0x02, len, rest @ ..] = der else { bail!("expected a DER integer") };
+    let (digits, rest) =
+        rest.split_at_checked(usize::from(*len)).context("truncated DER integer")?;
+    // DER may add a sign byte, and it omits leading zeros.
     let zeros = digits.iter().take_while(|digit| **digit == 0).count();
     let digits = digits.get(zeros..).unwrap_or_default();
     let mut padded = [0; HALF_LEN];
-    let place = HALF_LEN.checked_sub(digits.len()).and_then(|begin| padded.get_mut(begin..));
-    place.context("a number has 32 bytes")?.copy_from_slice(digits);
+    let place = HALF_LEN.checked_sub(digits.len()).and_then(|start| padded.get_mut(start..));
+    place.context("integer is longer than 32 bytes")?.copy_from_slice(digits);
     Ok((padded, rest))
 }
 
@@ -183,18 +176,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_two_numbers_of_full_length() {
+    fn der_signature_is_converted_to_padded_integers() {
         let padded = |end: &[u8]| {
             let mut number = [0; HALF_LEN];
             number[HALF_LEN - end.len()..].copy_from_slice(end);
             number
         };
         let der = [0x30, 7, 0x02, 2, 0, 0x80, 0x02, 1, 5];
-        assert_eq!(halves(&der).unwrap(), [padded(&[0x80]), padded(&[5])]);
+        assert_eq!(signature_integers(&der).unwrap(), [padded(&[0x80]), padded(&[5])]);
         for cut in 0..der.len() {
-            assert!(halves(&der[..cut]).is_err(), "{cut}");
+            assert!(signature_integers(&der[..cut]).is_err(), "{cut}");
         }
         let long = [&[0x30, 39, 0x02, 33][..], &[1; 33], &[0x02, 1, 5]].concat();
-        assert!(halves(&long).is_err());
+        assert!(signature_integers(&long).is_err());
     }
 }

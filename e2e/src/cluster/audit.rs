@@ -1,9 +1,7 @@
-//! What the accounts of the system's namespace asked of the API server, by its audit log.
+//! Compares the API calls in the audit log with the permissions that RBAC grants.
 //!
-//! Only their calls are written down: of everybody's, a run would leave gigabytes. Of each call
-//! there is who, what and how it ended, and no content, so no Secret is in it.
-//!
-//! What the accounts of a namespace may ask of the API server, by the roles that are bound to them.
+//! Only calls by the service accounts of the system namespace are logged, because logging all users
+//! would produce gigabytes per run. The log has metadata only, so it contains no Secrets.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +11,7 @@ use serde::Deserialize;
 
 use crate::cluster::layout::Layout;
 
-/// Which calls are written down, and how much of each.
+/// The audit policy of the API server.
 pub(super) const POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -24,40 +22,41 @@ rules:
   - level: None
 ";
 
-/// A file of the log is closed at this size. A call takes less than a kilobyte. Unit: MiB.
+/// The size in MiB at which the audit log is rotated. One call takes less than a kilobyte.
 pub(super) const FILE_SIZE: u32 = 64;
-/// Closed files that are kept. With more, the oldest are gone, and a comparison is refused.
+/// The number of rotated files to keep. Reading fails once older files may have been deleted.
 pub(super) const FILES_MAX: usize = 4;
 
-/// One call of an account.
+/// An API call by a service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Call {
-    /// When it came, `2026-01-02T03:04:05.678901Z`: all are equally long, so they compare as text.
+    /// The time of receipt, such as `2026-01-02T03:04:05.678901Z`. Timestamps have a fixed length,
+    /// so they sort as text.
     pub time: String,
-    /// `system:serviceaccount:<namespace>:<name>`.
+    /// The caller, as `system:serviceaccount:<namespace>:<name>`.
     pub user: String,
-    /// As a rule of a role says it.
+    /// The RBAC verb.
     pub verb: String,
-    /// Empty for the core.
+    /// The API group, which is empty for the core group.
     pub group: String,
-    /// Empty for paths that are no resource, such as `/version`.
+    /// The resource, which is empty for non-resource paths such as `/version`.
     pub resource: String,
-    /// Empty for the resource itself.
+    /// The subresource, which is empty for calls on the resource itself.
     pub subresource: String,
-    /// Empty for all of them, and for what is in none.
+    /// The namespace, which is empty for cluster-wide calls.
     pub namespace: String,
-    /// Empty for several objects.
+    /// The object name, which is empty for calls on a collection.
     pub name: String,
-    /// The status of HTTP.
+    /// The HTTP status code.
     pub code: u16,
-    /// No role let it pass. 403 alone says less: admission answers so too, as for a namespace that
-    /// is being deleted.
+    /// Whether RBAC denied the call. A 403 alone does not prove that, because admission also
+    /// returns 403, for example in a terminating namespace.
     pub is_forbidden: bool,
 }
 
 impl Call {
-    /// Whether it was to change something that is stored. Reviews are created and never stored, and
-    /// a lease is written by whoever leads, all the time.
+    /// Returns whether the call modifies a stored object. Reviews are never stored, and leases are
+    /// excluded because the leader renews its lease continuously.
     #[must_use]
     pub fn is_write(&self) -> bool {
         let changes =
@@ -67,7 +66,7 @@ impl Call {
         changes && is_stored && self.resource != "leases"
     }
 
-    /// The resource as kubectl names it, `streams.pyramid.dev/status`; a path that is none is empty.
+    /// Returns the resource as kubectl names it, such as `streams.pyramid.dev/status`.
     #[must_use]
     pub fn kind(&self) -> String {
         let Self { resource, group, subresource, .. } = self;
@@ -79,16 +78,13 @@ impl Call {
     }
 }
 
-/// The calls since the cluster was started, oldest first.
-///
-/// # Errors
-/// The log cannot be read, or its begin is not kept any more.
+/// Reads all calls from the audit log, oldest first.
 pub(super) fn read_calls(layout: &Layout) -> anyhow::Result<Vec<Call>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder(layout)).context("read the folder of calls")? {
+    for entry in fs::read_dir(dir(layout)).context("read the audit log directory")? {
         files.push(entry?.path());
     }
-    ensure!(files.len() <= FILES_MAX, "the first calls may be gone; start the cluster anew");
+    ensure!(files.len() <= FILES_MAX, "audit log is incomplete; restart the cluster");
     let mut calls = Vec::new();
     for file in files {
         let text = fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
@@ -98,14 +94,14 @@ pub(super) fn read_calls(layout: &Layout) -> anyhow::Result<Vec<Call>> {
     Ok(calls)
 }
 
-/// The folder of the log's files.
-fn folder(layout: &Layout) -> PathBuf {
+/// Returns the directory of the audit log.
+fn dir(layout: &Layout) -> PathBuf {
     layout.logs().join("calls")
 }
 
-/// The file that is written. Closed ones lie beside it.
+/// Returns the active audit log file. Rotated files are in the same directory.
 pub(super) fn file(layout: &Layout) -> PathBuf {
-    folder(layout).join("calls.log")
+    dir(layout).join("calls.log")
 }
 
 #[derive(Deserialize)]
@@ -148,14 +144,14 @@ struct Status {
     code: u16,
 }
 
-/// The calls of a file. One that is written this moment has no end of line yet, and is not read.
+/// Parses the calls in one file. An incomplete last line is still being written and is skipped.
 fn read(text: &str) -> anyhow::Result<Vec<Call>> {
     let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
     let mut calls = Vec::new();
     for line in whole.lines() {
         let event: Event =
-            serde_json::from_str(line).with_context(|| format!("not an event: {line}"))?;
-        // A watch that was let in is told when it begins, and once more when it ends.
+            serde_json::from_str(line).with_context(|| format!("invalid audit event: {line}"))?;
+        // A successful watch is logged both when it starts and when it ends.
         if event.verb == "watch" && event.stage == "ResponseComplete" {
             let begun = event.response_status.as_ref().is_some_and(|status| status.code == 200);
             if begun {
@@ -178,27 +174,27 @@ fn read(text: &str) -> anyhow::Result<Vec<Call>> {
     Ok(calls)
 }
 
-/// One verb on one resource.
+/// The permission to use one verb on one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// `system:serviceaccount:<namespace>:<name>`.
+    /// The grantee, as `system:serviceaccount:<namespace>:<name>`.
     pub user: String,
     /// The name of the role.
     pub role: String,
-    /// Where it holds; nothing: everywhere.
+    /// The namespace in which the grant applies, or `None` if it is cluster-wide.
     pub namespace: Option<String>,
-    /// Empty for the core.
+    /// The API group, which is empty for the core group.
     pub group: String,
-    /// With the subresource, `pods/eviction`.
+    /// The resource including its subresource, such as `pods/eviction`.
     pub resource: String,
     pub verb: String,
-    /// The names of the objects; empty: all.
+    /// The object names that the grant is limited to. An empty list allows all names.
     pub names: Vec<String>,
 }
 
 impl Grant {
-    /// Whether this lets the call pass. An apply of what is not there creates, too, and needs the
-    /// right for both.
+    /// Returns whether this grant permits the call. A server-side apply that creates an object uses
+    /// both the patch and the create permission.
     #[must_use]
     pub fn covers(&self, call: &Call) -> bool {
         let is_created = call.verb == "patch" && call.code == 201;
@@ -211,7 +207,8 @@ impl Grant {
             && (self.names.is_empty() || self.names.contains(&call.name))
     }
 
-    /// `<role>: <verb> <resource>.<group>`, and ` in <namespace>` if it holds in one alone.
+    /// Formats the grant as `<role>: <verb> <resource>.<group>`, followed by ` in <namespace>` if
+    /// it is namespaced.
     #[must_use]
     pub fn text(&self) -> String {
         let Self { role, group, resource, verb, .. } = self;
@@ -221,10 +218,10 @@ impl Grant {
     }
 }
 
-/// A role or a binding.
+/// A Role, a `ClusterRole` or a binding of either.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Access {
+pub(super) struct RbacObject {
     kind: String,
     metadata: Metadata,
     #[serde(default)]
@@ -262,16 +259,16 @@ struct Subject {
     namespace: Option<String>,
 }
 
-pub(super) fn granted(all: &[Access], namespace: &str) -> Vec<Grant> {
+pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<Grant> {
     let mut grants = Vec::new();
     for binding in all {
         let Some(role_ref) = &binding.role_ref else { continue };
-        let is_its = |role: &&Access| {
-            let is_there =
+        let is_bound_role = |role: &&RbacObject| {
+            let is_in_scope =
                 role.kind == "ClusterRole" || role.metadata.namespace == binding.metadata.namespace;
-            role.kind == role_ref.kind && role.metadata.name == role_ref.name && is_there
+            role.kind == role_ref.kind && role.metadata.name == role_ref.name && is_in_scope
         };
-        let rules = all.iter().find(is_its).and_then(|role| role.rules.as_deref());
+        let rules = all.iter().find(is_bound_role).and_then(|role| role.rules.as_deref());
         for subject in &binding.subjects {
             if subject.kind != "ServiceAccount" || subject.namespace.as_deref() != Some(namespace) {
                 continue;
@@ -287,15 +284,15 @@ pub(super) fn granted(all: &[Access], namespace: &str) -> Vec<Grant> {
                     verb: String::new(),
                     names: rule.resource_names.clone(),
                 };
-                grants.extend(each(rule, &template));
+                grants.extend(expand_rule(rule, &template));
             }
         }
     }
     grants
 }
 
-/// One grant for each group, resource and verb of a rule.
-fn each(rule: &Rule, template: &Grant) -> Vec<Grant> {
+/// Expands a rule into one grant per group, resource and verb.
+fn expand_rule(rule: &Rule, template: &Grant) -> Vec<Grant> {
     let mut grants = Vec::new();
     for group in &rule.api_groups {
         for resource in &rule.resources {
@@ -336,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_forbidden_is_told_by_the_decision_and_not_by_the_code() {
+    fn forbidden_is_derived_from_decision_not_status() {
         let plain = line("get", "ResponseComplete", 403, r#"{"resource":"pods"}"#);
         let decided = |decision: &str| {
             let more =
@@ -350,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_is_told_as_kubectl_names_it() {
+    fn kind_is_formatted_like_kubectl() {
         let status =
             Call { subresource: "status".into(), ..call("patch", "pyramid.dev", "streams", 200) };
         assert_eq!(status.kind(), "streams.pyramid.dev/status");
@@ -358,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_counts_once_and_a_refused_one_too() {
+    fn allowed_and_denied_watches_count_once() {
         let pods = r#"{"resource":"pods"}"#;
         let text = [
             line("watch", "ResponseStarted", 200, pods),
@@ -372,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_not_whole_is_not_read_and_a_whole_one_is() {
+    fn incomplete_last_line_is_skipped() {
         let text = line("get", "ResponseComplete", 200, r#"{"resource":"pods"}"#);
         assert_eq!(read(&text).unwrap(), vec![]);
         assert_eq!(read(&format!("{text}\n")).unwrap(), vec![call("get", "", "pods", 200)]);
@@ -380,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_change_what_is_stored_and_are_not_the_lease() {
+    fn reads_reviews_and_leases_are_not_writes() {
         assert!(call("patch", "apps", "statefulsets", 200).is_write());
         assert!(!call("get", "apps", "statefulsets", 200).is_write());
         assert!(!call("create", "authentication.k8s.io", "tokenreviews", 201).is_write());
@@ -391,16 +388,11 @@ mod tests {
     fn request(verb: &str, resource: &str, namespace: &str, name: &str, code: u16) -> Call {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         Call {
-            time: String::new(),
             user: "system:serviceaccount:sys:op".into(),
-            verb: verb.into(),
-            group: String::new(),
-            resource: resource.into(),
             subresource: subresource.into(),
             namespace: namespace.into(),
             name: name.into(),
-            code,
-            is_forbidden: false,
+            ..call(verb, "", resource, code)
         }
     }
 
@@ -417,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_covers_its_own_calls_and_none_that_differ_in_one_thing() {
+    fn grant_covers_only_exactly_matching_calls() {
         let evict = grant("create", "pods/eviction", Some("sys"), &["a"]);
         let good = request("create", "pods/eviction", "sys", "a", 201);
         assert!(evict.covers(&good));
@@ -434,18 +426,18 @@ mod tests {
         }
         assert!(
             grant("get", "pods", None, &[]).covers(&request("get", "pods", "shop", "b", 404)),
-            "everywhere and by any name"
+            "a cluster-wide grant covers every namespace and name"
         );
     }
 
     #[test]
-    fn a_grant_says_where_it_holds_if_not_everywhere() {
+    fn namespaced_grant_names_its_namespace() {
         assert_eq!(grant("get", "pods", None, &[]).text(), "r: get pods");
         assert_eq!(grant("get", "pods", Some("sys"), &[]).text(), "r: get pods in sys");
     }
 
     #[test]
-    fn an_apply_needs_the_right_to_create_only_if_it_made_something() {
+    fn apply_uses_create_permission_only_when_creating() {
         let create = grant("create", "secrets", None, &[]);
         assert!(create.covers(&request("patch", "secrets", "sys", "a", 201)));
         assert!(!create.covers(&request("patch", "secrets", "sys", "a", 200)));
@@ -455,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_bound_to_an_account_of_the_namespace_counts_and_where_it_is_bound() {
+    fn grants_follow_binding_subjects_and_namespaces() {
         let rule = json!({"apiGroups": [""], "resources": ["pods", "secrets"], "verbs": ["get"]});
         let role = |kind: &str, namespace: Option<&str>| json!({"kind": kind, "metadata": {"name": "r", "namespace": namespace}, "rules": [rule]});
         let binding = |namespace: Option<&str>, kind: &str, subject: &str, of: &str| {
@@ -464,8 +456,8 @@ mod tests {
             "subjects": [{"kind": subject, "name": "op", "namespace": of}]})
         };
         let get = |objects: Vec<Value>| {
-            let all = serde_json::from_value::<Vec<Access>>(Value::Array(objects)).unwrap();
-            granted(&all, "sys")
+            let all = serde_json::from_value::<Vec<RbacObject>>(Value::Array(objects)).unwrap();
+            collect_grants(&all, "sys")
         };
         let both = |namespace| {
             ["pods", "secrets"].map(|resource| grant("get", resource, namespace, &[])).to_vec()

@@ -1,4 +1,4 @@
-//! The authority of a cluster, everybody's certificates, and how each reaches the API server.
+//! The cluster's CA, the certificates of its components, and their kubeconfigs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,12 +11,9 @@ use serde_json::json;
 
 use crate::cluster::layout::{API_PORT, Layout, NODES, node_name};
 
-/// Writes all of them below the state directory.
-///
-/// # Errors
-/// The directory cannot be written.
+/// Writes all certificates and kubeconfigs into the state directory.
 pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
-    let authority = Authority::new(&layout.path("pki"))?;
+    let ca = Ca::new(&layout.path("pki"))?;
 
     let server = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -25,10 +22,10 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
     for family in layout.families() {
         addresses.extend([family.plane(), family.kubernetes_service()]);
     }
-    authority.issue("apiserver", "kube-apiserver", "", &server, &addresses)?;
-    authority.issue("apiserver-kubelet", "apiserver-kubelet", "system:masters", &[], &[])?;
+    ca.issue("apiserver", "kube-apiserver", "", &server, &addresses)?;
+    ca.issue("apiserver-kubelet", "apiserver-kubelet", "system:masters", &[], &[])?;
 
-    authority.make_account_key()?;
+    ca.create_account_key()?;
 
     let plane = layout.first_family().plane();
     for (file, name, group, server) in [
@@ -38,49 +35,50 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
         ("coredns", "system:coredns", "", loopback),
         ("proxy", "system:kube-proxy", "", plane),
     ] {
-        authority.issue(file, name, group, &[], &[])?;
-        authority.kubeconfig(&layout.kubeconfig(file), file, (server, API_PORT).into())?;
+        ca.issue(file, name, group, &[], &[])?;
+        ca.kubeconfig(&layout.kubeconfig(file), file, (server, API_PORT).into())?;
     }
     for node in 1..=NODES {
         let name = node_name(node);
         let user = format!("system:node:{name}");
         let addresses: Vec<_> =
             layout.families().into_iter().map(|family| family.node(node)).collect();
-        authority.issue(&name, &user, "system:nodes", &[&name], &addresses)?;
-        authority.kubeconfig(&layout.kubeconfig(&name), &name, (plane, API_PORT).into())?;
+        ca.issue(&name, &user, "system:nodes", &[&name], &addresses)?;
+        ca.kubeconfig(&layout.kubeconfig(&name), &name, (plane, API_PORT).into())?;
     }
     Ok(())
 }
 
-/// The authority of one folder, which gets all that it makes.
-pub(super) struct Authority {
-    folder: PathBuf,
+/// A CA that writes everything it issues into one directory.
+pub(super) struct Ca {
+    dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
-    /// A new one, `ca.crt` and `ca.key`.
-    pub(super) fn new(folder: &Path) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(folder)?;
+impl Ca {
+    /// Generates a CA and writes `ca.crt` and `ca.key`.
+    pub(super) fn new(dir: &Path) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(dir)?;
         let mut params = CertificateParams::new([])?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        params.distinguished_name.push(DnType::CommonName, "authority of the test cluster");
+        params.distinguished_name.push(DnType::CommonName, "test cluster CA");
         let key = KeyPair::generate()?;
-        std::fs::write(folder.join("ca.crt"), params.self_signed(&key)?.pem())?;
-        std::fs::write(folder.join("ca.key"), key.serialize_pem())?;
-        Ok(Self { folder: folder.to_owned(), issuer: Issuer::new(params, key) })
+        std::fs::write(dir.join("ca.crt"), params.self_signed(&key)?.pem())?;
+        std::fs::write(dir.join("ca.key"), key.serialize_pem())?;
+        Ok(Self { dir: dir.to_owned(), issuer: Issuer::new(params, key) })
     }
 
-    /// Writes the key of service accounts: `accounts.key` signs, `accounts.pub` checks.
-    pub(super) fn make_account_key(&self) -> anyhow::Result<KeyPair> {
+    /// Writes the key pair for service account tokens to `accounts.key` and `accounts.pub`.
+    pub(super) fn create_account_key(&self) -> anyhow::Result<KeyPair> {
         let key = KeyPair::generate()?;
-        std::fs::write(self.folder.join("accounts.key"), key.serialize_pem())?;
-        std::fs::write(self.folder.join("accounts.pub"), key.public_key_pem())?;
+        std::fs::write(self.dir.join("accounts.key"), key.serialize_pem())?;
+        std::fs::write(self.dir.join("accounts.pub"), key.public_key_pem())?;
         Ok(key)
     }
 
-    /// Writes a certificate of this name and group, for clients and for a server of these names.
+    /// Issues a certificate for user `name` in `group`. It is also valid for a server with the
+    /// given DNS names and addresses.
     pub(super) fn issue(
         &self,
         file: &str,
@@ -99,12 +97,12 @@ impl Authority {
         }
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        std::fs::write(self.folder.join(format!("{file}.crt")), certificate.pem())?;
-        std::fs::write(self.folder.join(format!("{file}.key")), key.serialize_pem())?;
+        std::fs::write(self.dir.join(format!("{file}.crt")), certificate.pem())?;
+        std::fs::write(self.dir.join(format!("{file}.key")), key.serialize_pem())?;
         Ok(())
     }
 
-    /// Writes how the owner of the certificate `user` reaches the API server at this address.
+    /// Writes a kubeconfig that connects to `server` with the certificate of `user`.
     pub(super) fn kubeconfig(
         &self,
         path: &Path,
@@ -120,14 +118,14 @@ impl Authority {
                 "name": "pyramid",
                 "cluster": {
                     "server": format!("https://{server}"),
-                    "certificate-authority": self.folder.join("ca.crt"),
+                    "certificate-authority": self.dir.join("ca.crt"),
                 },
             }],
             "users": [{
                 "name": user,
                 "user": {
-                    "client-certificate": self.folder.join(format!("{user}.crt")),
-                    "client-key": self.folder.join(format!("{user}.key")),
+                    "client-certificate": self.dir.join(format!("{user}.crt")),
+                    "client-key": self.dir.join(format!("{user}.key")),
                 },
             }],
         });
@@ -135,7 +133,7 @@ impl Authority {
     }
 }
 
-/// JSON is YAML: everything in Kubernetes reads it.
+/// Writes a configuration file as JSON, which Kubernetes accepts wherever it reads YAML.
 pub(super) fn write_json(path: &Path, value: &serde_json::Value) -> anyhow::Result<()> {
     std::fs::write(path, format!("{value:#}")).with_context(|| format!("write {}", path.display()))
 }

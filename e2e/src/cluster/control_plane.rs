@@ -1,4 +1,4 @@
-//! etcd, the API server and what decides, and the names of the cluster, as one unit.
+//! The unit that runs etcd, the API server, the controller manager, the scheduler and CoreDNS.
 
 use std::path::Path;
 
@@ -10,35 +10,32 @@ use crate::cluster::unit::{Part, Unit};
 /// The name of the unit.
 pub(super) const UNIT: &str = "control-plane";
 
-/// A node that says nothing is not ready after this. The default is 50 s.
+/// A node without heartbeats becomes not ready after this time. The default is 50 s.
 const NODE_GRACE: &str = "12s";
 
-/// Where CoreDNS answers `/ready` once it knows all Services.
+/// The port on which CoreDNS serves `/ready` once it has loaded all Services.
 pub(super) const DNS_READY_PORT: u16 = 8181;
 
-/// The file that says which calls are written down.
-const CALLS: &str = "calls.yaml";
+/// The file name of the audit policy.
+const AUDIT_POLICY_FILE: &str = "calls.yaml";
 
-/// Ports of an etcd.
+/// The client and peer ports of etcd.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EtcdPorts {
     pub(super) client: u16,
     pub(super) peer: u16,
 }
 
-/// In a network of its own.
+/// The default ports are always free, because the control plane has its own network namespace.
 const ETCD_PORTS: EtcdPorts = EtcdPorts { client: 2379, peer: 2380 };
 
-/// Who makes the tokens of service accounts.
+/// The issuer of service account tokens.
 pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// The unit, with the files that it reads.
-///
-/// # Errors
-/// The state directory cannot be written.
+/// Writes the configuration files and returns the unit.
 pub(super) fn unit(layout: &Layout, tools: &Tools) -> anyhow::Result<Unit> {
     std::fs::write(layout.path("Corefile"), corefile(layout))?;
-    std::fs::write(layout.path(CALLS), audit::POLICY)?;
+    std::fs::write(layout.path(AUDIT_POLICY_FILE), audit::POLICY)?;
     let part = |name, arguments| Part { name, program: tools.program(name), arguments };
     Ok(Unit {
         name: UNIT.to_owned(),
@@ -62,13 +59,13 @@ pub(super) fn flags(flags: &[(&str, String)]) -> Vec<String> {
     flags.iter().map(|(name, value)| format!("--{name}={value}")).collect()
 }
 
-/// The arguments of an etcd on loopback.
+/// Returns the arguments of an etcd that listens on loopback.
 pub(super) fn etcd(data: &Path, ports: EtcdPorts) -> Vec<String> {
     let EtcdPorts { client, peer } = ports;
     let (client, peer) = (loopback(client), loopback(peer));
     flags(&[
         ("data-dir", text(data)),
-        // Nobody wants this data after the machine's power was cut.
+        // Test data does not need to survive a power failure.
         ("unsafe-no-fsync", "true".into()),
         ("listen-client-urls", client.clone()),
         ("advertise-client-urls", client),
@@ -83,9 +80,8 @@ fn loopback(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// What every API server is told, with or without nodes: certificates and keys are files of the
-/// folder `pki`.
-pub(super) fn any_api_server(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<String> {
+/// Returns the arguments that the cluster's API server and the standalone one have in common.
+pub(super) fn api_server_flags(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<String> {
     let pki = |file: &str| text(&pki.join(file));
     flags(&[
         ("etcd-servers", loopback(etcd.client)),
@@ -107,19 +103,19 @@ fn api_server(layout: &Layout) -> Vec<String> {
         ("kubelet-certificate-authority", pki("ca.crt")),
         ("kubelet-client-certificate", pki("apiserver-kubelet.crt")),
         ("kubelet-client-key", pki("apiserver-kubelet.key")),
-        // Else logs and exec look the node's name up in DNS.
+        // Otherwise `kubectl logs` and `kubectl exec` resolve the node's name in DNS.
         ("kubelet-preferred-address-types", "InternalIP".into()),
         ("authorization-mode", "Node,RBAC".into()),
         ("enable-admission-plugins", "NodeRestriction".into()),
         ("allow-privileged", "true".into()),
-        // Webhooks are reached at the addresses of their pods: there is no proxy beside it.
+        // The control plane runs no kube-proxy, so it calls webhooks at their Pod addresses.
         ("enable-aggregator-routing", "true".into()),
-        ("audit-policy-file", text(&layout.path(CALLS))),
+        ("audit-policy-file", text(&layout.path(AUDIT_POLICY_FILE))),
         ("audit-log-path", text(&audit::file(layout))),
         ("audit-log-maxsize", audit::FILE_SIZE.to_string()),
         ("audit-log-maxbackup", audit::FILES_MAX.to_string()),
     ]);
-    [any_api_server(&layout.path("pki"), ETCD_PORTS, API_PORT), own].concat()
+    [api_server_flags(&layout.path("pki"), ETCD_PORTS, API_PORT), own].concat()
 }
 
 fn controllers(layout: &Layout) -> Vec<String> {

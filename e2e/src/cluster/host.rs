@@ -1,16 +1,9 @@
-//! The network of a cluster, apart from the machine's.
+//! The host resources of a cluster: network namespaces, sysctls and the cleanup process.
 //!
-//! The control plane has a namespace with a bridge, each node one with a link to it. There are plain
-//! routes between pods and no default route, and the control plane forwards nothing: no packet
-//! leaves. The machine reaches the control plane over a link of its own, which always has IPv4; nodes
-//! and pods have no route to it.
-//!
-//! Limits of the kernel that a kubelet sets, and which stay after it.
-//!
-//! Ends a cluster with the process that started it, however that process ends.
-//!
-//! The keeper is a process of its own session, which hears no Ctrl-C. It reads until the end of its
-//! standard input, which comes when its owner closes it or dies, and then takes the cluster down.
+//! The control plane has a network namespace with a bridge, and each node has one with a link to
+//! that bridge. Pods reach each other through static routes. There is no default route and the
+//! control plane does not forward, so no packet leaves the cluster. The host reaches the control
+//! plane over a separate IPv4 link, to which nodes and Pods have no route.
 
 use std::fmt::Write as _;
 use std::io::{Read, Write as _};
@@ -22,12 +15,9 @@ use anyhow::Context;
 use tokio::process::Command;
 
 use crate::cluster::layout::{Layout, NODES};
-use crate::process::{run, said, tell};
+use crate::process::{stdout_of, log_line, run};
 
-/// Makes all of it.
-///
-/// # Errors
-/// The kernel's answer.
+/// Creates the network namespaces, links and routes.
 pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
     let mut namespaces = format!("netns add {}\n", layout.plane_namespace());
     for node in 1..=NODES {
@@ -84,40 +74,34 @@ fn on_node(layout: &Layout, node: u8) -> anyhow::Result<String> {
         for other in (1..=NODES).filter(|other| *other != node) {
             writeln!(lines, "route add {} via {}", family.pods(other), family.node(other))?;
         }
-        // A node's own programs find a route to Services before kube-proxy changes the address.
+        // Processes on a node need a route to Services before kube-proxy rewrites the address.
         writeln!(lines, "route add {} via {}", family.services(), family.plane())?;
     }
     Ok(lines)
 }
 
-/// An address with the prefix of its subnet, for `ip addr add`.
+/// Formats an address with its subnet prefix for `ip addr add`.
 fn with_prefix(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{address}/24"),
-        // Without `nodad` the kernel looks for duplicates first, which takes a second.
+        // Without `nodad`, duplicate address detection delays the address by a second.
         IpAddr::V6(address) => format!("{address}/64 nodad"),
     }
 }
 
-/// The bridge's end of the link to a node.
+/// Returns the name of the bridge's end of the link to a node.
 fn link(node: u8) -> String {
     format!("node-{node}")
 }
 
-/// Takes the link to a node down, or up again.
-///
-/// # Errors
-/// The kernel's answer.
+/// Brings the link to a node up or down.
 pub(super) async fn set_link(layout: &Layout, node: u8, up: bool) -> anyhow::Result<()> {
     let state = if up { "up" } else { "down" };
     let line = format!("link set {} {state}\n", link(node));
     batch(Some(&layout.plane_namespace()), &line).await
 }
 
-/// Removes all of it, also what is left of a part.
-///
-/// # Errors
-/// The kernel's answer.
+/// Removes the network, even if it was only partly created.
 pub(super) async fn remove_network(layout: &Layout) -> anyhow::Result<()> {
     let mut lines = String::new();
     if std::fs::exists(format!("/sys/class/net/{}", layout.host_link()))? {
@@ -131,22 +115,22 @@ pub(super) async fn remove_network(layout: &Layout) -> anyhow::Result<()> {
     batch(None, &lines).await
 }
 
-/// The names of all network namespaces.
+/// Returns the names of all network namespaces.
 pub(super) fn namespaces(layout: &Layout) -> Vec<String> {
     let nodes = (1..=NODES).map(|node| layout.node_namespace(node));
     std::iter::once(layout.plane_namespace()).chain(nodes).collect()
 }
 
-/// Gives these lines to `ip`, in a namespace.
+/// Runs `ip -batch` with these commands, optionally inside a namespace.
 async fn batch(namespace: Option<&str>, lines: &str) -> anyhow::Result<()> {
     let mut ip = Command::new("ip");
     if let Some(namespace) = namespace {
         ip.args(["-n", namespace]);
     }
-    said(ip.args(["-batch", "-"]), Some(lines)).await.map(drop)
+    stdout_of(ip.args(["-batch", "-"]), Some(lines)).await.map(drop)
 }
 
-/// What `kubelet` sets at its start.
+/// The sysctls that a kubelet changes at startup and does not restore.
 const SET_BY_KUBELET: [&str; 6] = [
     "vm/overcommit_memory",
     "vm/panic_on_oom",
@@ -160,48 +144,43 @@ fn saved(layout: &Layout, name: &str) -> PathBuf {
     layout.path("tunables").join(name.replace('/', "."))
 }
 
-fn place(name: &str) -> PathBuf {
+fn sysctl_path(name: &str) -> PathBuf {
     Path::new("/proc/sys").join(name)
 }
 
-/// Writes them down.
-///
-/// # Errors
-/// The state directory cannot be written.
+/// Saves the current values of the sysctls in the state directory.
 pub(super) fn save_sysctls(layout: &Layout) -> anyhow::Result<()> {
     std::fs::create_dir_all(layout.path("tunables"))?;
     for name in SET_BY_KUBELET {
-        std::fs::write(saved(layout, name), std::fs::read_to_string(place(name))?)?;
+        std::fs::write(saved(layout, name), std::fs::read_to_string(sysctl_path(name))?)?;
     }
     Ok(())
 }
 
-/// Sets them to what they were.
-///
-/// # Errors
-/// The kernel's answer.
+/// Restores the saved values of the sysctls.
 pub(super) fn restore_sysctls(layout: &Layout) -> anyhow::Result<()> {
     for name in SET_BY_KUBELET {
-        // A cluster that came not so far has changed none.
+        // If the value was never saved, startup failed before any kubelet ran.
         let Ok(value) = std::fs::read_to_string(saved(layout, name)) else { continue };
-        if std::fs::read_to_string(place(name))? != value {
-            std::fs::write(place(name), value).with_context(|| format!("set {name}"))?;
+        if std::fs::read_to_string(sysctl_path(name))? != value {
+            std::fs::write(sysctl_path(name), value).with_context(|| format!("set {name}"))?;
         }
     }
     Ok(())
 }
 
+/// A process that tears the cluster down when its parent exits, however that happens.
+///
+/// It runs in its own session and does not receive Ctrl-C. It waits for the end of its standard
+/// input, which comes when the parent closes the pipe or dies.
 #[derive(Debug)]
-pub(super) struct Keeper {
+pub(super) struct CleanupProcess {
     child: Child,
     input: Option<ChildStdin>,
 }
 
-impl Keeper {
-    /// Starts the keeper of a state directory.
-    ///
-    /// # Errors
-    /// Its program is not there.
+impl CleanupProcess {
+    /// Starts the cleanup process for a state directory.
     pub(super) fn start(state: &Path) -> anyhow::Result<Self> {
         let mut child = std::process::Command::new("setsid")
             .arg(program()?)
@@ -216,41 +195,38 @@ impl Keeper {
         Ok(Self { child, input })
     }
 
-    /// Has it collect what tells why a test failed, before it takes the cluster down.
-    pub(super) fn collect_into(&mut self, folder: &Path) {
+    /// Requests that diagnostics are collected into this directory before the teardown.
+    pub(super) fn collect_into(&mut self, dir: &Path) {
         if let Some(input) = &mut self.input {
-            // A keeper that has died collects nothing.
-            drop(writeln!(input, "{}", folder.display()));
+            // If the cleanup process has died, nothing can be collected.
+            drop(writeln!(input, "{}", dir.display()));
         }
     }
 }
 
-impl Drop for Keeper {
+impl Drop for CleanupProcess {
     fn drop(&mut self) {
         drop(self.input.take());
         match self.child.wait() {
             Ok(status) if status.success() => {}
-            Ok(status) => tell(&format!("the keeper of the cluster ended with {status}")),
-            Err(error) => tell(&format!("the keeper of the cluster: {error}")),
+            Ok(status) => log_line(&format!("cluster cleanup failed: {status}")),
+            Err(error) => log_line(&format!("failed to wait for the cluster cleanup: {error}")),
         }
     }
 }
 
-/// The program `pyramid-cluster`, which cargo builds for every test of this crate.
+/// Finds the `pyramid-cluster` binary, which cargo builds for every test of this crate.
 fn program() -> anyhow::Result<PathBuf> {
-    let this = std::env::current_exe().context("find this program")?;
-    // Programs lie in the folder of a profile, tests in one below it.
-    let found = this.ancestors().skip(1).take(2).map(|folder| folder.join("pyramid-cluster"));
+    let this = std::env::current_exe().context("locate the current executable")?;
+    // Binaries are in the profile directory, and tests are one level below it.
+    let found = this.ancestors().skip(1).take(2).map(|dir| dir.join("pyramid-cluster"));
     let program = found.into_iter().find(|program| program.is_file());
-    program.context("pyramid-cluster is not there; build it with `cargo build --workspace`")
+    program.context("pyramid-cluster not found; build it with `cargo build --workspace`")
 }
 
-/// Reads standard input to its end; the folder that was named in it.
-///
-/// # Errors
-/// It cannot be read.
-pub(super) fn wait_for_the_owner() -> anyhow::Result<Option<PathBuf>> {
-    let mut said = String::new();
-    std::io::stdin().read_to_string(&mut said)?;
-    Ok(said.lines().next_back().map(PathBuf::from))
+/// Reads standard input to its end and returns the diagnostics directory, if one was sent.
+pub(super) fn wait_for_parent() -> anyhow::Result<Option<PathBuf>> {
+    let mut input = String::new();
+    std::io::stdin().read_to_string(&mut input)?;
+    Ok(input.lines().next_back().map(PathBuf::from))
 }

@@ -1,46 +1,42 @@
-//! A node: containerd, kubelet and kube-proxy as one unit, with folders of its own in the place of
-//! the machine's.
+//! The unit of a node: containerd, kubelet and kube-proxy, with private `/run` and `/var` mounts.
 
 use std::path::PathBuf;
 
 use serde_json::json;
 
 use crate::cluster::certificates::write_json;
-use crate::cluster::layout::{Family, Layout, REPLACED, node_name};
+use crate::cluster::layout::{Family, Layout, PRIVATE_DIRS, node_name};
 use crate::cluster::tools::Tools;
 use crate::cluster::unit::{Part, Unit, quoted};
 
-/// `PersistentVolume`s of a node. A claim that lost its volume can be bound to another one.
+/// The number of `PersistentVolume`s per node. Spare ones replace volumes that a claim has lost.
 pub(super) const VOLUMES: u8 = 12;
 
-/// What holds the namespaces of pods, as `e2e/cluster/images.sh` names it.
+/// The sandbox image, as tagged by `e2e/cluster/images.sh`.
 const PAUSE: &str = "localhost/pause:1";
 
-/// Where a node's containerd listens, as its own programs see it.
+/// The containerd socket as seen from inside the node.
 const SOCKET: &str = "/run/containerd/containerd.sock";
 
-/// The unit, with the files that it reads.
-///
-/// # Errors
-/// The state directory cannot be written.
+/// Writes the configuration files and returns the unit.
 pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result<Unit> {
-    let folder = layout.node(number);
+    let dir = layout.node(number);
     for volume in 1..=VOLUMES {
         std::fs::create_dir_all(volume_path(layout, number, volume))?;
     }
-    // What a node has in memory does not outlive it.
-    let memory = folder.join("run");
+    // On a real node, `/run` is in memory and does not survive a restart.
+    let memory = dir.join("run");
     if memory.exists() {
         std::fs::remove_dir_all(&memory)?;
     }
     let mut setup = String::new();
-    for replaced in REPLACED {
-        let own = folder.join(replaced.trim_start_matches('/').replace('/', "-"));
+    for replaced in PRIVATE_DIRS {
+        let own = dir.join(replaced.trim_start_matches('/').replace('/', "-"));
         std::fs::create_dir_all(&own)?;
         setup += &format!("mount --bind {} {replaced}\n", quoted(&own.display().to_string()));
     }
     std::fs::create_dir(memory.join("lock"))?;
-    let file = |name: &str| folder.join(name);
+    let file = |name: &str| dir.join(name);
     std::fs::create_dir_all(file("net.d"))?;
     write_json(&file("net.d/10-pods.conflist"), &pod_network(layout, number))?;
     std::fs::write(file("resolv.conf"), "")?;
@@ -78,17 +74,17 @@ pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result
     })
 }
 
-/// The folder behind a `PersistentVolume`.
+/// Returns the directory that backs a `PersistentVolume`.
 pub(super) fn volume_path(layout: &Layout, node: u8, volume: u8) -> PathBuf {
     layout.node(node).join("volumes").join(volume.to_string())
 }
 
-/// Where the machine finds a node's containerd.
+/// Returns the path of a node's containerd socket as seen from the host.
 pub(super) fn socket(layout: &Layout, number: u8) -> PathBuf {
     layout.node(number).join(SOCKET.trim_start_matches('/'))
 }
 
-/// The containers that a node has started and not removed.
+/// Returns the ids of the containers that a node has started and not removed.
 pub(super) fn containers(layout: &Layout, number: u8) -> anyhow::Result<Vec<String>> {
     let tasks = "run/containerd/io.containerd.runtime.v2.task/k8s.io";
     // No container was started yet.
@@ -102,7 +98,7 @@ pub(super) fn containers(layout: &Layout, number: u8) -> anyhow::Result<Vec<Stri
 fn pod_network(layout: &Layout, number: u8) -> serde_json::Value {
     let families = layout.families();
     let range = |family: &Family| json!([{ "subnet": family.pods(number) }]);
-    let route = |family: &Family| json!({ "dst": family.everywhere() });
+    let route = |family: &Family| json!({ "dst": family.default_route() });
     json!({
         "cniVersion": "0.4.0",
         "name": "pods",
@@ -141,16 +137,16 @@ fn kubelet(layout: &Layout, number: u8) -> serde_json::Value {
         "containerRuntimeEndpoint": format!("unix://{SOCKET}"),
         "clusterDomain": "cluster.local",
         "clusterDNS": [layout.first_family().plane()],
-        // The machine's search domains are not the pods'.
+        // Pods must not inherit the host's search domains.
         "resolvConf": layout.node(number).join("resolv.conf"),
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
         "podLogsDir": "/var/log/pods",
-        // A dead node is noticed within seconds, and changed Secrets reach pods as fast.
+        // These short intervals detect dead nodes and propagate changed Secrets within seconds.
         "nodeStatusUpdateFrequency": "2s",
         "nodeLeaseDurationSeconds": 4,
         "syncFrequency": "5s",
         "configMapAndSecretChangeDetectionStrategy": "Watch",
-        // All nodes share the machine, which has its own limits.
+        // All nodes share the host, so they must not enforce resource limits of their own.
         "cgroupDriver": "cgroupfs",
         "cgroupsPerQOS": false,
         "enforceNodeAllocatable": [],
@@ -177,7 +173,7 @@ fn proxy(layout: &Layout, number: u8) -> serde_json::Value {
         "hostnameOverride": node_name(number),
         "clusterCIDR": layout.list(Family::cluster),
         "clientConnection": { "kubeconfig": layout.kubeconfig("proxy") },
-        // The machine's own limits stay as they are.
+        // Leave the host's conntrack settings unchanged.
         "conntrack": {
             "maxPerCore": 0,
             "tcpEstablishedTimeout": "0s",

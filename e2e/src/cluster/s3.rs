@@ -1,4 +1,4 @@
-//! The object store of a cluster: `SeaweedFS` beside the control plane, as a unit of its own.
+//! The object store of a cluster: a `SeaweedFS` unit in the network of the control plane.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,25 +17,23 @@ use crate::seaweed::{self, Credentials, REGION};
 /// The name of the unit.
 pub(super) const UNIT: &str = "s3";
 
-/// Its port, for everybody.
+/// The S3 port, for both Pods and the host.
 const PORT: u16 = 8333;
 
-/// The bucket that is there from the begin.
+/// The bucket that is created at startup.
 pub const BUCKET: &str = "pyramid-test";
 
 /// The URL of the object store for pods.
 pub const ENDPOINT: &str = "http://s3.pyramid-test.svc:8333";
 
-/// The unit, with the files that it reads.
-///
-/// # Errors
-/// The program or the state directory is not there.
+/// Writes the configuration files and returns the unit.
 pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
     let program = seaweed::program()?.canonicalize()?;
-    let folder = layout.path("s3");
-    std::fs::create_dir_all(folder.join("data"))?;
-    std::fs::write(folder.join("identities.json"), seaweed::identities())?;
-    // The server puts sockets with fixed names into /tmp, where this cluster's state may be, too.
+    let dir = layout.path("s3");
+    std::fs::create_dir_all(dir.join("data"))?;
+    std::fs::write(dir.join("identities.json"), seaweed::identities())?;
+    // The server creates sockets with fixed names in /tmp, so it gets a private one. The state
+    // directory may be below /tmp and is mounted elsewhere first.
     let word = |path: &std::path::Path| quoted(&path.display().to_string());
     let setup = format!(
         "mount -t tmpfs own /run\n\
@@ -45,31 +43,18 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
          mount --bind {} /run/weed\n\
          mount -t tmpfs own /tmp\n\
          cd /run/state\n",
-        word(&folder),
+        word(&dir),
         word(&program)
     );
-    let mut arguments = vec!["server".to_owned(), "-filer".to_owned(), "-s3".to_owned()];
-    for (flag, value) in [
-        ("ip", layout.first_family().plane().to_string()),
-        // Programs in Go listen on all IPv6 addresses, too, if they get this one.
-        ("ip.bind", "0.0.0.0".to_owned()),
-        ("dir", "/run/state/data".to_owned()),
-        ("s3.port", PORT.to_string()),
-        ("s3.port.iceberg", "0".to_owned()),
-        ("s3.port.lance", "0".to_owned()),
-        ("s3.config", "/run/state/identities.json".to_owned()),
-        ("s3.iam", "false".to_owned()),
-        // Else a put into a missing bucket creates it.
-        ("s3.autoCreateBucket", "false".to_owned()),
-        ("volume.max", "2000".to_owned()),
-        ("master.volumeSizeLimitMB", "64".to_owned()),
-        ("master.telemetry", "false".to_owned()),
-        ("master.electionTimeout", "500ms".to_owned()),
-        ("master.heartbeatInterval", "100ms".to_owned()),
-        ("master.resumeState", "false".to_owned()),
-    ] {
-        arguments.push(format!("-{flag}={value}"));
-    }
+    let mut arguments = seaweed::common_arguments();
+    arguments.extend([
+        format!("-ip={}", layout.first_family().plane()),
+        // With this address, Go programs also listen on all IPv6 addresses.
+        "-ip.bind=0.0.0.0".to_owned(),
+        "-dir=/run/state/data".to_owned(),
+        format!("-s3.port={PORT}"),
+        "-s3.config=/run/state/identities.json".to_owned(),
+    ]);
     Ok(Unit {
         name: UNIT.to_owned(),
         network: layout.plane_namespace(),
@@ -85,50 +70,45 @@ pub struct S3<'a> {
 }
 
 impl S3<'_> {
-    /// kill -9. What it stored stays.
-    ///
-    /// # Errors
-    /// Its processes do not go.
+    /// Kills the server with SIGKILL. Stored objects are kept.
     pub async fn stop(&self) -> anyhow::Result<()> {
-        unit::end(self.layout, UNIT).await
+        unit::stop(self.layout, UNIT).await
     }
 
-    /// Starts it and waits until it serves and the bucket is there.
-    ///
-    /// # Errors
-    /// It does not serve.
+    /// Starts the server and waits until the bucket accepts writes.
     pub async fn start(&self) -> anyhow::Result<()> {
         let layout = self.layout;
-        if !unit::runs(layout, UNIT) {
+        if !unit::is_running(layout, UNIT) {
             unit(layout)?.start(layout).await?;
         }
-        wait_until("SeaweedFS serves", DEADLINE, async || Ok(self.stores().await)).await
+        wait_until("SeaweedFS is ready", DEADLINE, async || Ok(self.accepts_writes().await)).await
     }
 
-    /// Whether the bucket is there and takes content. Buckets are known sooner than volumes.
-    async fn stores(&self) -> bool {
+    /// Creates the bucket and tests a write. The server knows buckets before its volumes are ready.
+    async fn accepts_writes(&self) -> bool {
         let send = async |method, path: String| {
             let request = Request::new(method, path).body(bytes::Bytes::from_static(b"content"));
-            request.send(self.address(), &Credentials::admin()).await.ok().map(|answer| answer.0)
+            request
+                .send(self.address(), &Credentials::admin())
+                .await
+                .ok()
+                .map(|response| response.0)
         };
         let bucket = send(Method::PUT, format!("/{BUCKET}")).await;
         let object = format!("/{BUCKET}/.ready");
-        // A server that was started again has the bucket already.
+        // After a restart, the bucket already exists.
         matches!(bucket, Some(StatusCode::OK | StatusCode::CONFLICT))
             && send(Method::PUT, object.clone()).await == Some(StatusCode::OK)
             && send(Method::DELETE, object).await == Some(StatusCode::NO_CONTENT)
     }
 
-    /// Where it listens, for the machine.
+    /// Returns the server's address as seen from the host.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         (self.layout.plane_for_host(), PORT).into()
     }
 
-    /// The bucket, as the machine's programs open it.
-    ///
-    /// # Errors
-    /// The state directory cannot be written.
+    /// Opens the bucket from the host.
     pub async fn open(&self) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let credentials = self.layout.path("s3-credentials");
         Credentials::admin().write_into(&credentials)?;
@@ -141,16 +121,16 @@ impl S3<'_> {
         Ok(Arc::new(S3Store::open(&S3Settings::new(BUCKET, options)?).await?))
     }
 
-    /// The keys of all objects of the bucket that begin so, in order.
-    ///
-    /// # Errors
-    /// The server does not answer.
+    /// Returns the sorted keys of all objects that start with `prefix`.
     pub async fn list(&self, prefix: &str) -> anyhow::Result<Vec<ObjectKey>> {
         let store = self.open().await?;
         let mut keys: Vec<ObjectKey> = Vec::new();
         loop {
             let listing = store.list(prefix, keys.last()).await?;
-            ensure!(!listing.more || !listing.objects.is_empty(), "a page of a list is empty");
+            ensure!(
+                !listing.more || !listing.objects.is_empty(),
+                "truncated listing has no objects"
+            );
             keys.extend(listing.objects.into_iter().map(|object| object.key));
             if !listing.more {
                 return Ok(keys);

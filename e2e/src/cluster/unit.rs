@@ -1,13 +1,11 @@
-//! A machine of the cluster: programs that live and die together.
+//! A unit is one simulated machine of the cluster: processes that start and die together.
 //!
-//! Each unit is one tree of processes with a first process of its own (a PID namespace), so the
-//! kernel ends all of them, and all that they have started, when that one is killed. It has a mount
-//! namespace, too: what its programs mount is gone with it, and folders of the machine can be
-//! replaced by its own. Its network outlives it.
+//! Each unit has its own PID namespace, so killing its init process kills all of its descendants.
+//! It also has its own mount namespace, so it can mount over host directories, and its mounts
+//! disappear with it. Its network namespace and the cgroups of its containers outlive it and are
+//! removed separately.
 //!
-//! The first process starts a program again that has ended, as an init system does.
-//!
-//! Control groups of containers, which stay when their processes are gone.
+//! The init process restarts any program that exits.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -24,29 +22,28 @@ use crate::cluster::host;
 use crate::cluster::layout::Layout;
 use crate::process::{DEADLINE, wait_until};
 
-/// Writes down which process it is (`$1`), and becomes the unit: in the network `$2`, with the
-/// script `$3`. The record is there before anything else is.
+/// Records the process identity in `$1`, then runs script `$3` in network namespace `$2`. The
+/// record is written first, so every unit that exists can be found.
 const ENTER: &str = r#"
 cat /proc/$$/stat >"$1.part" && mv "$1.part" "$1" &&
 exec nsenter --net="$2" unshare --mount --pid --fork --kill-child --mount-proc sh "$3"
 "#;
 
-/// The begin of a unit's script. A shell that waits also reaps what its children leave behind.
+/// The start of a unit's script. The shell also reaps orphaned processes while it waits.
 const PRELUDE: &str = r#"set -eu
 part() {
     log=$1
     shift
     (
         while :; do
-            "$@" || echo "--- ended with $?"
+            "$@" || echo "--- exited with $?"
             sleep 0.3
         done
     ) >&"$log" 2>&1 </dev/null &
 }
 "#;
 
-/// Numbers of open files that a shell takes beside those of every program: a unit has at most so
-/// many parts.
+/// The file descriptors that a POSIX shell can redirect, which limits the parts of a unit.
 const LOG_FILES: std::ops::RangeInclusive<u8> = 3..=9;
 
 /// One program of a unit.
@@ -60,18 +57,15 @@ pub(super) struct Part {
 #[derive(Clone, Debug)]
 pub(super) struct Unit {
     pub(super) name: String,
-    /// Network namespace.
+    /// The name of the network namespace.
     pub(super) network: String,
-    /// Lines of shell that run first, in the unit's mount namespace.
+    /// Shell commands that run first, in the unit's mount namespace.
     pub(super) setup: String,
     pub(super) parts: Vec<Part>,
 }
 
 impl Unit {
-    /// Starts it. The programs get ready by themselves.
-    ///
-    /// # Errors
-    /// It cannot be started.
+    /// Starts the unit without waiting for its programs to become ready.
     pub(super) async fn start(&self, layout: &Layout) -> anyhow::Result<()> {
         let record = record(layout, &self.name);
         let script = record.with_extension("sh");
@@ -79,7 +73,7 @@ impl Unit {
         std::fs::create_dir_all(layout.logs())?;
         std::fs::write(&script, self.script(&layout.logs()))?;
         let log = std::fs::File::create(layout.logs().join(format!("{}.log", self.name)))?;
-        // A session of its own: it hears nothing of the terminal.
+        // A separate session keeps terminal signals away from the unit.
         let mut child = Command::new("setsid")
             .args(["sh", "-c", ENTER, &self.name])
             .arg(&record)
@@ -91,7 +85,7 @@ impl Unit {
             .spawn()
             .context("start setsid")?;
         let recorded = wait_until("the unit is recorded", DEADLINE, async || {
-            Ok(Process::recorded(&record).is_some_and(|process| process.runs())
+            Ok(Process::recorded(&record).is_some_and(|process| process.is_running())
                 || child.try_wait()?.is_some())
         });
         recorded.await.with_context(|| format!("start {}", self.name))
@@ -99,7 +93,7 @@ impl Unit {
 
     fn script(&self, logs: &Path) -> String {
         let mut script = PRELUDE.to_owned();
-        // Logs are opened first: what is mounted may cover their folder.
+        // Logs are opened first, because the setup may mount over their directory.
         for (file, part) in LOG_FILES.zip(&self.parts) {
             let log = logs.join(format!("{}-{}.log", self.name, part.name));
             script += &format!("exec {file}>>{}\n", quoted(&log.display().to_string()));
@@ -118,34 +112,31 @@ impl Unit {
     }
 }
 
-/// As one word of the shell.
+/// Quotes a string as a single shell word.
 pub(super) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Where the process of a unit is written down.
+/// Returns the file that records the process of a unit.
 fn record(layout: &Layout, unit: &str) -> PathBuf {
     layout.path("units").join(unit)
 }
 
-/// Whether the unit runs.
-pub(super) fn runs(layout: &Layout, unit: &str) -> bool {
-    Process::recorded(&record(layout, unit)).is_some_and(|process| process.runs())
+/// Returns whether the unit is running.
+pub(super) fn is_running(layout: &Layout, unit: &str) -> bool {
+    Process::recorded(&record(layout, unit)).is_some_and(|process| process.is_running())
 }
 
-/// Kills a unit; returns when all of its processes are gone. One that does not run is left alone.
-///
-/// # Errors
-/// They do not go.
-pub(super) async fn end(layout: &Layout, unit: &str) -> anyhow::Result<()> {
+/// Kills a unit, if it is running, and waits until all of its processes have exited.
+pub(super) async fn stop(layout: &Layout, unit: &str) -> anyhow::Result<()> {
     let record = record(layout, unit);
     if let Some(process) = Process::recorded(&record) {
-        wait_until("all of its processes are gone", DEADLINE, async || {
-            if !process.runs() {
+        wait_until("all processes of the unit have exited", DEADLINE, async || {
+            if !process.is_running() {
                 return Ok(true);
             }
-            // The outer process waits for the first one of the namespace, and the kernel lets that
-            // one end after all others.
+            // The outer process waits for the namespace's init process, which the kernel reaps only
+            // after all others.
             let first = process.children();
             for id in if first.is_empty() { vec![process.id] } else { first } {
                 signal(id)?;
@@ -153,13 +144,13 @@ pub(super) async fn end(layout: &Layout, unit: &str) -> anyhow::Result<()> {
             Ok(false)
         })
         .await
-        .with_context(|| format!("end {unit}"))?;
+        .with_context(|| format!("stop {unit}"))?;
         std::fs::remove_file(&record)?;
     }
     Ok(())
 }
 
-/// All units that were started.
+/// Returns the names of all units that were started.
 pub(super) fn recorded(layout: &Layout) -> anyhow::Result<Vec<String>> {
     let Ok(entries) = std::fs::read_dir(layout.path("units")) else { return Ok(Vec::new()) };
     let mut units = Vec::new();
@@ -173,12 +164,9 @@ pub(super) fn recorded(layout: &Layout) -> anyhow::Result<Vec<String>> {
     Ok(units)
 }
 
-/// Kills what still runs in a network namespace of the cluster, also without a record.
-///
-/// # Errors
-/// It does not go.
-pub(super) async fn end_all_in(network: &str) -> anyhow::Result<()> {
-    wait_until("its processes are gone", DEADLINE, async || {
+/// Kills all processes in a network namespace, including unrecorded ones.
+pub(super) async fn kill_all_in(network: &str) -> anyhow::Result<()> {
+    wait_until("all processes have exited", DEADLINE, async || {
         let processes = processes_in(network)?;
         for process in &processes {
             signal(process.id)?;
@@ -186,30 +174,30 @@ pub(super) async fn end_all_in(network: &str) -> anyhow::Result<()> {
         Ok(processes.is_empty())
     })
     .await
-    .with_context(|| format!("end what runs in {network}"))
+    .with_context(|| format!("kill the processes in {network}"))
 }
 
-/// Kills what runs in the network of this process, which is that of a Pod.
+/// Kills all processes that share the network namespace of `process`, which belongs to a Pod.
 ///
 /// # Errors
-/// It has ended, or has the network of this program; or the kernel's answer.
-pub(super) fn kill_all_beside(process: Process) -> anyhow::Result<()> {
+/// Fails if the process has exited or shares the caller's network namespace.
+pub(super) fn kill_network_of(process: Process) -> anyhow::Result<()> {
     let network = |id: &str| Network::at(&Path::new("/proc").join(id).join("ns/net"));
-    let of_pod = network(&process.id.to_string()).context("the process has ended")?;
-    ensure!(Some(of_pod) != network("self"), "the process is in no network of its own");
+    let of_pod = network(&process.id.to_string()).context("process has exited")?;
+    ensure!(Some(of_pod) != network("self"), "process is in the host network namespace");
     for process in of_pod.processes()? {
         signal(process.id)?;
     }
     Ok(())
 }
 
-/// Processes in a network namespace. None, if it is not there.
+/// Returns the processes in a network namespace, or none if it does not exist.
 fn processes_in(network: &str) -> anyhow::Result<Vec<Process>> {
     let network = Network::at(&Path::new("/run/netns").join(network));
     network.map_or_else(|| Ok(Vec::new()), Network::processes)
 }
 
-/// A network namespace, as the kernel tells it from others.
+/// The kernel's identity of a network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Network {
     device: u64,
@@ -217,7 +205,7 @@ struct Network {
 }
 
 impl Network {
-    /// The one that this file stands for.
+    /// Returns the namespace that this file refers to.
     fn at(path: &Path) -> Option<Self> {
         let file = std::fs::metadata(path).ok()?;
         Some(Self { device: file.dev(), inode: file.ino() })
@@ -228,7 +216,7 @@ impl Network {
         for entry in std::fs::read_dir("/proc")? {
             let entry = entry?;
             let Ok(id) = entry.file_name().to_string_lossy().parse() else { continue };
-            // A process that has ended has no namespace.
+            // A process that has exited has no namespace.
             if Self::at(&entry.path().join("ns/net")) == Some(self) {
                 processes.extend(Process::now(id));
             }
@@ -237,10 +225,7 @@ impl Network {
     }
 }
 
-/// All processes of the cluster that are not in pods.
-///
-/// # Errors
-/// The kernel does not tell.
+/// Returns all processes of the cluster that are not in Pods.
 pub(super) fn processes(layout: &Layout) -> anyhow::Result<Vec<Process>> {
     let mut all = Vec::new();
     for network in host::namespaces(layout) {
@@ -251,51 +236,51 @@ pub(super) fn processes(layout: &Layout) -> anyhow::Result<Vec<Process>> {
 
 fn signal(id: i32) -> anyhow::Result<()> {
     match kill(Pid::from_raw(id), Signal::SIGKILL) {
-        // It ended meanwhile.
+        // ESRCH means that the process has already exited.
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
         Err(error) => Err(error).with_context(|| format!("kill process {id}")),
     }
 }
 
-/// A process, told from a later one with the same id by the time of its start.
+/// A process, identified by its id and its start time because ids are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) id: i32,
     state: char,
-    /// Unit: ticks since the machine started.
+    /// The start time in clock ticks since boot.
     start: u64,
 }
 
 impl Process {
     fn recorded(record: &Path) -> Option<Self> {
-        Self::parsed(&std::fs::read_to_string(record).ok()?)
+        Self::parse(&std::fs::read_to_string(record).ok()?)
     }
 
-    /// From the text of `/proc/<id>/stat`.
-    fn parsed(stat: &str) -> Option<Self> {
+    /// Parses the content of `/proc/<id>/stat`.
+    fn parse(stat: &str) -> Option<Self> {
         let (id, rest) = stat.split_once(" (")?;
-        // The name of the program may hold anything.
+        // The program name may contain any character, including parentheses.
         let (_, rest) = rest.rsplit_once(") ")?;
         let mut fields = rest.split(' ');
         let state = fields.next()?.chars().next()?;
-        // Field 22, and the state is field 3.
+        // The start time is field 22, and the state is field 3.
         let start = fields.nth(18)?.parse().ok()?;
         Some(Self { id: id.parse().ok()?, state, start })
     }
 
-    /// The process that has this id now.
+    /// Returns the process that currently has this id.
     pub(super) fn now(id: i32) -> Option<Self> {
-        Self::parsed(&std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
+        Self::parse(&std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
     }
 
-    pub(super) fn runs(self) -> bool {
+    pub(super) fn is_running(self) -> bool {
         let now = Self::now(self.id);
         now.is_some_and(|now| now.start == self.start && !matches!(now.state, 'Z' | 'X'))
     }
 
     fn children(self) -> Vec<i32> {
         let id = self.id;
-        // None, once it has ended.
+        // A process that has exited has no children.
         let ids = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
         ids.unwrap_or_default().split_whitespace().filter_map(|id| id.parse().ok()).collect()
     }
@@ -303,14 +288,10 @@ impl Process {
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// The group in which containerd makes those of Kubernetes' containers, whichever node it is.
+/// The parent cgroup of the containers of all nodes.
 const PARENT: &str = "k8s.io";
 
-/// Where the groups of these containers may be: in the one hierarchy of version 2, or in each of
-/// version 1.
-///
-/// # Errors
-/// The kernel has no control groups.
+/// Returns the possible cgroup directories of these containers, for both cgroup v1 and v2.
 pub(super) fn cgroup_dirs(containers: &[String]) -> anyhow::Result<Vec<PathBuf>> {
     let in_hierarchy =
         |root: &Path| containers.iter().map(|id| root.join(PARENT).join(id)).collect::<Vec<_>>();
@@ -321,7 +302,7 @@ fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
     let mut roots = vec![PathBuf::from(ROOT)];
     for entry in std::fs::read_dir(ROOT)? {
         let entry = entry?;
-        // Version 1 has links for hierarchies of two names.
+        // Skip the symlinks that cgroup v1 has for hierarchies with two names.
         if entry.file_type()?.is_dir() {
             roots.push(entry.path());
         }
@@ -329,14 +310,11 @@ fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
     Ok(roots)
 }
 
-/// The processes of a group and of all below it.
-///
-/// # Errors
-/// The kernel does not tell.
-pub(super) fn cgroup_processes(folder: &Path) -> anyhow::Result<Vec<Process>> {
-    let Ok(entries) = std::fs::read_dir(folder) else { return Ok(Vec::new()) };
-    // A group that is removed meanwhile has none.
-    let ids = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+/// Returns the processes of a cgroup and its descendants.
+pub(super) fn cgroup_processes(dir: &Path) -> anyhow::Result<Vec<Process>> {
+    let Ok(entries) = std::fs::read_dir(dir) else { return Ok(Vec::new()) };
+    // A cgroup that is removed concurrently has no processes.
+    let ids = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     let ids = ids.lines().filter_map(|id| id.parse().ok());
     let mut found: Vec<Process> = ids.filter_map(Process::now).collect();
     for entry in entries {
@@ -348,25 +326,22 @@ pub(super) fn cgroup_processes(folder: &Path) -> anyhow::Result<Vec<Process>> {
     Ok(found)
 }
 
-/// Removes the groups of these containers, which have ended.
-///
-/// # Errors
-/// One has processes.
+/// Removes the cgroups of containers that have exited.
 pub(super) async fn remove_cgroups(containers: &[String]) -> anyhow::Result<()> {
-    for folder in cgroup_dirs(containers)? {
-        // The kernel needs a moment to see it.
-        wait_until("a control group is empty", DEADLINE, async || Ok(removed(&folder)?)).await?;
+    for dir in cgroup_dirs(containers)? {
+        // The kernel needs a moment to notice that the cgroup is empty.
+        wait_until("a control group is empty", DEADLINE, async || Ok(remove_tree(&dir)?)).await?;
     }
     for root in hierarchies()? {
-        // Other containers of the machine may be in it.
+        // The removal fails if the host has other containers in this cgroup.
         drop(std::fs::remove_dir(root.join(PARENT)));
     }
     Ok(())
 }
 
-/// Removes what can be removed; whether all is gone.
-fn removed(folder: &Path) -> std::io::Result<bool> {
-    let entries = match std::fs::read_dir(folder) {
+/// Removes a cgroup tree as far as possible and returns whether it is gone.
+fn remove_tree(dir: &Path) -> std::io::Result<bool> {
+    let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
         Err(error) => return Err(error),
@@ -375,11 +350,11 @@ fn removed(folder: &Path) -> std::io::Result<bool> {
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            all &= removed(&entry.path())?;
+            all &= remove_tree(&entry.path())?;
         }
     }
-    // The files of a group go with it.
-    Ok(match std::fs::remove_dir(folder) {
+    // Removing a cgroup directory also removes its files.
+    Ok(match std::fs::remove_dir(dir) {
         Ok(()) => all,
         Err(error) if error.kind() == ErrorKind::NotFound => all,
         Err(_busy) => false,
@@ -392,22 +367,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_read_from_the_kernels_line() {
+    fn process_is_parsed_from_proc_stat() {
         let rest = "1 2 3 0 -1 4194304 163 0 0 0 0 0 0 0 20 0 1 0 2451652 2654208 358";
-        let parsed = Process::parsed(&format!("90 (a) (b) S {rest}"));
+        let parsed = Process::parse(&format!("90 (a) (b) S {rest}"));
         assert_eq!(parsed, Some(Process { id: 90, state: 'S', start: 2_451_652 }));
-        assert_eq!(Process::parsed("90 (sh) S 1 2"), None);
+        assert_eq!(Process::parse("90 (sh) S 1 2"), None);
     }
 
     #[test]
-    fn a_later_process_of_the_same_id_is_another_one() {
+    fn reused_process_id_is_detected() {
         let own = Process::now(i32::try_from(std::process::id()).unwrap()).unwrap();
-        assert!(own.runs());
-        assert!(!Process { start: own.start + 1, ..own }.runs());
+        assert!(own.is_running());
+        assert!(!Process { start: own.start + 1, ..own }.is_running());
     }
 
     #[test]
-    fn words_reach_the_program_as_they_are() {
+    fn quoted_words_reach_the_program_unchanged() {
         let word = "it's \"$HOME\" \\ `x`";
         let output = std::process::Command::new("sh")
             .args(["-c", &format!("printf %s {}", quoted(word))])

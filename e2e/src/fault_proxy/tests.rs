@@ -1,4 +1,4 @@
-//! Against a real server: each fault is what it says, and without faults nothing is changed.
+//! Tests against a real server: each fault behaves as documented, and other traffic is unchanged.
 
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
@@ -9,7 +9,7 @@ use super::*;
 use crate::seaweed::signed::Request;
 use crate::seaweed::{Credentials, Seaweed};
 
-/// Longer than a read of a socket.
+/// The object size, which exceeds a single socket read.
 const LEN: usize = 300_000;
 
 struct World {
@@ -18,10 +18,10 @@ struct World {
     object: String,
 }
 
-type Answer = anyhow::Result<(StatusCode, Vec<u8>)>;
+type HttpResult = anyhow::Result<(StatusCode, Vec<u8>)>;
 
 impl World {
-    /// A proxy and an object of [`content`].
+    /// Starts a proxy and stores an object with [`content`].
     async fn new() -> Self {
         let server = Seaweed::shared().await.unwrap();
         let proxy = FaultProxy::start(server.address(), 7).await.unwrap();
@@ -32,12 +32,12 @@ impl World {
         world
     }
 
-    async fn send(&self, request: Request) -> Answer {
+    async fn send(&self, request: Request) -> HttpResult {
         let (status, body) = request.send(self.proxy.address(), &Credentials::admin()).await?;
         Ok((status, body.to_vec()))
     }
 
-    async fn get(&self) -> Answer {
+    async fn get(&self) -> HttpResult {
         self.send(Request::new(Method::GET, self.object.clone())).await
     }
 
@@ -47,20 +47,20 @@ impl World {
             .body(content())
     }
 
-    /// What the server holds, if anything.
+    /// Reads an object directly from the server.
     async fn stored(&self, name: &str) -> Option<Vec<u8>> {
         let get = Request::new(Method::GET, format!("{}-{name}", self.object));
         let (status, body) = self.server.send(get).await.unwrap();
         (status == StatusCode::OK).then(|| body.to_vec())
     }
 
-    fn met(&self, fault: Fault) -> u64 {
-        self.proxy.faults_met().get(&fault).copied().unwrap_or(0)
+    fn injected(&self, fault: Fault) -> u64 {
+        self.proxy.injected_faults().get(&fault).copied().unwrap_or(0)
     }
 }
 
 fn content() -> Bytes {
-    (0..LEN).map(|place| u8::try_from(place % 251).unwrap()).collect::<Vec<u8>>().into()
+    (0..LEN).map(|index| u8::try_from(index % 251).unwrap()).collect::<Vec<u8>>().into()
 }
 
 fn flipped_bits(one: &[u8], other: &[u8]) -> u32 {
@@ -69,7 +69,7 @@ fn flipped_bits(one: &[u8], other: &[u8]) -> u32 {
 }
 
 #[tokio::test]
-async fn without_faults_nothing_is_changed_and_all_is_counted() {
+async fn traffic_without_faults_is_forwarded_and_counted() {
     let world = World::new().await;
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
     assert_eq!(world.get().await.unwrap(), (StatusCode::OK, content().to_vec()));
@@ -80,11 +80,11 @@ async fn without_faults_nothing_is_changed_and_all_is_counted() {
         (Call::Get, Traffic { requests: 1, to_server: 0, to_client: len }),
     ]);
     assert_eq!(world.proxy.traffic(), expected);
-    assert_eq!(world.proxy.faults_met(), BTreeMap::new());
+    assert_eq!(world.proxy.injected_faults(), BTreeMap::new());
 }
 
 #[tokio::test]
-async fn refusals_have_their_status_and_reach_no_server() {
+async fn error_responses_do_not_reach_the_server() {
     let world = World::new().await;
     for (fault, status) in [
         (Fault::InternalError, StatusCode::INTERNAL_SERVER_ERROR),
@@ -95,13 +95,13 @@ async fn refusals_have_their_status_and_reach_no_server() {
     ] {
         world.proxy.fail_next(Call::Put, fault);
         assert_eq!(world.send(world.put("a")).await.unwrap().0, status, "{fault:?}");
-        assert_eq!((world.stored("a").await, world.met(fault)), (None, 1), "{fault:?}");
+        assert_eq!((world.stored("a").await, world.injected(fault)), (None, 1), "{fault:?}");
     }
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn a_connection_ends_before_or_after_the_put() {
+async fn connection_is_reset_before_or_after_the_put() {
     let world = World::new().await;
     for (fault, stored) in
         [(Fault::Reset, false), (Fault::HoldBefore, false), (Fault::HoldAfter, true)]
@@ -109,17 +109,21 @@ async fn a_connection_ends_before_or_after_the_put() {
         let name = format!("{fault:?}");
         world.proxy.fail_next(Call::Put, fault);
         assert!(world.send(world.put(&name)).await.is_err(), "{name}");
-        assert_eq!((world.stored(&name).await.is_some(), world.met(fault)), (stored, 1), "{name}");
+        assert_eq!(
+            (world.stored(&name).await.is_some(), world.injected(fault)),
+            (stored, 1),
+            "{name}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_put_that_was_done_is_answered_as_failed() {
+async fn successful_put_can_be_reported_as_failed() {
     let world = World::new().await;
     world.proxy.fail_next(Call::Put, Fault::FailedAfterSuccess);
     let (status, _) = world.send(world.put("a")).await.unwrap();
     assert_eq!(
-        (status, world.met(Fault::FailedAfterSuccess)),
+        (status, world.injected(Fault::FailedAfterSuccess)),
         (StatusCode::PRECONDITION_FAILED, 1)
     );
     assert_eq!(world.stored("a").await.unwrap(), content());
@@ -130,51 +134,51 @@ async fn bodies_are_cut_flipped_and_slowed() {
     let world = World::new().await;
     world.proxy.fail_next(Call::Get, Fault::CutBody);
     assert!(world.get().await.is_err());
-    world.proxy.fail_next(Call::Get, Fault::FlipAnswer);
+    world.proxy.fail_next(Call::Get, Fault::FlipResponse);
     assert_eq!(flipped_bits(&world.get().await.unwrap().1, &content()), 1);
     world.proxy.fail_next(Call::Get, Fault::SlowBody);
-    let begin = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     assert_eq!(world.get().await.unwrap().1, content());
-    assert!(begin.elapsed() >= Duration::from_millis(450), "{:?}", begin.elapsed());
-    for fault in [Fault::CutBody, Fault::FlipAnswer, Fault::SlowBody] {
-        assert_eq!(world.met(fault), 1, "{fault:?}");
+    assert!(start.elapsed() >= Duration::from_millis(450), "{:?}", start.elapsed());
+    for fault in [Fault::CutBody, Fault::FlipResponse, Fault::SlowBody] {
+        assert_eq!(world.injected(fault), 1, "{fault:?}");
     }
 }
 
 #[tokio::test]
-async fn a_bit_flipped_in_a_put_is_stored_unless_a_checksum_goes_with_it() {
+async fn corrupted_put_is_stored_unless_checksummed() {
     let world = World::new().await;
     world.proxy.fail_next(Call::Put, Fault::FlipPut);
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
     assert_eq!(flipped_bits(&world.stored("a").await.unwrap(), &content()), 1);
 
-    // CRC-32C of the content, in base64.
+    // The header is the CRC-32C of the content in base64.
     let checked = || world.put("b").header("x-amz-checksum-crc32c", "bhUrcQ==");
     world.proxy.fail_next(Call::Put, Fault::FlipPut);
     assert_eq!(world.send(checked()).await.unwrap().0, StatusCode::BAD_REQUEST);
-    assert_eq!((world.stored("b").await, world.met(Fault::FlipPut)), (None, 2));
+    assert_eq!((world.stored("b").await, world.injected(Fault::FlipPut)), (None, 2));
     assert_eq!(world.send(checked()).await.unwrap().0, StatusCode::OK);
     assert_eq!(world.stored("b").await.unwrap(), content());
 }
 
 #[tokio::test]
-async fn refused_connections_are_refused_until_they_are_taken_again() {
+async fn connections_are_refused_until_accepted_again() {
     let world = World::new().await;
-    world.proxy.refuse_connections().await.unwrap();
+    world.proxy.refuse_connections().await;
     assert!(world.get().await.is_err());
     world.proxy.accept_connections().await.unwrap();
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn a_held_request_and_all_after_it_stand_still() {
+async fn held_request_blocks_all_later_requests() {
     let world = World::new().await;
     for (side, stored) in [(Side::Before, false), (Side::After, true)] {
         let name = format!("{side:?}");
         world.proxy.hold_at(2, side);
         assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
         tokio::select! {
-            answer = world.send(world.put(&name)) => panic!("{answer:?}"),
+            response = world.send(world.put(&name)) => panic!("{response:?}"),
             () = world.proxy.held() => {}
         }
         assert_eq!(world.stored(&name).await.is_some(), stored, "{side:?}");
@@ -186,33 +190,33 @@ async fn a_held_request_and_all_after_it_stand_still() {
 }
 
 #[tokio::test]
-async fn only_requests_of_the_held_kind_and_path_are_held() {
+async fn only_matching_requests_are_held() {
     let world = World::new().await;
     world.proxy.hold_next(Call::Put, |path| path.ends_with("held"), Side::Before);
     let get = Request::new(Method::GET, format!("{}-held", world.object));
     assert_eq!(world.send(get).await.unwrap().0, StatusCode::NOT_FOUND);
     assert_eq!(world.send(world.put("other")).await.unwrap().0, StatusCode::OK);
     tokio::select! {
-        answer = world.send(world.put("held")) => panic!("{answer:?}"),
+        response = world.send(world.put("held")) => panic!("{response:?}"),
         () = world.proxy.held() => {}
     }
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn while_puts_are_held_all_else_goes_on() {
+async fn other_requests_proceed_while_puts_are_held() {
     let world = World::new().await;
     world.proxy.hold_call_at(Call::Put, 1, Side::After);
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
     tokio::select! {
-        answer = world.send(world.put("held")) => panic!("{answer:?}"),
+        response = world.send(world.put("held")) => panic!("{response:?}"),
         () = world.proxy.held() => {}
     }
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn random_faults_are_as_many_as_asked_for_and_only_those() {
+async fn random_faults_follow_the_configured_rate() {
     let world = World::new().await;
     world.proxy.fail_at_random(300, &[Fault::SlowDown, Fault::Conflict]);
     let mut slowed = 0;
@@ -220,20 +224,20 @@ async fn random_faults_are_as_many_as_asked_for_and_only_those() {
         slowed += u64::from(world.get().await.unwrap().0 == StatusCode::SERVICE_UNAVAILABLE);
     }
     assert!((15..45).contains(&slowed), "{slowed}");
-    assert_eq!(world.proxy.faults_met(), BTreeMap::from([(Fault::SlowDown, slowed)]));
-    world.proxy.calm();
+    assert_eq!(world.proxy.injected_faults(), BTreeMap::from([(Fault::SlowDown, slowed)]));
+    world.proxy.clear_random_faults();
     for _ in 0..20 {
         assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
     }
 }
 
 #[tokio::test]
-async fn the_host_that_the_client_named_reaches_the_server() {
+async fn host_header_is_preserved() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let proxy = FaultProxy::start(listener.local_addr().unwrap(), 7).await.unwrap();
     let url = format!("{}/x?list-type=2", proxy.url()).parse().unwrap();
     let client = Client::builder(TokioExecutor::new()).build_http::<http_body_util::Empty<Bytes>>();
-    let asking = client.get(url);
+    let request = client.get(url);
     let serving = async {
         let (mut connection, _) = listener.accept().await.unwrap();
         let mut head = Vec::new();
@@ -242,12 +246,12 @@ async fn the_host_that_the_client_named_reaches_the_server() {
             tokio::io::AsyncReadExt::read_exact(&mut connection, &mut byte).await.unwrap();
             head.extend(byte);
         }
-        let answer = b"HTTP/1.1 204 No Content\r\n\r\n";
-        tokio::io::AsyncWriteExt::write_all(&mut connection, answer).await.unwrap();
+        let response = b"HTTP/1.1 204 No Content\r\n\r\n";
+        tokio::io::AsyncWriteExt::write_all(&mut connection, response).await.unwrap();
         String::from_utf8(head).unwrap()
     };
-    let (answer, head) = tokio::join!(asking, serving);
-    assert_eq!(answer.unwrap().into_body().collect().await.unwrap().to_bytes().len(), 0);
+    let (response, head) = tokio::join!(request, serving);
+    assert_eq!(response.unwrap().into_body().collect().await.unwrap().to_bytes().len(), 0);
     let host = format!("\r\nhost: {}\r\n", proxy.address());
     assert!(head.to_lowercase().contains(&host), "{head}");
     assert_eq!(proxy.traffic().keys().copied().collect::<Vec<_>>(), [Call::List]);

@@ -1,17 +1,17 @@
-//! From an append in one Pod to its push in another.
+//! Measures the latency from an append in one Pod to its push in another.
 //!
-//! Each record carries the time at which it was sent. Sender and receiver are processes of one
-//! machine, whose containers share its clock, so the difference is the time on the way. Between
-//! machines it would also hold the difference of their clocks.
+//! Each record carries its send time. Producer and consumer run on one machine and share its clock,
+//! so the difference is the true latency. Across machines it would include clock skew.
 
 use std::collections::HashMap;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use parking_lot::Mutex;
 use pyramid_protocol::net::{self, TcpAccept};
 use pyramid_protocol::pb::v1::append_response::Answer as Appended;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
@@ -29,25 +29,25 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
-/// Pusher, Writer and Stream may all come later than this program.
-const BEGIN: Duration = Duration::from_secs(90);
+/// The time to wait for the pusher, the Writer and the Stream, which may start later.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY: Duration = Duration::from_secs(1);
-/// Appends that are on their way at once.
+/// The maximum number of appends in flight.
 const IN_FLIGHT_MAX: usize = 1024;
-/// What a record begins with: nanoseconds since 1970, and whether it counts.
+/// The length of a record's prefix: the send time in Unix nanoseconds and a "measured" flag.
 const HEAD_BYTES: usize = 9;
 
-/// How times are spread. Unit: microseconds.
+/// Latency percentiles in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spread {
+pub struct Percentiles {
     pub count: usize,
     pub p50_us: u64,
     pub p99_us: u64,
     pub max_us: u64,
 }
 
-impl Spread {
-    /// Of at least one time.
+impl Percentiles {
+    /// Computes the percentiles, or returns `None` if there are no samples.
     #[must_use]
     pub fn of(mut times: Vec<Duration>) -> Option<Self> {
         times.sort_unstable();
@@ -59,53 +59,52 @@ impl Spread {
     }
 }
 
-/// What the producer saw.
+/// The results of the producer.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Produced {
-    /// From the append to its answer.
-    pub acknowledged: Spread,
-    /// Sent per second.
+pub struct ProducerStats {
+    /// The latency from an append to its acknowledgement.
+    pub acknowledged: Percentiles,
+    /// The achieved number of appends per second.
     pub rate: f64,
 }
 
-/// Appends records of one append each, at a steady rate.
+/// Appends one record at a time at a steady rate.
 #[derive(Clone, Debug, Args)]
 pub struct Produce {
-    /// Where the pusher of this Pod takes appends.
+    /// Append endpoint of this Pod's pusher.
     #[arg(long, env = "PYRAMID_APPEND_ENDPOINT", default_value = "http://127.0.0.1:7410")]
     endpoint: Endpoint,
-    /// Which stream.
+    /// Stream to append to.
     #[arg(long)]
     stream: String,
     /// Appends per second.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// Appends that count.
+    /// Number of measured appends.
     #[arg(long, default_value_t = 30_000)]
     count: usize,
-    /// Appends before them, which do not.
+    /// Number of unmeasured appends to send first.
     #[arg(long, default_value_t = 5000)]
     warm_up: usize,
-    /// Length of a record's value.
+    /// Length of each record's value.
     #[arg(long, default_value_t = 1024)]
     bytes: usize,
 }
 
 impl Produce {
-    /// Appends, and prints a line of JSON: [`Produced`].
-    ///
-    /// # Errors
-    /// An append was refused, or there is no pusher or stream.
+    /// Sends the appends and prints [`ProducerStats`] as one line of JSON.
     pub async fn run(self) -> anyhow::Result<()> {
-        ensure!(self.bytes >= HEAD_BYTES, "a value has at least {HEAD_BYTES} bytes");
-        let mut local = timeout(BEGIN, self.open()).await.context("there is no stream")?;
+        ensure!(self.bytes >= HEAD_BYTES, "--bytes must be at least {HEAD_BYTES}");
+        let mut local = timeout(STARTUP_TIMEOUT, self.open())
+            .await
+            .context("timed out waiting for the stream")?;
         let (requests, outgoing) = mpsc::channel(IN_FLIGHT_MAX);
         let (sent, pending) = mpsc::channel(IN_FLIGHT_MAX);
-        let answers = local.append(ReceiverStream::new(outgoing)).await?.into_inner();
+        let responses = local.append(ReceiverStream::new(outgoing)).await?.into_inner();
         let (rate, times) =
-            tokio::try_join!(self.send(requests, sent), self.receive(answers, pending))?;
-        let acknowledged = Spread::of(times).context("nothing was appended")?;
-        say(&Produced { acknowledged, rate })
+            tokio::try_join!(self.send(requests, sent), self.receive(responses, pending))?;
+        let acknowledged = Percentiles::of(times).context("nothing was appended")?;
+        print(&ProducerStats { acknowledged, rate })
     }
 
     async fn open(&self) -> LocalClient<Channel> {
@@ -122,20 +121,20 @@ impl Produce {
         }
     }
 
-    /// How many per second were sent of those that count.
+    /// Sends all appends and returns the rate achieved after the warm-up.
     async fn send(
         &self,
         requests: mpsc::Sender<AppendRequest>,
         sent: mpsc::Sender<Instant>,
     ) -> anyhow::Result<f64> {
         let mut ticks = interval(Duration::from_secs(1) / self.rate);
-        // Who is late catches up: the rate holds.
+        // Catch up after a delay, so that the average rate holds.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-        let mut begin = Instant::now();
+        let mut start = Instant::now();
         for number in 0..self.warm_up + self.count {
             ticks.tick().await;
             if number == self.warm_up {
-                begin = Instant::now();
+                start = Instant::now();
             }
             let mut value = now_ns()?.to_be_bytes().to_vec();
             value.push(u8::from(number >= self.warm_up));
@@ -146,27 +145,27 @@ impl Produce {
                 records: Records::encode(&[record])?.bytes().clone(),
                 ..AppendRequest::default()
             };
-            sent.send(Instant::now()).await.context("answers have ended")?;
-            requests.send(request).await.context("the pusher has ended the call")?;
+            sent.send(Instant::now()).await.context("response stream has ended")?;
+            requests.send(request).await.context("the pusher closed the call")?;
         }
-        let rate = f64::from(u32::try_from(self.count)?) / begin.elapsed().as_secs_f64();
+        let rate = f64::from(u32::try_from(self.count)?) / start.elapsed().as_secs_f64();
         Ok(rate)
     }
 
-    /// Answers come in the order of the requests.
+    /// Collects the latencies. Responses arrive in request order.
     async fn receive(
         &self,
-        mut answers: Streaming<AppendResponse>,
+        mut responses: Streaming<AppendResponse>,
         mut pending: mpsc::Receiver<Instant>,
     ) -> anyhow::Result<Vec<Duration>> {
         let mut times = Vec::with_capacity(self.count);
         for number in 0..self.warm_up + self.count {
-            let answer = answers.message().await?.and_then(|answer| answer.answer);
-            match answer.context("the pusher has ended the call")? {
+            let response = responses.message().await?.and_then(|response| response.answer);
+            match response.context("the pusher closed the call")? {
                 Appended::Appended(_) => {}
                 Appended::Refused(refusal) => anyhow::bail!(refusal.message),
             }
-            let sent = pending.recv().await.context("an answer to no request")?;
+            let sent = pending.recv().await.context("response without a request")?;
             if number >= self.warm_up {
                 times.push(sent.elapsed());
             }
@@ -175,32 +174,29 @@ impl Produce {
     }
 }
 
-/// Takes pushes as an application does, with its position in memory.
+/// Accepts pushes like an application and keeps its position in memory.
 #[derive(Clone, Debug, Args)]
 pub struct Consume {
-    /// Where the pusher finds it.
+    /// Address to accept pushes on.
     #[arg(long, default_value = "127.0.0.1:50051")]
     listen: SocketAddr,
-    /// Records that count; after them the line is printed.
+    /// Number of measured records after which the results are printed.
     #[arg(long, default_value_t = 30_000)]
     count: usize,
 }
 
 impl Consume {
-    /// Serves until it is ended; prints a line of JSON, a [`Spread`], when all have come.
-    ///
-    /// # Errors
-    /// It cannot listen.
+    /// Serves pushes, and prints [`Percentiles`] as one line of JSON once all records have arrived.
     pub async fn run(self) -> anyhow::Result<()> {
         let accept = TcpAccept::bind(self.listen).await?;
-        let service = Service { count: self.count, seen: Arc::default() };
+        let service = Service { count: self.count, state: Arc::default() };
         let server = net::server().add_service(ConsumerServer::new(service));
         Ok(server.serve_with_incoming(net::incoming(accept)).await?)
     }
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct ConsumerState {
     positions: HashMap<String, Position>,
     times: Vec<Duration>,
 }
@@ -208,25 +204,25 @@ struct Seen {
 #[derive(Debug)]
 struct Service {
     count: usize,
-    seen: Arc<Mutex<Seen>>,
+    state: Arc<Mutex<ConsumerState>>,
 }
 
 #[tonic::async_trait]
 impl Consumer for Service {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let answer = now_ns()
-            .and_then(|now| seen.push(request.into_inner(), now, self.count))
+        let mut state = self.state.lock();
+        let response = now_ns()
+            .and_then(|now| state.push(request.into_inner(), now, self.count))
             .map_err(|error| Status::internal(format!("{error:#}")))?;
-        Ok(Response::new(PushResponse { answer: Some(answer) }))
+        Ok(Response::new(PushResponse { answer: Some(response) }))
     }
 }
 
-impl Seen {
+impl ConsumerState {
     fn push(&mut self, push: PushRequest, now_ns: u64, count: usize) -> anyhow::Result<Answer> {
-        let next = push.next.context("the push does not say where it ends")?;
+        let next = push.next.context("push has no next position")?;
         let stored = self.positions.get(&push.stream).copied();
-        // Without a position we begin wherever the pusher does.
+        // A push without a base matches only while no position is stored.
         if stored != push.base {
             return Ok(Answer::WrongOffset(WrongOffset { stored }));
         }
@@ -241,24 +237,24 @@ impl Seen {
         }
         self.positions.insert(push.stream, next);
         if before < count && self.times.len() >= count {
-            say(&Spread::of(self.times.clone()).context("nothing has come")?)?;
+            print(&Percentiles::of(self.times.clone()).context("no records were received")?)?;
         }
         Ok(Answer::Accepted(Accepted { next: Some(next) }))
     }
 }
 
-/// When a record was sent, if it counts.
+/// Returns the send time of a measured record.
 fn sent_ns(value: &[u8]) -> Option<u64> {
     let (sent, rest) = value.split_first_chunk()?;
     (rest.first() == Some(&1)).then(|| u64::from_be_bytes(*sent))
 }
 
-#[expect(clippy::disallowed_methods, reason = "two processes compare what they read")]
+#[expect(clippy::disallowed_methods, reason = "two processes compare wall-clock times")]
 fn now_ns() -> anyhow::Result<u64> {
     Ok(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos())?)
 }
 
-fn say(value: &impl Serialize) -> anyhow::Result<()> {
+pub(super) fn print(value: &impl Serialize) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(value)?)?)
 }
 
@@ -267,17 +263,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spread_names_the_middle_the_hundredth_and_the_greatest() {
+    fn percentiles_are_computed_from_unsorted_samples() {
         let times = (0..=100).rev().map(Duration::from_micros).collect();
-        let spread = Spread { count: 101, p50_us: 50, p99_us: 99, max_us: 100 };
-        assert_eq!(Spread::of(times), Some(spread));
-        let one = Spread { count: 1, p50_us: 7, p99_us: 7, max_us: 7 };
-        assert_eq!(Spread::of(vec![Duration::from_micros(7)]), Some(one));
-        assert_eq!(Spread::of(Vec::new()), None);
+        let percentiles = Percentiles { count: 101, p50_us: 50, p99_us: 99, max_us: 100 };
+        assert_eq!(Percentiles::of(times), Some(percentiles));
+        let one = Percentiles { count: 1, p50_us: 7, p99_us: 7, max_us: 7 };
+        assert_eq!(Percentiles::of(vec![Duration::from_micros(7)]), Some(one));
+        assert_eq!(Percentiles::of(Vec::new()), None);
     }
 
     #[test]
-    fn only_records_after_the_warm_up_count() {
+    fn warm_up_records_are_not_measured() {
         let value = |counts| [&7_u64.to_be_bytes()[..], &[counts, b'x']].concat();
         assert_eq!(sent_ns(&value(1)), Some(7));
         assert_eq!(sent_ns(&value(0)), None);
@@ -285,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_push_is_counted_once() {
+    fn repeated_push_is_counted_once() {
         let record = |counts| Record {
             value: [&1_000_u64.to_be_bytes()[..], &[counts]].concat().into(),
             headers: Vec::new(),
@@ -299,11 +295,11 @@ mod tests {
             next: Some(next),
             ..PushRequest::default()
         };
-        let mut seen = Seen::default();
+        let mut state = ConsumerState::default();
         let accepted = Answer::Accepted(Accepted { next: Some(next) });
-        assert_eq!(seen.push(push.clone(), 3_000, 9).unwrap(), accepted);
+        assert_eq!(state.push(push.clone(), 3_000, 9).unwrap(), accepted);
         let wrong = Answer::WrongOffset(WrongOffset { stored: Some(next) });
-        assert_eq!(seen.push(push, 4_000, 9).unwrap(), wrong);
-        assert_eq!(seen.times, [Duration::from_nanos(2_000)]);
+        assert_eq!(state.push(push, 4_000, 9).unwrap(), wrong);
+        assert_eq!(state.times, [Duration::from_nanos(2_000)]);
     }
 }

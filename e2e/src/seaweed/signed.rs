@@ -1,5 +1,5 @@
-//! Requests to S3 with a signature of version 4, for what the object store of the programs does not
-//! do: creating buckets, and sending what is wrong on purpose.
+//! S3 requests signed with Signature Version 4, for what the production client does not do:
+//! creating buckets and sending deliberately invalid requests.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -20,44 +20,41 @@ use crate::seaweed::{Credentials, REGION};
 #[derive(Clone, Debug)]
 pub struct Request {
     method: Method,
-    /// Of characters that need no escape.
+    /// The path, which must not need escaping.
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
-    /// What is sent in the place of the body that was signed.
+    /// The body to send instead of the signed one.
     sent: Option<Bytes>,
 }
 
 impl Request {
-    /// A request without a body.
+    /// Creates a request without a body.
     #[must_use]
     pub fn new(method: Method, path: String) -> Self {
         Self { method, path, headers: Vec::new(), body: Bytes::new(), sent: None }
     }
 
-    /// With a header, whose name is in small letters.
+    /// Adds a header. The name must be lowercase.
     #[must_use]
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));
         self
     }
 
-    /// With a body.
+    /// Sets the body.
     #[must_use]
     pub fn body(self, body: Bytes) -> Self {
         Self { body, ..self }
     }
 
-    /// With another body than the one that is signed.
+    /// Sends a different body than the one that is signed.
     #[must_use]
     pub fn but_send(self, body: Bytes) -> Self {
         Self { sent: Some(body), ..self }
     }
 
-    /// Signs and sends it; the whole answer.
-    ///
-    /// # Errors
-    /// The connection failed.
+    /// Signs and sends the request, and returns the response status and body.
     pub async fn send(
         self,
         to: SocketAddr,
@@ -75,7 +72,7 @@ impl Request {
         credentials: &Credentials,
     ) -> anyhow::Result<http::Request<Full<Bytes>>> {
         let (day, instant) = now()?;
-        let digest = digits(&Sha256::digest(&self.body));
+        let digest = hex::encode(Sha256::digest(&self.body));
         let mut headers = self.headers;
         headers.push(("host", to.to_string()));
         headers.push(("x-amz-content-sha256", digest.clone()));
@@ -90,13 +87,13 @@ impl Request {
         }
         write!(canonical, "\n{names}\n{digest}")?;
         let scope = format!("{day}/{REGION}/s3/aws4_request");
-        let canonical = digits(&Sha256::digest(canonical));
+        let canonical = hex::encode(Sha256::digest(canonical));
         let to_sign = format!("AWS4-HMAC-SHA256\n{instant}\n{scope}\n{canonical}");
         let mut key = format!("AWS4{}", credentials.secret_key).into_bytes();
         for part in scope.split('/') {
             key = hmac(&key, part.as_bytes());
         }
-        let signature = digits(&hmac(&key, to_sign.as_bytes()));
+        let signature = hex::encode(hmac(&key, to_sign.as_bytes()));
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
             credentials.access_key
@@ -113,17 +110,18 @@ impl Request {
     }
 }
 
-/// Today, and this second, as a signature has them.
+/// Returns the current date and timestamp in the formats of the signature.
 fn now() -> anyhow::Result<(String, String)> {
     let seconds = i64::try_from(SystemClock.wall_ms() / 1000)?;
-    let now = OffsetDateTime::from_unix_timestamp(seconds).context("a time of this age")?;
+    let now =
+        OffsetDateTime::from_unix_timestamp(seconds).context("system time is out of range")?;
     let day = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
     let instant = format!("{day}T{:02}{:02}{:02}Z", now.hour(), now.minute(), now.second());
     Ok((day, instant))
 }
 
 fn hmac(key: &[u8], message: &[u8]) -> Vec<u8> {
-    /// Unit: bytes.
+    /// The SHA-256 block size in bytes.
     const BLOCK: usize = 64;
 
     let mut block = if key.len() > BLOCK { Sha256::digest(key).to_vec() } else { key.to_vec() };
@@ -133,24 +131,20 @@ fn hmac(key: &[u8], message: &[u8]) -> Vec<u8> {
     Sha256::new().chain_update(padded(0x5c)).chain_update(inner).finalize().to_vec()
 }
 
-fn digits(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_mac_is_that_of_the_standard() {
-        // RFC 4231, cases 2 and 6: a short key and one that is longer than a block.
+    fn hmac_matches_rfc_4231() {
+        // Test cases 2 and 6 cover a short key and one that is longer than a block.
         assert_eq!(
-            digits(&hmac(b"Jefe", b"what do ya want for nothing?")),
+            hex::encode(hmac(b"Jefe", b"what do ya want for nothing?")),
             "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843"
         );
         let message = b"Test Using Larger Than Block-Size Key - Hash Key First";
         assert_eq!(
-            digits(&hmac(&[0xaa; 131], message)),
+            hex::encode(hmac(&[0xaa; 131], message)),
             "60e431591ee0b67f0d8a26aacbf5b77f8e0bc6213728c5140546040f0ee37f54"
         );
     }

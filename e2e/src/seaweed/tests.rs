@@ -10,29 +10,29 @@ async fn get(server: &Seaweed, path: &str) -> (StatusCode, Bytes) {
 }
 
 #[tokio::test]
-async fn what_was_stored_is_there_after_a_kill_and_nothing_is_left_at_the_end() {
+async fn objects_survive_a_kill_and_drop_cleans_up() {
     let server = Seaweed::start().await.unwrap();
     let object = format!("/{}/a", server.new_bucket().await.unwrap());
     assert_eq!(put(&server, &object, "content").await, StatusCode::OK);
     server.kill().unwrap();
-    let asked = server.send(Request::new(Method::GET, object.clone())).await;
-    assert!(asked.is_err(), "{asked:?}");
-    server.start_again().await.unwrap();
+    let result = server.send(Request::new(Method::GET, object.clone())).await;
+    assert!(result.is_err(), "{result:?}");
+    server.restart().await.unwrap();
     assert_eq!(get(&server, &object).await, (StatusCode::OK, Bytes::from_static(b"content")));
 
-    let (folder, address) = (server.folder.clone(), server.address());
-    assert!(folder.is_dir());
+    let (dir, address) = (server.dir.clone(), server.address());
+    assert!(dir.is_dir());
     drop(server);
-    assert!(!folder.exists());
-    assert!(std::net::TcpListener::bind(address).is_ok(), "somebody still listens");
+    assert!(!dir.exists());
+    assert!(std::net::TcpListener::bind(address).is_ok(), "the port is still in use");
 }
 
 #[tokio::test]
-async fn each_user_may_do_what_the_list_says() {
+async fn user_permissions_are_enforced() {
     let server = Seaweed::shared().await.unwrap();
     let object = format!("/{}/a", server.new_bucket().await.unwrap());
     assert_eq!(put(server, &object, "content").await, StatusCode::OK);
-    let unknown = Credentials::new("nobody", "x");
+    let unknown = Credentials::new("unknown", "x");
     let wrong = Credentials { secret_key: "wrong".into(), ..Credentials::admin() };
     for (user, may_get, may_put) in [
         (Credentials::admin(), true, true),
@@ -42,32 +42,32 @@ async fn each_user_may_do_what_the_list_says() {
         (wrong, false, false),
     ] {
         let status = |may| if may { StatusCode::OK } else { StatusCode::FORBIDDEN };
-        let ask = |method, body: &'static str| {
+        let send = |method, body: &'static str| {
             let body = Bytes::from_static(body.as_bytes());
             Request::new(method, object.clone()).body(body).send(server.address(), &user)
         };
-        assert_eq!(ask(Method::GET, "").await.unwrap().0, status(may_get), "{user:?}");
-        assert_eq!(ask(Method::PUT, "x").await.unwrap().0, status(may_put), "{user:?}");
+        assert_eq!(send(Method::GET, "").await.unwrap().0, status(may_get), "{user:?}");
+        assert_eq!(send(Method::PUT, "x").await.unwrap().0, status(may_put), "{user:?}");
     }
 }
 
 #[tokio::test]
-async fn a_bucket_that_was_not_created_is_not_there() {
+async fn put_into_missing_bucket_fails() {
     let server = Seaweed::shared().await.unwrap();
     assert_eq!(put(server, "/no-such-bucket/a", "content").await, StatusCode::NOT_FOUND);
-    let there = format!("/{}/a", server.new_bucket().await.unwrap());
-    assert_eq!(put(server, &there, "content").await, StatusCode::OK);
+    let existing = format!("/{}/a", server.new_bucket().await.unwrap());
+    assert_eq!(put(server, &existing, "content").await, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn the_signed_digest_of_a_body_is_not_checked_but_its_checksum_is() {
+async fn checksum_is_verified_but_signed_digest_is_not() {
     let server = Seaweed::shared().await.unwrap();
     let object = format!("/{}/a", server.new_bucket().await.unwrap());
     let put = || Request::new(Method::PUT, object.clone()).body(Bytes::from_static(b"hello world"));
     let other = || Bytes::from_static(b"hellp world");
     assert_eq!(server.send(put().but_send(other())).await.unwrap().0, StatusCode::OK);
     assert_eq!(get(server, &object).await.1, other());
-    // CRC-32C of what is signed.
+    // The header is the CRC-32C of the signed body.
     let checked = || put().header("x-amz-checksum-crc32c", "yZRlqg==");
     let (status, body) = server.send(checked().but_send(other())).await.unwrap();
     assert_eq!(status, StatusCode::BAD_REQUEST);

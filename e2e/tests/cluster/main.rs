@@ -1,4 +1,4 @@
-//! A real Kubernetes, driven by kubectl and helm.
+//! Tests on a real Kubernetes cluster, driven through kubectl and helm.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "all of this is test code")]
 

@@ -1,30 +1,28 @@
-//! `docs/quickstart-kubernetes.md`, word for word.
+//! Runs the commands of `docs/quickstart-kubernetes.md` verbatim.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::{Folder, tell};
+use pyramid_e2e::process::{DEADLINE, TestDir, log_line};
 
 use crate::scenarios::shop::Shop;
 
 const PAGE: &str = include_str!("../../../docs/quickstart-kubernetes.md");
 
-/// Ends a hopeless wait.
-const DEADLINE: Duration = Duration::from_secs(600);
-/// What the Job appends.
-const OF_THE_JOB: u64 = 2;
-/// Those of the Job, and some of the producer.
+/// The number of orders that the Job appends.
+const JOB_ORDERS: u64 = 2;
+/// The minimum number of orders: those of the Job and some from the producer.
 const ORDERS_MIN: u64 = 50;
 
-/// One block of commands, and the heading above it.
+/// A shell block of a page, with the heading above it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Step<'a> {
     pub(crate) heading: &'a str,
     pub(crate) lines: String,
 }
 
-/// The blocks of commands on a page, in their order.
+/// Extracts the shell blocks of a page in order.
 pub(crate) fn steps(page: &str) -> Vec<Step<'_>> {
     let mut steps = Vec::new();
     let mut heading = "";
@@ -46,16 +44,16 @@ pub(crate) fn steps(page: &str) -> Vec<Step<'_>> {
 }
 
 #[test]
-fn blocks_of_commands_are_found_under_their_headings() {
+fn shell_blocks_are_extracted_with_their_headings() {
     let page = "## A\n\n```sh\none\ntwo\n```\ntext\n## B\n```text\nx\n```\n```sh\nthree\n```\n";
     let step = |heading, lines: &str| Step { heading, lines: lines.to_owned() };
     assert_eq!(steps(page), [step("A", "one\ntwo\n"), step("B", "three\n")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_command_of_the_page_does_what_the_page_says() {
-    let folder = Folder::new().unwrap();
-    let cluster = Cluster::start(&folder.join("cluster")).await.unwrap();
+async fn quickstart_commands_work_as_documented() {
+    let dir = TestDir::new().unwrap();
+    let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
     follow(&cluster).await.unwrap();
 }
 
@@ -68,27 +66,27 @@ async fn follow(cluster: &Cluster) -> anyhow::Result<()> {
             installed = Some(Instant::now());
         }
         if heading == "Look" {
-            let begin = installed.context("the page installs before it looks")?;
-            arrive(&shop, begin).await?;
+            let start = installed.context("the page has no Install section before Look")?;
+            arrive(&shop, start).await?;
         }
         if heading == "Remove" {
-            // Each order that the producer was answered for, once, in the order of its numbers.
-            complete = Some(shop.ends_complete_beside(OF_THE_JOB).await?);
+            // Every acknowledged order must be stored once and in sequence.
+            complete = Some(shop.finish_with_others(JOB_ORDERS).await?);
         }
-        let said = cluster.shell(&lines).await.with_context(|| format!("under {heading:?}"))?;
-        tell(&format!("## {heading}\n{said}"));
+        let output = cluster.shell(&lines).await.with_context(|| format!("under {heading:?}"))?;
+        log_line(&format!("## {heading}\n{output}"));
     }
-    let orders = complete.context("the page removes at the end")?;
-    ensure!(orders >= ORDERS_MIN, "only {orders} orders came");
+    let orders = complete.context("the page has no Remove section")?;
+    ensure!(orders >= ORDERS_MIN, "only {orders} orders were delivered");
     Ok(())
 }
 
-/// Waits for the orders of Job and producer.
-async fn arrive(shop: &Shop<'_>, begin: Instant) -> anyhow::Result<()> {
-    let come = async |count| Ok(shop.orders().await? >= count);
+/// Waits until orders from the Job and the producer have been delivered.
+async fn arrive(shop: &Shop<'_>, start: Instant) -> anyhow::Result<()> {
+    let has_arrived = async |count| Ok(shop.orders().await? >= count);
     let cluster = shop.cluster;
-    cluster.wait_for("the first order", DEADLINE, async || come(1).await).await?;
-    tell(&format!("first push {:.1?} after helm install", begin.elapsed()));
+    cluster.wait_for("the first order", DEADLINE, async || has_arrived(1).await).await?;
+    log_line(&format!("first push {:.1?} after helm install", start.elapsed()));
     let more = "orders of Job and producer";
-    cluster.wait_for(more, DEADLINE, async || come(ORDERS_MIN).await).await
+    cluster.wait_for(more, DEADLINE, async || has_arrived(ORDERS_MIN).await).await
 }

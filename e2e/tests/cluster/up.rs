@@ -1,15 +1,14 @@
-//! The cluster itself.
+//! Tests of the cluster harness itself.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use pyramid_e2e::cluster::{Cluster, NODES};
-use pyramid_e2e::process::{Folder, wait_until};
+use pyramid_e2e::process::{DEADLINE, TestDir, wait_until};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-/// A pod on a node of its choice, with a volume.
+/// A Pod with a volume that can run on any node.
 const PODS: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet
@@ -33,15 +32,12 @@ spec:
         resources: { requests: { storage: 1Gi } }
 "#;
 
-/// Ends a hopeless wait.
-const SOON: Duration = Duration::from_secs(600);
-
 async fn pod_is(cluster: &Cluster, ready: &str) -> anyhow::Result<bool> {
     let path = "jsonpath={.status.conditions[?(@.type=='Ready')].status}";
     Ok(cluster.kubectl(&["get", "pod", "pause-0", "-o", path]).await? == ready)
 }
 
-/// Another process that has started a cluster, which is to end with it.
+/// Starts a cluster in a child process, with which it should be torn down.
 async fn owner_of_a_cluster(state: &Path) -> Child {
     let mut owner = Command::new(env!("CARGO_BIN_EXE_pyramid-cluster"))
         .arg("run")
@@ -64,10 +60,10 @@ fn kernel_limits() -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_has_three_ready_nodes_and_leaves_nothing_though_its_owner_is_killed() {
-    let folder = Folder::new().unwrap();
+async fn cluster_is_cleaned_up_when_its_owner_is_killed() {
+    let dir = TestDir::new().unwrap();
     let limits = kernel_limits();
-    let state = folder.join("cluster");
+    let state = dir.join("cluster");
     let mut owner = owner_of_a_cluster(&state).await;
     let cluster = Cluster::open(&state).unwrap();
     assert_eq!(cluster.ready_nodes().await.unwrap(), usize::from(NODES));
@@ -75,22 +71,22 @@ async fn a_cluster_has_three_ready_nodes_and_leaves_nothing_though_its_owner_is_
 
     cluster.apply(PODS).await.unwrap();
     let ready = async || pod_is(&cluster, "True").await;
-    cluster.wait_for("the pod is ready", SOON, ready).await.unwrap();
-    let traces = cluster.traces().unwrap();
-    // Programs come and go.
-    let same = async || Ok(traces.left() == cluster.traces()?.left());
-    wait_until("two looks show the same", SOON, same).await.unwrap();
-    let is_there = |word: &str| traces.left().iter().any(|trace| trace.contains(word));
+    cluster.wait_for("the pod is ready", DEADLINE, ready).await.unwrap();
+    let footprint = cluster.footprint().unwrap();
+    // Processes start and exit while the cluster settles.
+    let same = async || Ok(footprint.remaining() == cluster.footprint()?.remaining());
+    wait_until("two snapshots agree", DEADLINE, same).await.unwrap();
+    let is_there = |word: &str| footprint.remaining().iter().any(|trace| trace.contains(word));
     for word in ["process", "/run/netns/", "/sys/class/net/", "/sys/fs/cgroup/", "/cluster"] {
-        assert!(is_there(word), "{word}: {:?}", traces.left());
+        assert!(is_there(word), "{word}: {:?}", footprint.remaining());
     }
 
-    // This one is not the owner.
+    // Dropping this handle must not stop a cluster that another process owns.
     drop(cluster);
-    assert!(is_there("process"), "{:?}", traces.left());
+    assert!(is_there("process"), "{:?}", footprint.remaining());
     owner.kill().await.unwrap();
-    let gone = async || Ok(traces.left().is_empty());
-    let outcome = wait_until("the cluster is gone", SOON, gone).await;
-    assert!(outcome.is_ok(), "{:?} are left", traces.left());
+    let gone = async || Ok(footprint.remaining().is_empty());
+    let outcome = wait_until("the cluster is gone", DEADLINE, gone).await;
+    assert!(outcome.is_ok(), "{:?} are left", footprint.remaining());
     assert_eq!(kernel_limits(), limits);
 }

@@ -1,28 +1,27 @@
-//! The example that reads chunks in Python. It shares no code with the Writer: only what
-//! `docs/formats.md` says.
+//! Tests the Python chunk reader, which shares no code with the Writer and follows only
+//! `docs/formats.md`.
 
-use anyhow::ensure;
 use bytes::Bytes;
-use pyramid_e2e::process::program;
-use pyramid_protocol::pb::v1::append_response::Answer;
-use pyramid_protocol::pb::v1::{AppendRequest, Header, Record};
-use pyramid_protocol::{Entropy, Records, SystemEntropy};
+use pyramid_e2e::process::{stdout_of, program};
+use pyramid_protocol::pb::v1::{Header, Record};
+use pyramid_protocol::{Entropy, SystemEntropy};
 use serde_json::{Deserializer, Value};
 use tokio::process::Command;
 
 use crate::languages::example;
 use crate::scan::files_below;
-use crate::world::{Ground, World};
+use crate::world::{World, WorldOptions};
 
 const STREAM: &str = "orders";
 
-/// All records of one [`append`] fit, so that a chunk has several frames. Unit: bytes.
+/// A chunk size that holds all records of one [`append`], so that a chunk has several frames.
 const CHUNK_BYTES: u64 = 4 << 20;
 
 #[tokio::test]
-async fn the_reader_in_python_prints_the_same_records_as_the_command() {
-    let ground = Ground { flags: vec![("--chunk-bytes", CHUNK_BYTES)], ..Ground::default() };
-    let mut world = World::found(ground, &[STREAM]).await.unwrap();
+async fn python_reader_prints_the_same_records_as_the_cli() {
+    let options =
+        WorldOptions { flags: vec![("--chunk-bytes", CHUNK_BYTES)], ..WorldOptions::default() };
+    let mut world = World::bootstrap(options, &[STREAM]).await.unwrap();
     let mut next_offset = 0;
     // The digest of the second chunk continues that of the first one.
     for _ in 0..2 {
@@ -34,8 +33,8 @@ async fn the_reader_in_python_prints_the_same_records_as_the_command() {
     let (python, pyramid) = (example("python/bin/python").unwrap(), program("pyramid").unwrap());
     let reader =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/chunk-reader/read_chunk.py");
-    let kek_file = world.folder.join("kek").display().to_string();
-    let stored = files_below(&world.folder.join("store"));
+    let kek_file = world.dir.join("kek").display().to_string();
+    let stored = files_below(&world.dir.join("store"));
     let mut record_count = 0;
     for path in stored.keys().filter(|path| path.ends_with(".pyc")) {
         let arguments = [path.as_str(), "--kek-file", kek_file.as_str()];
@@ -44,14 +43,14 @@ async fn the_reader_in_python_prints_the_same_records_as_the_command() {
         let mut of_command = Command::new(&pyramid);
         of_command.args(["chunk", "inspect", "--records", "--output", "json"]).args(arguments);
         let found = printed(&mut of_reader).await.unwrap();
-        // Not with assert_eq, which would print records of some 100 KB.
+        // `assert_eq` would print records of several hundred kilobytes.
         assert!(found == printed(&mut of_command).await.unwrap(), "records of {path} differ");
         record_count += found.len() as u64;
     }
     assert_eq!(record_count, next_offset);
 }
 
-/// Appends records that differ in all that a reader must handle.
+/// Appends records that cover every case that a reader must handle.
 async fn append(world: &World) -> anyhow::Result<()> {
     let header = |value: &'static [u8]| Header {
         name: "source".to_owned(),
@@ -65,27 +64,17 @@ async fn append(world: &World) -> anyhow::Result<()> {
             Record { headers: vec![header(b"shop"), header(b"\xff")], ..record("tea €".into()) },
             record(vec![]),
         ],
-        // A frame that is not compressed, and one that is longer than usual.
+        // These produce an uncompressed frame and an oversized one.
         vec![record(noise)],
         vec![record(b"long ".repeat(100_000))],
         vec![record(b"last".to_vec())],
     ];
-    let mut client = world.client()?;
-    for records in appends {
-        let records = Records::encode(&records)?.bytes().clone();
-        let request =
-            AppendRequest { stream: STREAM.to_owned(), records, ..AppendRequest::default() };
-        let mut answers = client.append(tokio_stream::iter([request])).await?.into_inner();
-        let answer = answers.message().await?.and_then(|answer| answer.answer);
-        ensure!(matches!(answer, Some(Answer::Appended(_))), "{answer:?}");
-    }
-    Ok(())
+    world.append_all(STREAM, appends).await
 }
 
-/// The JSON values that a command prints.
+/// Runs a command and parses its output as a sequence of JSON values.
 async fn printed(command: &mut Command) -> anyhow::Result<Vec<Value>> {
-    let output = command.output().await?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let values = Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+    let output = stdout_of(command, None).await?;
+    let values = Deserializer::from_str(&output).into_iter::<Value>();
     Ok(values.collect::<Result<_, _>>()?)
 }

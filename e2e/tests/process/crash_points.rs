@@ -1,7 +1,4 @@
-//! kill -9 of the Writer at moments that matter: while it puts an object, writes a checkpoint, or
-//! gives files of its log back.
-//!
-//! Holds whoever opens a folder or a file of it, at that very moment.
+//! Kills the Writer at critical points: during an upload, a checkpoint or a WAL purge.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +13,7 @@ use nix::sys::fanotify::{
     EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags,
     Response,
 };
-use pyramid_e2e::check::Least;
+use pyramid_e2e::check::MinActivity;
 use pyramid_e2e::fault_proxy::{Call, Side};
 use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
@@ -24,16 +21,16 @@ use pyramid_e2e::process::wait_until;
 use rand::RngExt;
 use tokio::io::unix::AsyncFd;
 
-use crate::run::{ORDERS, Run, Suite, count_of};
-use crate::world::{Ground, World};
+use crate::run::{ORDERS, Run, Suite, count_from_env};
+use crate::world::{World, WorldOptions};
 
-/// Kills of a run, unless the variable says otherwise.
+/// The default number of kills per run.
 const KILLS: u32 = 5;
 const KILLS_VARIABLE: &str = "PYRAMID_KILLS";
 
-/// The moments, in turns, and both sides of each in turns. A file of the log is given back only after
-/// it was written full.
-const MOMENTS: [Fault; 5] = [
+/// The crash points in rotation, alternating between their two sides. A purge comes late, because a
+/// segment must fill up first.
+const CRASH_POINTS: [Fault; 5] = [
     Fault::KillInUpload,
     Fault::KillInCheckpoint,
     Fault::KillInPurge,
@@ -41,91 +38,91 @@ const MOMENTS: [Fault; 5] = [
     Fault::KillInCheckpoint,
 ];
 
-/// Of the next so many puts one is held.
+/// The range from which the index of the held put is drawn.
 const PUTS: RangeInclusive<u64> = 1..=5;
 
-/// The folder of checkpoints, and the extension of an unfinished one.
+/// The checkpoint directory and the extension of an unfinished checkpoint.
 const CHECKPOINTS: &str = "checkpoint";
 const UNFINISHED: &str = ".tmp";
 
-/// How the names of files of the log begin that hold nothing.
+/// The name prefix of empty spare segments.
 const SPARE: &str = "spare";
 
-/// Checkpoints and snapshots are due after so long. Unit: milliseconds.
+/// The chunk age, which also determines how soon checkpoints and snapshots are due.
 const CHUNK_AGE_MS: u64 = 1_000;
 
-/// Few chunks, so that the log can soon be given back. Unit: bytes.
+/// Large chunks need few uploads, so the WAL can be purged soon.
 const CHUNK_BYTES: u64 = 2 << 20;
 
-/// Large, so that files of the log are soon written full. Unit: bytes.
+/// Large values fill segments quickly.
 const VALUE_BYTES: Range<usize> = 4 << 10..24 << 10;
 
-/// Records that may be sent at a time, and of the stream that may wait to be put.
+/// The number of records per round of appends, and the maximum backlog of unshipped records.
 const RECORDS: usize = 400;
 const UNSHIPPED_MAX: u64 = 800;
 
-/// So often as many are appended until the Writer is killed, at most: some gigabytes.
+/// The maximum number of rounds before the crash point must be reached: a few gigabytes.
 const PARTS_MAX: usize = 500;
 
-/// Streams besides, so that there is something in a checkpoint.
+/// The number of extra streams, which give checkpoints some content.
 const STREAMS: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_by_a_kill_at_the_worst_moments() {
-    let kills = usize::try_from(count_of(KILLS_VARIABLE, KILLS)).unwrap();
-    let moments = || MOMENTS.into_iter().cycle().take(kills);
+async fn acknowledged_records_survive_every_crash_point() {
+    let kills = usize::try_from(count_from_env(KILLS_VARIABLE, KILLS)).unwrap();
+    let crash_points = || CRASH_POINTS.into_iter().cycle().take(kills);
     let mut faults = BTreeMap::new();
-    for moment in moments() {
-        *faults.entry(moment).or_default() += 1;
+    for crash_point in crash_points() {
+        *faults.entry(crash_point).or_default() += 1;
     }
-    // So many records alone fill more chunks.
-    let least = Least { acknowledged_records: 1_000, sealed_chunks: 5, faults };
-    let mut suite = Suite::new("kills at chosen moments", least);
+    // This many records alone fill more than five chunks.
+    let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 5, faults };
+    let mut suite = Suite::new("crash points", minimum);
     let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS), ("--chunk-bytes", CHUNK_BYTES)];
-    suite.ground = Ground { has_bucket: true, flags, ..Ground::default() };
+    suite.options = WorldOptions { has_bucket: true, flags, ..WorldOptions::default() };
     suite.value_bytes = VALUE_BYTES;
     let kill_all = async |run: &mut Run| {
         run.world.put_streams((0..STREAMS).map(|number| format!("other-{number}"))).await?;
-        for (number, moment) in moments().enumerate() {
+        for (number, crash_point) in crash_points().enumerate() {
             let side = if number.is_multiple_of(2) { Side::Before } else { Side::After };
-            let killed = kill_at(run, moment, side).await;
-            killed.with_context(|| format!("kill {number}, {moment:?}, {side:?}"))?;
-            run.nobody_gave_up()?;
+            let killed = kill_at(run, crash_point, side).await;
+            killed.with_context(|| format!("kill {number}, {crash_point:?}, {side:?}"))?;
+            run.check_tasks()?;
         }
         Ok(())
     };
-    suite.judge(kill_all).await;
+    suite.run_and_check(kill_all).await;
 }
 
-/// Kills the Writer at this moment, in which it stands still: the proxy or the kernel holds it.
-async fn kill_at(run: &mut Run, moment: Fault, side: Side) -> anyhow::Result<()> {
-    let proxy = &run.world.bucket.as_ref().context("objects lie in a bucket")?.proxy;
-    if moment == Fault::KillInUpload {
+/// Kills the Writer while the proxy or the kernel holds it at this crash point.
+async fn kill_at(run: &mut Run, crash_point: Fault, side: Side) -> anyhow::Result<()> {
+    let proxy = &run.world.bucket.as_ref().context("the run has no bucket")?.proxy;
+    if crash_point == Fault::KillInUpload {
         proxy.hold_call_at(Call::Put, run.rng.random_range(PUTS), side);
     }
     let gate = tokio::select! {
         biased;
-        came = comes(&run.world, moment, side) => came?,
-        ended = append_on(run) => { ended?; bail!("the moment did not come") }
+        reached = wait_for_crash_point(&run.world, crash_point, side) => reached?,
+        ended = keep_appending(run) => { ended?; bail!("the crash point was not reached") }
     };
-    let writer = run.world.running.writer.take().context("the Writer runs")?;
-    let fault = run.recorder.fault_begin(moment);
+    let writer = run.world.running.writer.take().context("the Writer is not running")?;
+    let fault = run.recorder.fault_start(crash_point);
     writer.kill().await?;
     drop(gate);
-    run.recorder.fault_confirmed(fault, moment);
+    run.recorder.fault_confirmed(fault, crash_point);
     proxy.release();
     run.world.start_writer().await?;
-    run.recorder.fault_end(fault, moment);
+    run.recorder.fault_end(fault, crash_point);
     Ok(())
 }
 
-/// Appends go on, no faster than chunks are put: what is in none keeps the log. Ends when no moment
-/// needs more.
-async fn append_on(run: &Run) -> anyhow::Result<()> {
+/// Appends at the pace of the uploads, because unshipped records keep the WAL from being purged.
+/// Returns once any crash point should have been reached.
+async fn keep_appending(run: &Run) -> anyhow::Result<()> {
     for _ in 0..PARTS_MAX {
         run.load.allowance.add_permits(RECORDS);
-        run.load.acknowledges(RECORDS as u64 / 2).await?;
-        wait_until("chunks are put", PROGRESS_TIMEOUT, async || {
+        run.load.wait_acknowledged(RECORDS as u64 / 2).await?;
+        wait_until("chunks are uploaded", PROGRESS_TIMEOUT, async || {
             let stream = run.world.stream(ORDERS).await;
             Ok(stream.is_ok_and(|info| info.next_offset - info.shipped_offset < UNSHIPPED_MAX))
         })
@@ -134,79 +131,82 @@ async fn append_on(run: &Run) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns as soon as the Writer is there; with what holds it there, if that is not the proxy.
-async fn comes(world: &World, moment: Fault, side: Side) -> anyhow::Result<Option<Gate>> {
-    if moment == Fault::KillInUpload {
-        world.bucket.as_ref().context("objects lie in a bucket")?.proxy.held().await;
+/// Waits until the Writer is held at the crash point. Returns the gate, unless the proxy holds it.
+async fn wait_for_crash_point(
+    world: &World,
+    crash_point: Fault,
+    side: Side,
+) -> anyhow::Result<Option<Gate>> {
+    if crash_point == Fault::KillInUpload {
+        world.bucket.as_ref().context("the run has no bucket")?.proxy.held().await;
         return Ok(None);
     }
-    if moment == Fault::KillInPurge {
-        return Ok(Some(gives_back(&world.data().join("wal")).await?));
+    if crash_point == Fault::KillInPurge {
+        return Ok(Some(hold_at_purge(&world.data().join("wal")).await?));
     }
-    Ok(Some(writes_checkpoint(&world.data().join(CHECKPOINTS), side).await?))
+    Ok(Some(hold_at_checkpoint(&world.data().join(CHECKPOINTS), side).await?))
 }
 
-/// Holds the Writer before it writes to the new file of a checkpoint, or after it has renamed the
-/// file and before that is synced: it opens the folder for the sync.
-async fn writes_checkpoint(folder: &Path, side: Side) -> anyhow::Result<Gate> {
-    // It comes with the first checkpoint.
-    wait_until("a checkpoint is written", PROGRESS_TIMEOUT, async || Ok(folder.exists())).await?;
-    let gate = Gate::new(folder)?;
-    let has_begun = Cell::new(false);
-    gate.holds(|name| {
-        let begins = name.ends_with(UNFINISHED);
-        has_begun.set(has_begun.get() || begins);
-        if side == Side::Before { begins } else { has_begun.get() && name == CHECKPOINTS }
+/// Holds the Writer before it writes a new checkpoint file, or between the rename and the directory
+/// sync, for which it opens the directory.
+async fn hold_at_checkpoint(dir: &Path, side: Side) -> anyhow::Result<Gate> {
+    // The directory is created with the first checkpoint.
+    wait_until("a checkpoint is written", PROGRESS_TIMEOUT, async || Ok(dir.exists())).await?;
+    let gate = Gate::new(dir)?;
+    let has_started = Cell::new(false);
+    gate.hold(|name| {
+        let starts = name.ends_with(UNFINISHED);
+        has_started.set(has_started.get() || starts);
+        if side == Side::Before { starts } else { has_started.get() && name == CHECKPOINTS }
     })
     .await?;
     Ok(gate)
 }
 
-/// Holds the Writer between giving back the oldest file of its log and syncing that: it opens the
-/// folder for the sync.
-async fn gives_back(log: &Path) -> anyhow::Result<Gate> {
+/// Holds the Writer between purging its oldest segment and the directory sync, for which it opens
+/// the directory.
+async fn hold_at_purge(log: &Path) -> anyhow::Result<Gate> {
     loop {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(log)? {
             files.push(entry?.file_name());
         }
         files.retain(|name| !name.to_string_lossy().starts_with(SPARE));
-        let oldest = log.join(files.iter().min().context("the log has a file")?);
+        let oldest = log.join(files.iter().min().context("the WAL has no segment")?);
         let gate = Gate::new(log)?;
-        // Else it has gone before anybody was asked.
+        // Start over if the segment was purged before the gate was in place.
         if oldest.exists() {
-            gate.holds(|_| !oldest.exists()).await?;
+            gate.hold(|_| !oldest.exists()).await?;
             return Ok(gate);
         }
     }
 }
 
-/// Asked by the kernel before something is opened. When it goes, whoever it holds goes on.
+/// Blocks `open` calls with fanotify permission events. Dropping the gate releases them.
 pub(crate) struct Gate {
     fanotify: Fanotify,
-    /// Tells when there is a question.
+    /// Becomes readable when an event is pending.
     ready: AsyncFd<OwnedFd>,
 }
 
 impl Gate {
-    /// For the folder and all that is in it, from now on. Also this process is asked about: it must
-    /// not open any of it.
-    pub(crate) fn new(folder: &Path) -> anyhow::Result<Self> {
+    /// Watches a directory and its entries. This process must not open them, or it blocks itself.
+    pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK;
         let event_flags = EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC;
         let fanotify = Fanotify::init(flags, event_flags).context("fanotify, which needs root")?;
         let opens = MaskFlags::FAN_OPEN_PERM | MaskFlags::FAN_EVENT_ON_CHILD | MaskFlags::FAN_ONDIR;
-        fanotify.mark(MarkFlags::FAN_MARK_ADD, opens, AT_FDCWD, Some(folder))?;
+        fanotify.mark(MarkFlags::FAN_MARK_ADD, opens, AT_FDCWD, Some(dir))?;
         #[expect(
             deprecated,
-            reason = "its successor is unsafe, and an `OwnedFd` keeps the promise that it asks for"
+            reason = "the replacement is unsafe, and an `OwnedFd` satisfies its requirement"
         )]
         let ready = AsyncFd::new(fanotify.as_fd().try_clone_to_owned()?)?;
         Ok(Self { fanotify, ready })
     }
 
-    /// Returns once somebody opens what has a name that is meant, and holds them. All others pass.
-    pub(crate) async fn holds(&self, is_meant: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    /// Waits until a file whose name matches is opened, and blocks that call. Other calls proceed.
+    pub(crate) async fn hold(&self, matches: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         loop {
             let mut ready = self.ready.readable().await?;
             let events = match self.fanotify.read_events() {
@@ -219,7 +219,7 @@ impl Gate {
             };
             let mut is_held = false;
             for event in &events {
-                if is_meant(&name(event)?) {
+                if matches(&name(event)?) {
                     is_held = true;
                 } else if let Some(file) = event.fd() {
                     let pass = FanotifyResponse::new(file, Response::FAN_ALLOW);
@@ -233,9 +233,9 @@ impl Gate {
     }
 }
 
-/// The name of what is to be opened.
+/// Returns the name of the file that is being opened.
 fn name(event: &FanotifyEvent) -> anyhow::Result<String> {
-    let file = event.fd().context("more questions than the kernel keeps")?;
+    let file = event.fd().context("the fanotify queue overflowed")?;
     let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    Ok(path.file_name().context("it has a name")?.to_string_lossy().into_owned())
+    Ok(path.file_name().context("the path has no file name")?.to_string_lossy().into_owned())
 }

@@ -1,23 +1,23 @@
-//! kill -9 of every program, again and again, under load.
+//! Kills every program repeatedly under load.
 
 use anyhow::Context;
 use pyramid_e2e::history::Fault;
 use rand::seq::SliceRandom;
 
-use crate::run::{Run, Suite, count_of, least_of};
+use crate::run::{Run, Suite, count_from_env, min_activity};
 
-/// Rounds of a run, unless the variable says otherwise; in each one, every program is killed once.
+/// The default number of rounds. Each round kills every program once.
 const ROUNDS: u32 = 8;
 pub(crate) const ROUNDS_VARIABLE: &str = "PYRAMID_KILL_ROUNDS";
 
-/// In these rounds the application has lost its database when it starts again.
+/// The rounds in which the application restarts without its database.
 const ROUNDS_WITH_LOSS: [u32; 2] = [2, 5];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_doubled_or_reordered_by_kill_9() {
-    let rounds = count_of(ROUNDS_VARIABLE, ROUNDS);
-    let suite = Suite::new("kill suite", least_of(rounds, Fault::KILLS));
-    let report = suite.judge(async |run: &mut Run| kill_all(run, rounds).await).await;
+async fn acknowledged_records_survive_sigkill() {
+    let rounds = count_from_env(ROUNDS_VARIABLE, ROUNDS);
+    let suite = Suite::new("kill suite", min_activity(rounds, Fault::KILLS));
+    let report = suite.run_and_check(async |run: &mut Run| kill_all(run, rounds).await).await;
     assert!(report.counts.pushed > 0, "nothing was pushed to the audit: {report}");
 }
 
@@ -29,16 +29,16 @@ async fn kill_all(run: &mut Run, rounds: u32) -> anyhow::Result<()> {
         let loses = ROUNDS_WITH_LOSS.contains(&round);
         for fault in faults {
             run.under_load().await?;
-            kill(run, fault, loses).await.with_context(|| format!("{fault:?} of {round}"))?;
+            kill(run, fault, loses).await.with_context(|| format!("{fault:?} in round {round}"))?;
         }
-        run.nobody_gave_up()?;
+        run.check_tasks()?;
         round += 1;
     }
     Ok(())
 }
 
-/// Kills a program, sees that it is gone, and starts it again. Both pushers go together.
-/// An application may lose its database meanwhile.
+/// Kills a program and restarts it. Both pushers are killed together, and the application can lose
+/// its database while it is down.
 pub(crate) async fn kill(run: &mut Run, fault: Fault, loses_database: bool) -> anyhow::Result<()> {
     if fault == Fault::KillWriter {
         return run.kill_writer(fault).await;
@@ -51,8 +51,8 @@ pub(crate) async fn kill(run: &mut Run, fault: Fault, loses_database: bool) -> a
     };
     let mut faults = Vec::new();
     for process in victims {
-        let id = run.recorder.fault_begin(fault);
-        process.context("it runs")?.kill().await?;
+        let id = run.recorder.fault_start(fault);
+        process.context("the process is not running")?.kill().await?;
         run.recorder.fault_confirmed(id, fault);
         faults.push(id);
     }

@@ -1,7 +1,5 @@
-//! The sample application in other languages: what it answers, and what it stores when it is
-//! killed under load. Beside it, the producer in the same languages.
-//!
-//! A PostgreSQL server for an application that stores there.
+//! Tests the sample application and the producer in Python and Go: their responses, and what they
+//! store when they are killed under load.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -13,7 +11,9 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
-use pyramid_e2e::process::{DEADLINE, Folder, Process, Recipe, free_port, wait_until};
+use pyramid_e2e::process::{
+    DEADLINE, Process, ProcessSpec, TestDir, free_port, stdout_of, wait_until,
+};
 use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_protocol::pb::v1::push_response::Answer;
@@ -25,19 +25,19 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::kill::{ROUNDS_VARIABLE, kill};
-use crate::run::{ORDERS, Run, Suite, count_of, least_of};
-use crate::world::{Ground, World, application_recipe};
+use crate::run::{ORDERS, Run, Suite, count_from_env, min_activity};
+use crate::world::{World, WorldOptions, application_spec};
 
-/// Kills of one application, unless the variable says otherwise.
+/// The default number of kills per application.
 const KILLS: u32 = 3;
 
-/// At this one it has lost its database, too.
+/// The kill at which the application also loses its database.
 const KILL_WITH_LOSS: u32 = 1;
 
-/// Lines that a producer appends, 100 at a time. Half of them fit into a pipe.
+/// The number of lines that a producer appends, 100 at a time. Half of them fit into a pipe.
 const LINES: usize = 2_000;
 
-/// The largest id of a stream: not every language has such numbers by itself.
+/// The largest stream id, which not every language represents exactly by default.
 const STREAM_ID: u64 = (1 << 53) - 1;
 
 fn python() -> anyhow::Result<Vec<String>> {
@@ -49,27 +49,27 @@ fn go() -> anyhow::Result<Vec<String>> {
     Ok(vec![example("orders-go")?])
 }
 
-/// What `make examples` has made.
+/// Returns the path of a program that `make examples` builds.
 pub(crate) fn example(name: &str) -> anyhow::Result<String> {
     let path = format!("{}/../.tools/{name}", env!("CARGO_MANIFEST_DIR"));
-    ensure!(Path::new(&path).is_file(), "{name} is not there; make it with `make examples`");
+    ensure!(Path::new(&path).is_file(), "{name} not found; build it with `make examples`");
     Ok(path)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_python_each_record_takes_effect_once_through_kill_9() {
-    judge("orders in Python", python().unwrap()).await;
+async fn python_consumer_is_exactly_once_across_kills() {
+    run_and_check("orders in Python", python().unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_go_each_record_takes_effect_once_through_kill_9() {
-    judge("orders in Go", go().unwrap()).await;
+async fn go_consumer_is_exactly_once_across_kills() {
+    run_and_check("orders in Go", go().unwrap()).await;
 }
 
-async fn judge(name: &'static str, command: Vec<String>) {
-    let kills = count_of(ROUNDS_VARIABLE, KILLS);
-    let mut suite = Suite::new(name, least_of(kills, [Fault::KillApplication]));
-    suite.ground.application = Some(command);
+async fn run_and_check(name: &'static str, command: Vec<String>) {
+    let kills = count_from_env(ROUNDS_VARIABLE, KILLS);
+    let mut suite = Suite::new(name, min_activity(kills, [Fault::KillApplication]));
+    suite.options.application = Some(command);
     let kill_all = async |run: &mut Run| {
         for number in 0..kills {
             run.under_load().await?;
@@ -77,43 +77,43 @@ async fn judge(name: &'static str, command: Vec<String>) {
         }
         Ok(())
     };
-    suite.judge(kill_all).await;
+    suite.run_and_check(kill_all).await;
 }
 
 #[tokio::test]
-async fn in_python_each_answer_is_that_of_the_protocol() {
-    answers(&python().unwrap()).await.unwrap();
+async fn python_consumer_follows_the_protocol() {
+    check_with_sqlite(&python().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
-async fn in_go_each_answer_is_that_of_the_protocol() {
-    answers(&go().unwrap()).await.unwrap();
+async fn go_consumer_follows_the_protocol() {
+    check_with_sqlite(&go().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
-async fn in_python_each_answer_is_the_same_with_postgresql() {
-    answers_with_postgresql(&python().unwrap()).await.unwrap();
+async fn python_consumer_works_with_postgresql() {
+    check_with_postgresql(&python().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
-async fn in_go_each_answer_is_the_same_with_postgresql() {
-    answers_with_postgresql(&go().unwrap()).await.unwrap();
+async fn go_consumer_works_with_postgresql() {
+    check_with_postgresql(&go().unwrap()).await.unwrap();
 }
 
-async fn answers_with_postgresql(command: &[String]) -> anyhow::Result<()> {
-    let folder = Folder::new()?;
-    let server = Postgresql::start(&folder).await?;
-    compare_answers(command, Path::new(&server.url), &folder).await?;
+async fn check_with_postgresql(command: &[String]) -> anyhow::Result<()> {
+    let dir = TestDir::new()?;
+    let server = Postgresql::start(&dir).await?;
+    check_responses(command, Path::new(&server.url), &dir).await?;
     let query = "SELECT stream, \"offset\", encode(body, 'escape') FROM orders ORDER BY 2";
     let rows = server.query(query).await?;
     ensure!(rows == "orders|0|a\norders|1|\norders|2|c\norders|3|d\n", "{rows}");
     Ok(())
 }
 
-async fn answers(command: &[String]) -> anyhow::Result<()> {
-    let folder = Folder::new()?;
-    let database = folder.join("orders.db");
-    compare_answers(command, &database, &folder).await?;
+async fn check_with_sqlite(command: &[String]) -> anyhow::Result<()> {
+    let dir = TestDir::new()?;
+    let database = dir.join("orders.db");
+    check_responses(command, &database, &dir).await?;
     let database = Connection::open(database)?;
     let mut query = database.prepare("SELECT stream, offset, body FROM orders ORDER BY offset")?;
     let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
@@ -124,15 +124,11 @@ async fn answers(command: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Goes through the table of `docs/push-protocol.md`, and leaves four records in the database.
-async fn compare_answers(
-    command: &[String],
-    database: &Path,
-    folder: &Folder,
-) -> anyhow::Result<()> {
+/// Checks each case in the table of `docs/push-protocol.md` and leaves four records stored.
+async fn check_responses(command: &[String], database: &Path, dir: &TestDir) -> anyhow::Result<()> {
     let port = free_port()?;
-    let recipe = application_recipe(command, port, database, folder)?;
-    let application = recipe.start().await?;
+    let spec = application_spec(command, port, database, dir)?;
+    let application = spec.start().await?;
     let mut client =
         ConsumerClient::new(channel(Arc::new(TcpConnect), &format!("127.0.0.1:{port}"))?);
 
@@ -142,62 +138,63 @@ async fn compare_answers(
     let other_stream = Position { stream_id: 7, ..at(3) };
     let cases = [
         ("records before any position", three.clone(), wrong_offset(None)),
-        ("the first question", push("orders", None, &[], at(0)), accepted(at(0))),
+        ("the first empty push", push("orders", None, &[], at(0)), accepted(at(0))),
         ("records", three.clone(), accepted(at(3))),
         ("the same records", three.clone(), here.clone()),
-        ("the question of a new pusher", push("orders", None, &[], at(0)), here.clone()),
-        ("a question", push("orders", Some(at(3)), &[], at(3)), accepted(at(3))),
+        ("the empty push of a new pusher", push("orders", None, &[], at(0)), here.clone()),
+        ("an empty push", push("orders", Some(at(3)), &[], at(3)), accepted(at(3))),
         ("another epoch", push("orders", Some(other_epoch), &[], other_epoch), here.clone()),
         ("another stream", push("orders", Some(other_stream), &[], other_stream), here.clone()),
         ("a second name", push("returns", None, &[], at(5)), accepted(at(5))),
     ];
     for (what, push, expected) in cases {
-        let answer = client.push(push).await.context(what)?.into_inner().answer;
-        ensure!(answer.as_ref() == Some(&expected), "{what}: {answer:?}");
+        let response = client.push(push).await.context(what)?.into_inner().answer;
+        ensure!(response.as_ref() == Some(&expected), "{what}: {response:?}");
     }
 
-    // Two at once, as after a timeout: one of them takes effect.
+    // Of two concurrent pushes, as after a timeout, exactly one takes effect.
     let fourth = push("orders", Some(at(3)), &[batch(3, &["d"])], at(4));
     let mut other = client.clone();
     let (one, two) = tokio::join!(client.push(fourth.clone()), other.push(fourth.clone()));
-    let answers = [one?.into_inner().answer, two?.into_inner().answer];
+    let responses = [one?.into_inner().answer, two?.into_inner().answer];
     let here = wrong_offset(Some(at(4)));
-    let is_once = answers.contains(&Some(accepted(at(4)))) && answers.contains(&Some(here.clone()));
-    ensure!(is_once, "two pushes at once: {answers:?}");
+    let is_once =
+        responses.contains(&Some(accepted(at(4)))) && responses.contains(&Some(here.clone()));
+    ensure!(is_once, "two concurrent pushes: {responses:?}");
 
-    // As if the answer had been lost.
+    // Simulate a lost response.
     application.kill().await?;
-    let _application = recipe.start().await?;
-    let answer = client.push(fourth).await?.into_inner().answer;
-    ensure!(answer == Some(here), "the same records after a kill: {answer:?}");
+    let _application = spec.start().await?;
+    let response = client.push(fourth).await?.into_inner().answer;
+    ensure!(response == Some(here), "the same records after a kill: {response:?}");
     Ok(())
 }
 
 #[tokio::test]
-async fn in_python_each_line_is_appended_once_through_kill_9() {
+async fn python_producer_is_exactly_once_across_kills() {
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/orders-python/produce.py");
     let command = [example("python/bin/python").unwrap(), program.to_owned()];
-    produces(&command).await.unwrap();
+    check_producer(&command).await.unwrap();
 }
 
 #[tokio::test]
-async fn in_go_each_line_is_appended_once_through_kill_9() {
-    produces(&[example("orders-go-produce").unwrap()]).await.unwrap();
+async fn go_producer_is_exactly_once_across_kills() {
+    check_producer(&[example("orders-go-produce").unwrap()]).await.unwrap();
 }
 
-/// Kills a producer that appends through the pusher. Another one of the same name continues at the
-/// Writer, with the certificate of the pusher, and then the Writer is killed.
-async fn produces(command: &[String]) -> anyhow::Result<()> {
-    let mut world = World::found(Ground::default(), &[ORDERS]).await?;
+/// Kills a producer that appends through the pusher. A second producer of the same name continues
+/// directly at the Writer with the pusher's certificate, and then the Writer is killed.
+async fn check_producer(command: &[String]) -> anyhow::Result<()> {
+    let mut world = World::bootstrap(WorldOptions::default(), &[ORDERS]).await?;
     world.subscribe(ORDERS, &[ORDERS]).await?;
     let lines: Vec<String> = (0..LINES).map(|number| format!("order {number}\n")).collect();
     let (first, second) = lines.split_at(LINES / 2);
     let (first_len, len) = (u64::try_from(first.len())?, u64::try_from(LINES)?);
 
     let pusher = format!("127.0.0.1:{}", world.ports.local);
-    let mut producer = start_producer(command, &["--address", pusher.as_str()], &world.folder)?;
-    // It stays open: the producer waits for more lines until it is killed.
-    let mut input = producer.stdin.take().context("standard input is a pipe")?;
+    let mut producer = start_producer(command, &["--address", pusher.as_str()], &world.dir)?;
+    // The pipe stays open, so the producer waits for more lines until it is killed.
+    let mut input = producer.stdin.take().context("standard input is not piped")?;
     input.write_all(first.concat().as_bytes()).await?;
     wait_for_end(&world, 1).await?;
     producer.kill().await?;
@@ -205,16 +202,16 @@ async fn produces(command: &[String]) -> anyhow::Result<()> {
     let writer = format!("127.0.0.1:{}", world.ports.writer);
     let certificate = world.identities.pusher.display().to_string();
     let flags = ["--address", writer.as_str(), "--tls", certificate.as_str()];
-    let mut producer = start_producer(command, &flags, &world.folder)?;
-    let mut input = producer.stdin.take().context("standard input is a pipe")?;
+    let mut producer = start_producer(command, &flags, &world.dir)?;
+    let mut input = producer.stdin.take().context("standard input is not piped")?;
     input.write_all(first.concat().as_bytes()).await?;
     wait_for_end(&world, first_len).await?;
-    world.running.writer.take().context("the Writer runs")?.kill().await?;
+    world.running.writer.take().context("the Writer is not running")?.kill().await?;
     input.write_all(second.concat().as_bytes()).await?;
     world.start_writer().await?;
     drop(input);
     let status =
-        timeout(DEADLINE, producer.wait()).await.context("the producer does not end")??;
+        timeout(DEADLINE, producer.wait()).await.context("the producer did not exit")??;
     ensure!(status.success(), "the producer: {status}");
 
     wait_until("everything is pushed", PROGRESS_TIMEOUT, async || {
@@ -224,21 +221,21 @@ async fn produces(command: &[String]) -> anyhow::Result<()> {
     let (rows, _) = world.table(ORDERS)?;
     let lines = lines.iter().map(|line| line.trim_end().as_bytes().to_vec());
     let expected: Vec<(u64, Vec<u8>)> = (0..).zip(lines).collect();
-    // Not with assert_eq, which would print all of them.
+    // `assert_eq` would print every row.
     ensure!(rows == expected, "{} rows of {LINES} lines", rows.len());
     Ok(())
 }
 
-fn start_producer(command: &[String], flags: &[&str], folder: &Folder) -> anyhow::Result<Child> {
-    let (program, arguments) = command.split_first().context("a command has a program")?;
-    let log = File::options().create(true).append(true).open(folder.join("producer.log"))?;
+fn start_producer(command: &[String], flags: &[&str], dir: &TestDir) -> anyhow::Result<Child> {
+    let (program, arguments) = command.split_first().context("the command is empty")?;
+    let log = File::options().create(true).append(true).open(dir.join("producer.log"))?;
     let mut command = Command::new(program);
     command.args(arguments).args(flags).args(["--producer", "day-7", ORDERS]);
     command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
     command.spawn().with_context(|| format!("start {program}"))
 }
 
-/// Waits until the stream has so many records.
+/// Waits until the stream has at least `len` records.
 async fn wait_for_end(world: &World, len: u64) -> anyhow::Result<()> {
     wait_until("the producer appends", PROGRESS_TIMEOUT, async || {
         Ok(world.stream(ORDERS).await?.next_offset >= len)
@@ -255,7 +252,7 @@ fn batch(base: u64, bodies: &[&str]) -> Bytes {
         .iter()
         .map(|body| Record { value: Bytes::copy_from_slice(body.as_bytes()), headers: vec![] })
         .collect();
-    let records = Records::encode(&records).expect("they are small");
+    let records = Records::encode(&records).expect("the records are within all limits");
     Batch::new(Offset::new(base), 1, &records).encode()
 }
 
@@ -278,88 +275,70 @@ fn wrong_offset(stored: Option<Position>) -> Answer {
     Answer::WrongOffset(WrongOffset { stored })
 }
 
-/// Debian installs each version in a folder of its own.
+/// Debian installs each PostgreSQL version in its own subdirectory.
 const VERSIONS: &str = "/usr/lib/postgresql";
 
-/// The server refuses to run as root: this is `nobody`.
+/// The uid of the unprivileged system user, because the server refuses to run as root.
 const USER: u32 = 65_534;
 const AS_USER: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
-/// A server with an empty database, which is killed when this is dropped.
+/// A PostgreSQL server with an empty database, which is killed when it is dropped.
 pub(crate) struct Postgresql {
-    /// Names the database.
+    /// The connection URL.
     pub(crate) url: String,
     programs: PathBuf,
     _server: Process,
 }
 
 impl Postgresql {
-    /// Starts it, with its data in this folder.
-    pub(crate) async fn start(folder: &Folder) -> anyhow::Result<Self> {
+    /// Starts a server with its data in this directory.
+    pub(crate) async fn start(dir: &TestDir) -> anyhow::Result<Self> {
         let (programs, port) = (programs()?, free_port()?);
-        let data = folder.join("postgresql");
+        let data = dir.join("postgresql");
         fs::create_dir(&data)?;
         chown(&data, Some(USER), Some(USER))?;
-        // The folder belongs to root, and the server must reach its data below it.
-        fs::set_permissions(folder.join(""), Permissions::from_mode(0o711))?;
+        // The directory belongs to root, but the server must be able to traverse it.
+        fs::set_permissions(dir.join(""), Permissions::from_mode(0o711))?;
 
-        let (program, first) = AS_USER.split_first().context("a command has a program")?;
+        let (program, first) = AS_USER.split_first().context("the command is empty")?;
         let mut initdb = Command::new(program);
         initdb.args(first).arg(programs.join("initdb")).current_dir("/");
         initdb.args(["--auth=trust", "--username=orders", "--no-locale", "--no-sync", "--pgdata"]);
-        output(initdb.arg(&data)).await?;
+        stdout_of(initdb.arg(&data), None).await?;
 
         let server = programs.join("postgres").display().to_string();
-        let (data, port_flag) = (data.display().to_string(), port.to_string());
-        // The server logs to standard error, and a recipe waits for a line of standard output.
-        let shell = ["-c", "cd / && exec \"$@\" 2>&1", "sh"];
-        let flags = [
-            server.as_str(),
-            "-D",
-            data.as_str(),
-            "-p",
-            port_flag.as_str(),
-            "-F",
-            "-c",
-            "listen_addresses=127.0.0.1",
-            "-c",
-            "unix_socket_directories=",
-            "-c",
-            "log_line_prefix=",
-        ];
-        let arguments = shell.into_iter().chain(AS_USER).chain(flags).map(str::to_owned);
-        let recipe = Recipe {
+        // The server logs to standard error, but readiness is detected on standard output.
+        let script = format!(
+            "cd / && exec \"$@\" -p {port} -F -c listen_addresses=127.0.0.1 \
+             -c unix_socket_directories= -c log_line_prefix= 2>&1"
+        );
+        let data = data.display().to_string();
+        let arguments =
+            ["-c", &script, "sh"].into_iter().chain(AS_USER).chain([&server, "-D", &data]);
+        let spec = ProcessSpec {
             name: "postgresql".to_owned(),
             program: "/bin/sh".into(),
-            arguments: arguments.collect(),
+            arguments: arguments.map(str::to_owned).collect(),
             ready: "LOG:  database system is ready".to_owned(),
-            log: folder.join("postgresql.log"),
+            log: dir.join("postgresql.log"),
         };
         let url = format!("postgresql://orders@127.0.0.1:{port}/postgres");
-        Ok(Self { url, programs, _server: recipe.start().await? })
+        Ok(Self { url, programs, _server: spec.start().await? })
     }
 
-    /// The rows of a query, one a line, with `|` between the columns.
+    /// Runs a query and returns one row per line, with `|` between the columns.
     pub(crate) async fn query(&self, sql: &str) -> anyhow::Result<String> {
         let mut psql = Command::new(self.programs.join("psql"));
         psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--command", sql]);
         psql.arg(&self.url);
-        output(&mut psql).await
+        stdout_of(&mut psql, None).await
     }
 }
 
-/// The folder with the programs of one of the installed versions.
+/// Returns the binary directory of an installed PostgreSQL version.
 fn programs() -> anyhow::Result<PathBuf> {
     let versions = fs::read_dir(VERSIONS).into_iter().flatten().flatten();
     let mut programs = versions.map(|version| version.path().join("bin"));
     let programs = programs.find(|programs| programs.join("initdb").is_file());
     programs.context("PostgreSQL is missing; on Debian: apt-get install postgresql")
-}
-
-/// What a program prints.
-async fn output(command: &mut Command) -> anyhow::Result<String> {
-    let output = command.output().await.with_context(|| format!("start {command:?}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {}\n{errors}", output.status);
-    Ok(String::from_utf8(output.stdout)?)
 }

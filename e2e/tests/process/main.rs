@@ -1,6 +1,4 @@
-//! The real programs as processes, and what is left of their promises when they are killed.
-//!
-//! `make build` builds the programs that these tests start.
+//! Runs the real programs as processes and checks their guarantees under crashes.
 
 #![allow(
     clippy::unwrap_used,

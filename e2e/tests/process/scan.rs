@@ -1,37 +1,38 @@
-//! What lies in the object store tells nothing to who has no key.
+//! The object store reveals nothing without the key.
 //!
-//! The scan knows all secrets: it sent the records, it made the KEK, it unwraps the stream keys that
-//! it finds in the log and the chunk keys that it finds in the chunks, and it is given the keys of
-//! the places. Then it looks for each of them in every stored object.
+//! The scan knows every secret: it sent the records and generated the KEK, it unwraps the stream
+//! keys in the WAL and the chunk keys in the chunks, and it receives the keys of the chunk
+//! locations. It then searches every stored object for each of them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use aes_kw::{KeyInit, KwAes256};
-use anyhow::{Context, ensure};
+use anyhow::Context;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use prost::Message;
-use pyramid_e2e::process::tell;
-use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_e2e::process::log_line;
 use pyramid_protocol::pb::v1::{
-    AppendRequest, ChunkContent, ChunkLocation, ReadRequest, Record, read_request, read_response,
+    ChunkContent, ChunkLocation, ReadRequest, Record, read_request, read_response,
 };
-use pyramid_protocol::{Batch, Entropy, Records, SystemEntropy};
+use pyramid_protocol::{Batch, Entropy, SystemEntropy};
 use sha2::{Digest, Sha256};
 
-use crate::world::{Ground, World};
+use crate::world::{World, WorldOptions};
 
 const STREAM: &str = "a-stream-whose-name-is-secret-too";
 
-/// Stands in every second record, in clear.
+/// The plaintext in every second record.
 const MARKER: &str = "PLAINTEXT-MARKER-OF-THE-SCAN";
 
 const APPENDS: usize = 60;
 const RECORDS_PER_APPEND: usize = 20;
-/// Length of a record that does not compress; all of them fill several chunks.
+/// The length of an incompressible record. Together, the records fill several chunks.
 const NOISE_BYTES: usize = 1000;
 
-/// Where a chunk holds numbers that follow from its content: in the header before the first wrapped
-/// key, and in each row of the table before the IV. Elsewhere four bytes may be anything by chance.
+/// The parts of a chunk that hold numbers derived from its content: the header before the first
+/// wrapped key, and each table row before the IV. Elsewhere, any four bytes can occur by chance.
 const HEADER_NUMBERS: std::ops::Range<usize> = 0..120;
 const HEADER_LEN: usize = 224;
 const ROW_LEN: usize = 80;
@@ -39,10 +40,10 @@ const ROW_NUMBERS: usize = 32;
 const FRAME_COUNT: std::ops::Range<usize> = 68..72;
 const WRAPPED_CHUNK_KEY: std::ops::Range<usize> = 120..160;
 
-/// Longest needle prefix by which places are found. Every needle is at least so long. Unit: bytes.
+/// The length of the prefix by which needles are indexed. Every needle is at least this long.
 const PREFIX_BYTES: usize = 8;
 
-/// Things that must not be found, by their first bytes.
+/// The byte strings that must not be found, indexed by their prefix.
 #[derive(Default)]
 struct Needles(HashMap<[u8; PREFIX_BYTES], Vec<(String, Vec<u8>)>>);
 
@@ -52,11 +53,11 @@ impl Needles {
         self.0.entry(prefix).or_default().push((name.to_owned(), bytes.to_vec()));
     }
 
-    /// Raw, and as text in the two ways in which binary data is usually written.
+    /// Adds a needle in raw, hexadecimal and base64 form.
     fn add_encoded(&mut self, name: &str, bytes: &[u8]) {
         self.add(name, bytes);
-        self.add(&format!("{name} in hex"), hex(bytes).as_bytes());
-        self.add(&format!("{name} in HEX"), hex(bytes).to_uppercase().as_bytes());
+        self.add(&format!("{name} in hex"), hex::encode(bytes).as_bytes());
+        self.add(&format!("{name} in HEX"), hex::encode(bytes).to_uppercase().as_bytes());
         self.add(&format!("{name} in base64"), base64(bytes).as_bytes());
     }
 
@@ -64,16 +65,16 @@ impl Needles {
         self.0.values().map(Vec::len).sum()
     }
 
-    /// Names of what is found.
+    /// Returns the names of the needles that occur in `haystack`.
     fn find(&self, haystack: &[u8]) -> BTreeSet<&str> {
         let mut found = BTreeSet::new();
-        for (place, window) in haystack.windows(PREFIX_BYTES).enumerate() {
+        for (offset, window) in haystack.windows(PREFIX_BYTES).enumerate() {
             let Some(candidates) = window.first_chunk().and_then(|prefix| self.0.get(prefix))
             else {
                 continue;
             };
             for (name, needle) in candidates {
-                if haystack[place..].starts_with(needle) {
+                if haystack[offset..].starts_with(needle) {
                     found.insert(name.as_str());
                 }
             }
@@ -82,22 +83,12 @@ impl Needles {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Whole groups of three bytes only: what follows them depends on what stands behind.
+/// Encodes only whole groups of three bytes, because the rest depends on the bytes that follow.
 fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for group in bytes.chunks_exact(3) {
-        let bits = group.iter().fold(0_usize, |bits, byte| bits << 8 | usize::from(*byte));
-        text.extend([18, 12, 6, 0].map(|shift| char::from(DIGITS[bits >> shift & 63])));
-    }
-    text
+    BASE64_STANDARD.encode(&bytes[..bytes.len() / 3 * 3])
 }
 
-/// CRC-32C of what was sent, in both byte orders, among the numbers of a chunk.
+/// Returns the plaintext checksums that occur among a chunk's numbers, in either byte order.
 fn checksums_in(chunk: &[u8], checksums: &BTreeSet<u32>) -> Vec<u32> {
     let mut numbers: Vec<&[u8]> = vec![&chunk[HEADER_NUMBERS]];
     let frames = u32::from_le_bytes(chunk[FRAME_COUNT].try_into().unwrap()) as usize;
@@ -119,8 +110,8 @@ fn unwrap_key(by: &[u8; 32], wrapped: &[u8]) -> Option<[u8; 32]> {
     Some(key)
 }
 
-/// Stream keys that the KEK opens, wherever they lie in the files of a folder: the id of the KEK,
-/// then the wrapped key, as a protobuf message.
+/// Finds and unwraps the stream keys in these files. A key is stored as a protobuf message with the
+/// KEK id followed by the wrapped key.
 fn stream_keys(files: &BTreeMap<String, Vec<u8>>, kek: &[u8; 32]) -> BTreeSet<[u8; 32]> {
     let head = b"\x0a\x04test\x12\x28";
     files
@@ -134,10 +125,10 @@ fn stream_keys(files: &BTreeMap<String, Vec<u8>>, kek: &[u8; 32]) -> BTreeSet<[u
         .collect()
 }
 
-/// Every file below a folder, without the zeros at its end: segments are filled with them ahead.
-pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, Vec<u8>> {
+/// Reads all files below a directory, without the trailing zeros that preallocate segments.
+pub(crate) fn files_below(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(files_below(&path));
@@ -151,8 +142,8 @@ pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, Vec<u8>> {
     files
 }
 
-/// Records that compress and records that do not.
-fn make_records() -> Vec<Record> {
+/// Generates alternating compressible and incompressible records.
+fn generate_records() -> Vec<Record> {
     (0..RECORDS_PER_APPEND)
         .map(|number| {
             let mut noise = [0; NOISE_BYTES];
@@ -167,20 +158,7 @@ fn make_records() -> Vec<Record> {
         .collect()
 }
 
-async fn append(world: &World) -> anyhow::Result<()> {
-    let mut client = world.client()?;
-    for _ in 0..APPENDS {
-        let records = Records::encode(&make_records())?.bytes().clone();
-        let request =
-            AppendRequest { stream: STREAM.to_owned(), records, ..AppendRequest::default() };
-        let mut answers = client.append(tokio_stream::iter([request])).await?.into_inner();
-        let answer = answers.message().await?.and_then(|answer| answer.answer);
-        ensure!(matches!(answer, Some(Answer::Appended(_))), "{answer:?}");
-    }
-    Ok(())
-}
-
-/// Everything of the stream, as places of chunks or as batches.
+/// Reads the whole stream, either as chunk locations or as batches.
 async fn read(
     world: &World,
     want_locations: bool,
@@ -192,9 +170,9 @@ async fn read(
         want_locations,
         ..ReadRequest::default()
     };
-    let mut answers = world.client()?.read(request).await?.into_inner();
-    while let Some(answer) = answers.message().await? {
-        match answer.item.context("an item")? {
+    let mut responses = world.client()?.read(request).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        match response.item.context("an item")? {
             read_response::Item::Chunk(location) => locations.push(location),
             read_response::Item::Batches(more) => {
                 for batch in more.batches {
@@ -209,7 +187,7 @@ async fn read(
     Ok((locations, batches))
 }
 
-/// Digests, and what must not be found in clear.
+/// Returns the plaintexts and digests to search for, and the CRC-32C checksums.
 fn needles_of(batches: &[Batch]) -> (Needles, BTreeSet<u32>) {
     let mut needles = Needles::default();
     let mut checksums = BTreeSet::new();
@@ -236,8 +214,8 @@ fn needles_of(batches: &[Batch]) -> (Needles, BTreeSet<u32>) {
 
 #[tokio::test]
 async fn the_object_store_reveals_nothing() {
-    let mut world = World::found(Ground::default(), &[STREAM]).await.unwrap();
-    append(&world).await.unwrap();
+    let mut world = World::bootstrap(WorldOptions::default(), &[STREAM]).await.unwrap();
+    world.append_all(STREAM, (0..APPENDS).map(|_| generate_records())).await.unwrap();
     world.ship(STREAM).await.unwrap();
     let (locations, none) = read(&world, true).await.unwrap();
     let (_, batches) = read(&world, false).await.unwrap();
@@ -245,12 +223,13 @@ async fn the_object_store_reveals_nothing() {
     world.running.writer.take().unwrap().kill().await.unwrap();
 
     let (mut needles, checksums) = needles_of(&batches);
-    // Without the positive side this test could pass by looking at the wrong things.
+    // The needles must be found in the WAL. Otherwise the scan might be searching for the wrong
+    // bytes.
     let log = files_below(&world.data());
     let in_log: BTreeSet<&str> = log.values().flat_map(|bytes| needles.find(bytes)).collect();
     assert!(in_log.contains("the marker") && in_log.contains("a value"), "{in_log:?}");
 
-    let stored = files_below(&world.folder.join("store"));
+    let stored = files_below(&world.dir.join("store"));
     let chunks: Vec<&Vec<u8>> = with_extension(&stored, ".pyc");
     let content = ChunkContent { batches: batches.iter().map(Batch::encode).collect() };
     needles.add_encoded("SHA-256 of everything", &Sha256::digest(content.encode_to_vec()));
@@ -267,7 +246,7 @@ async fn the_object_store_reveals_nothing() {
             }
         }
     }
-    assert_eq!(chunk_keys, chunks.len(), "every chunk key was unwrapped");
+    assert_eq!(chunk_keys, chunks.len(), "not every chunk key was unwrapped");
     for location in &locations {
         needles.add_encoded("an encryption key", &location.encryption_key);
         needles.add_encoded("a MAC key", &location.mac_key);
@@ -284,8 +263,8 @@ async fn the_object_store_reveals_nothing() {
     for chunk in &chunks {
         assert_eq!(checksums_in(chunk, &checksums), Vec::<u32>::new());
     }
-    tell(&format!(
-        "scan: {} objects ({} chunks), {bytes} bytes, {} things looked for, 0 found",
+    log_line(&format!(
+        "scan: {} objects ({} chunks), {bytes} bytes, {} needles, 0 found",
         stored.len(),
         chunks.len(),
         needles.len() + checksums.len()
@@ -297,21 +276,21 @@ fn with_extension<'a>(files: &'a BTreeMap<String, Vec<u8>>, extension: &str) -> 
 }
 
 #[test]
-fn a_planted_secret_is_found_at_every_place_and_in_every_form() {
+fn planted_secret_is_found_in_every_encoding() {
     let mut secret = [0; 32];
     SystemEntropy.fill(&mut secret);
     let mut needles = Needles::default();
     needles.add_encoded("the secret", &secret);
     let forms = [
         ("the secret", secret.to_vec()),
-        ("the secret in hex", hex(&secret).into_bytes()),
-        ("the secret in HEX", hex(&secret).to_uppercase().into_bytes()),
+        ("the secret in hex", hex::encode(secret).into_bytes()),
+        ("the secret in HEX", hex::encode(secret).to_uppercase().into_bytes()),
         ("the secret in base64", base64(&secret).into_bytes()),
     ];
     for (name, form) in forms {
-        for place in [0, 1, 7, 100] {
-            let object = [&vec![0; place], &form[..], b"end"].concat();
-            assert_eq!(needles.find(&object), BTreeSet::from([name]), "{place}");
+        for offset in [0, 1, 7, 100] {
+            let object = [&vec![0; offset], &form[..], b"end"].concat();
+            assert_eq!(needles.find(&object), BTreeSet::from([name]), "{offset}");
         }
         let mut changed = form.clone();
         changed[20] ^= 1;
@@ -320,22 +299,17 @@ fn a_planted_secret_is_found_at_every_place_and_in_every_form() {
 }
 
 #[test]
-fn base64_is_as_others_write_it() {
-    assert_eq!(base64(b"any carnal pleasure"), "YW55IGNhcm5hbCBwbGVhc3Vy");
-}
-
-#[test]
-fn a_planted_checksum_is_found_among_the_numbers() {
+fn planted_checksum_is_found() {
     let checksum = crc32c::crc32c(b"a record");
     let checksums = BTreeSet::from([checksum]);
     let mut chunk = vec![0; HEADER_LEN + 2 * ROW_LEN];
     chunk[FRAME_COUNT].copy_from_slice(&2_u32.to_le_bytes());
     assert_eq!(checksums_in(&chunk, &checksums), Vec::<u32>::new());
-    for place in [0, 116, HEADER_LEN, HEADER_LEN + ROW_LEN + 28] {
+    for offset in [0, 116, HEADER_LEN, HEADER_LEN + ROW_LEN + 28] {
         for bytes in [checksum.to_le_bytes(), checksum.to_be_bytes()] {
             let mut planted = chunk.clone();
-            planted[place..place + 4].copy_from_slice(&bytes);
-            assert_eq!(checksums_in(&planted, &checksums), [checksum], "{place}");
+            planted[offset..offset + 4].copy_from_slice(&bytes);
+            assert_eq!(checksums_in(&planted, &checksums), [checksum], "{offset}");
         }
     }
 }

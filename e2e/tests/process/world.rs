@@ -1,8 +1,4 @@
-//! One Writer, one pusher and one application as processes, founded and configured.
-//!
-//! How the programs of a run are started, and where they listen.
-//!
-//! A bucket of a real S3 server, behind a proxy that can hold what the Writer puts.
+//! A bootstrapped Writer with its pushers and an application, running as processes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,49 +7,52 @@ use anyhow::{Context, ensure};
 use pyramid_client::{Client, connection};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
-use pyramid_e2e::load::{Door, PROGRESS_TIMEOUT, Service};
-use pyramid_e2e::process::{Folder, Process, Recipe, free_port, program, tell, wait_until};
-use pyramid_e2e::readers::Ways;
+use pyramid_e2e::load::{Endpoint, PROGRESS_TIMEOUT, Service};
+use pyramid_e2e::process::{
+    Process, ProcessSpec, TestDir, free_port, log_line, program, wait_until,
+};
+use pyramid_e2e::readers::ReaderConfig;
 use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
 use pyramid_e2e::volume::Volume;
 use pyramid_protocol::net::{Connect, TcpConnect, channel};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
+use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
-    BootstrapRequest, DeliveryMode, GetStreamRequest, ObjectRef, PutStream, PutStreamsRequest,
-    PutSubscription, PutSubscriptionsRequest, SealRequest, StartFrom, StreamInfo,
-    put_stream_result,
+    AppendRequest, BootstrapRequest, DeliveryMode, GetStreamRequest, ObjectRef, PutStream,
+    PutStreamsRequest, PutSubscription, PutSubscriptionsRequest, Record, SealRequest, StartFrom,
+    StreamInfo, put_stream_result,
 };
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_protocol::{Entropy, Records, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 use tonic::transport::Channel;
 
-/// Where a disk of the Writer's own is mounted, and its directory, be it on that disk or not.
+/// The mount point of the private disk, and the Writer's data directory with or without that disk.
 const DISK: &str = "disk";
 const DATA: &str = "disk/data";
 
-/// The table of the application.
+/// The application's database file.
 const DATABASE: &str = "orders.db";
 
-/// The subscription of the application, and the one of the audit inside the test.
+/// The subscriptions of the application and of the in-process audit.
 const SUBSCRIPTION: &str = "till";
 const AUDIT: &str = "audit";
 
-/// What the Writer stands on.
+/// The options of a [`World`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ground {
-    /// Size of a disk of its own for its data; `None`: it shares that of the test. Unit: bytes.
+pub(crate) struct WorldOptions {
+    /// The size of a private disk for the Writer's data, or `None` to use the test's directory.
     pub(crate) disk_bytes: Option<u64>,
-    /// Objects go to an S3 server, not into a folder.
+    /// Whether objects go to an S3 server instead of a directory.
     pub(crate) has_bucket: bool,
-    /// More flags of the Writer.
+    /// Additional flags for the Writer.
     pub(crate) flags: Vec<(&'static str, u64)>,
-    /// The command that starts the application; `None`: the sample application.
+    /// The command that starts the application, or `None` for the sample application.
     pub(crate) application: Option<Vec<String>>,
 }
 
-/// Folders, ports and recipes; a process of each recipe while it runs.
+/// The directories, ports and processes of a run.
 pub(crate) struct World {
     pub(crate) running: Running,
     pub(crate) disk: Option<Volume>,
@@ -61,18 +60,18 @@ pub(crate) struct World {
     pub(crate) ports: Ports,
     pub(crate) kek: [u8; 32],
     pub(crate) identities: Identities,
-    writer: Recipe,
-    pusher: Recipe,
-    audit_pusher: Recipe,
-    application: Recipe,
-    /// A client as users have it: it asks again if a connection is lost.
-    patient_client: Client,
+    writer: ProcessSpec,
+    pusher: ProcessSpec,
+    audit_pusher: ProcessSpec,
+    application: ProcessSpec,
+    /// A client that retries after a lost connection, as users' clients do.
+    retrying_client: Client,
     cluster_id: [u8; 16],
-    /// The last to go: all others use it.
-    pub(crate) folder: Folder,
+    /// This field is dropped last, because all others use the directory.
+    pub(crate) dir: TestDir,
 }
 
-/// The processes; `None` while one is down.
+/// The running processes. A field is `None` while its process is down.
 #[derive(Default)]
 pub(crate) struct Running {
     pub(crate) writer: Option<Process>,
@@ -81,22 +80,22 @@ pub(crate) struct Running {
     pub(crate) application: Option<Process>,
 }
 
-/// A row of the application's table: offset and body.
+/// The offset and body of a row in the application's table.
 pub(crate) type Row = (u64, Vec<u8>);
 
 impl World {
-    /// Starts a Writer on this ground and founds its cluster with these streams.
-    pub(crate) async fn found(ground: Ground, streams: &[&str]) -> anyhow::Result<Self> {
-        let mut world = Self::prepare(ground).await?;
+    /// Starts a Writer, bootstraps its cluster and declares these streams.
+    pub(crate) async fn bootstrap(options: WorldOptions, streams: &[&str]) -> anyhow::Result<Self> {
+        let mut world = Self::prepare(options).await?;
         world.start_writer().await?;
         let mut admin = world.admin()?;
         let request = BootstrapRequest { cluster_id: world.cluster_id.to_vec().into() };
-        admin.bootstrap(request).await.context("found the cluster")?;
+        admin.bootstrap(request).await.context("bootstrap the cluster")?;
         world.put_streams(streams.iter().map(|name| (*name).to_owned())).await?;
         Ok(world)
     }
 
-    /// Declares streams of these names.
+    /// Declares streams with these names.
     pub(crate) async fn put_streams(
         &self,
         names: impl IntoIterator<Item = String>,
@@ -105,11 +104,7 @@ impl World {
         let streams: Vec<PutStream> = names
             .into_iter()
             .map(|name| PutStream {
-                object: Some(ObjectRef {
-                    uid: format!("uid-{name}"),
-                    generation: 1,
-                    ..Default::default()
-                }),
+                object: Some(object_ref(&name)),
                 name,
                 settings: None,
                 rights: Some(rights.clone()),
@@ -119,54 +114,54 @@ impl World {
         let expected = streams.len();
         let cluster_id = self.cluster_id.to_vec().into();
         let request = PutStreamsRequest { cluster_id, streams };
-        // Founded is not yet elected.
+        // A bootstrapped Writer may not have been elected yet.
         let (admin, mut results) = (self.admin()?, Vec::new());
-        wait_until("streams are put", PROGRESS_TIMEOUT, async || {
-            let Ok(answer) = admin.clone().put_streams(request.clone()).await else {
+        wait_until("the streams are declared", PROGRESS_TIMEOUT, async || {
+            let Ok(response) = admin.clone().put_streams(request.clone()).await else {
                 return Ok(false);
             };
-            results = answer.into_inner().results;
+            results = response.into_inner().results;
             Ok(true)
         })
         .await?;
         let put = |result: &&_| matches!(result, put_stream_result::Result::Stream(_));
         let put = results.iter().filter_map(|result| result.result.as_ref()).filter(put).count();
-        ensure!(put == expected, "not every stream was put: {results:?}");
+        ensure!(put == expected, "not every stream was declared: {results:?}");
         Ok(())
     }
 
-    async fn prepare(ground: Ground) -> anyhow::Result<Self> {
-        let Ground { disk_bytes, has_bucket, flags, application } = ground;
-        let folder = Folder::new()?;
+    async fn prepare(options: WorldOptions) -> anyhow::Result<Self> {
+        let WorldOptions { disk_bytes, has_bucket, flags, application } = options;
+        let dir = TestDir::new()?;
         let ports = Ports::free()?;
-        let kek = write_kek(&folder.join("kek"))?;
-        let identities = Identities::make(&folder.join("tls"))?;
-        let store = folder.join("store");
+        let kek = write_kek(&dir.join("kek"))?;
+        let identities = Identities::generate(&dir.join("tls"))?;
+        let store = dir.join("store");
         std::fs::create_dir(&store)?;
-        let bucket = if has_bucket { Some(Bucket::new(&folder).await?) } else { None };
-        let recipes =
-            Recipes { folder: &folder, ports, identities: &identities, store: store.as_path() };
+        let bucket = if has_bucket { Some(Bucket::new(&dir).await?) } else { None };
+        let specs =
+            ProcessSpecs { dir: &dir, ports, identities: &identities, store: store.as_path() };
 
         let directory = || vec![("--object-store", format!("file:{}", store.display()))];
         let mut flags: Vec<Flag> =
             flags.into_iter().map(|(flag, value)| (flag, value.to_string())).collect();
         flags.extend(bucket.as_ref().map_or_else(directory, Bucket::flags));
-        let mut writer = recipes.writer(&folder.join(DATA), flags)?;
+        let mut writer = specs.writer(&dir.join(DATA), flags)?;
         let application = match application {
             Some(command) => command,
             None => vec![program("orders")?.display().to_string()],
         };
-        let database = folder.join(DATABASE);
-        let application = application_recipe(&application, ports.application, &database, &folder)?;
-        let patient_client = Client::new(connection::Options {
+        let database = dir.join(DATABASE);
+        let application = application_spec(&application, ports.application, &database, &dir)?;
+        let retrying_client = Client::new(connection::Options {
             connect: identities.user(),
             call_timeout: PROGRESS_TIMEOUT,
             ..connection::Options::tcp(vec![format!("127.0.0.1:{}", ports.writer)])
         })?;
         let mut disk = None;
         if let Some(bytes) = disk_bytes {
-            let new = Volume::new(&folder.join("disk.img"), &folder.join(DISK), bytes).await?;
-            writer = new.recipe(writer);
+            let new = Volume::new(&dir.join("disk.img"), &dir.join(DISK), bytes).await?;
+            writer = new.spec(writer);
             disk = Some(new);
         }
         Ok(Self {
@@ -176,32 +171,28 @@ impl World {
             ports,
             kek,
             writer,
-            pusher: recipes.pusher(SUBSCRIPTION)?,
-            audit_pusher: recipes.audit_pusher(AUDIT)?,
+            pusher: specs.pusher("pusher", SUBSCRIPTION, ports.application, ports.local)?,
+            audit_pusher: specs.pusher("audit-pusher", AUDIT, ports.audit, ports.audit_local)?,
             application,
-            patient_client,
+            retrying_client,
             cluster_id: random(),
             identities,
-            folder,
+            dir,
         })
     }
 
-    /// Where the test finds what lies in the Writer's directory.
+    /// Returns the Writer's data directory as seen from this process.
     pub(crate) fn data(&self) -> PathBuf {
-        let shared = || self.folder.join(DATA);
+        let shared = || self.dir.join(DATA);
         self.disk.as_ref().map_or_else(shared, |disk| disk.join("data"))
     }
 
-    /// Subscribes the application to one stream and the audit to several, from their first record
-    /// on, and starts all but the audit.
+    /// Subscribes the application to one stream and the audit to several, from offset 0, and starts
+    /// the application and both pushers.
     pub(crate) async fn subscribe(&mut self, stream: &str, audited: &[&str]) -> anyhow::Result<()> {
-        let pusher = self.identities.pusher_account()?;
+        let pusher = self.identities.pusher_identity()?;
         let subscription = |name: &str, streams: &[&str]| PutSubscription {
-            object: Some(ObjectRef {
-                uid: format!("uid-{name}"),
-                generation: 1,
-                ..Default::default()
-            }),
+            object: Some(object_ref(name)),
             name: name.to_owned(),
             streams: streams.iter().map(|stream| (*stream).to_owned()).collect(),
             start_from: StartFrom::Earliest.into(),
@@ -217,10 +208,10 @@ impl World {
                 subscription(AUDIT, audited),
             ],
         };
-        let answer = self.admin()?.put_subscriptions(request).await?.into_inner();
+        let response = self.admin()?.put_subscriptions(request).await?.into_inner();
         ensure!(
-            answer.results.iter().all(|result| result.refused.is_none()),
-            "a subscription was refused: {answer:?}"
+            response.results.iter().all(|result| result.refused.is_none()),
+            "a subscription was refused: {response:?}"
         );
         self.start_application().await?;
         self.start_pusher().await?;
@@ -231,7 +222,7 @@ impl World {
         let writer = self.writer.start().await?;
         for (key, port) in [("writer", self.ports.writer), ("admin", self.ports.admin)] {
             let address = writer.value(key)?;
-            ensure!(address == format!("127.0.0.1:{port}"), "{key} serves at {address}");
+            ensure!(address == format!("127.0.0.1:{port}"), "{key} listens on {address}");
         }
         self.running.writer = Some(writer);
         Ok(())
@@ -260,39 +251,57 @@ impl World {
         Ok(WriterClient::new(open(self.identities.user(), self.ports.writer)?))
     }
 
-    /// The Writer, for those who append and read.
-    pub(crate) fn writer_door(&self) -> Door {
-        let address = format!("127.0.0.1:{}", self.ports.writer);
-        Door { service: Service::Writer, connect: self.identities.user(), address }
+    /// Sends each list of records as one append and waits for its acknowledgement.
+    pub(crate) async fn append_all(
+        &self,
+        stream: &str,
+        appends: impl IntoIterator<Item = Vec<Record>>,
+    ) -> anyhow::Result<()> {
+        let mut client = self.client()?;
+        for records in appends {
+            let records = Records::encode(&records)?.bytes().clone();
+            let request =
+                AppendRequest { stream: stream.to_owned(), records, ..Default::default() };
+            let mut responses = client.append(tokio_stream::iter([request])).await?.into_inner();
+            let response = responses.message().await?.and_then(|response| response.answer);
+            ensure!(matches!(response, Some(Answer::Appended(_))), "{response:?}");
+        }
+        Ok(())
     }
 
-    /// The pusher of the application, for the same.
-    pub(crate) fn local_door(&self) -> Door {
+    /// Returns the Writer's endpoint for appenders and readers.
+    pub(crate) fn writer_endpoint(&self) -> Endpoint {
+        let address = loopback(self.ports.writer);
+        Endpoint { service: Service::Writer, connect: self.identities.user(), address }
+    }
+
+    /// Returns the local endpoint of the application's pusher.
+    pub(crate) fn local_endpoint(&self) -> Endpoint {
         let address = format!("127.0.0.1:{}", self.ports.local);
-        Door { service: Service::Local, connect: Arc::new(TcpConnect), address }
+        Endpoint { service: Service::Local, connect: Arc::new(TcpConnect), address }
     }
 
-    /// How readers read.
-    pub(crate) fn ways(&self) -> anyhow::Result<Ways> {
+    /// Returns the configuration for readers.
+    pub(crate) fn reader_config(&self) -> anyhow::Result<ReaderConfig> {
         let plain = HttpSettings { allows_plain_http: true, ..HttpSettings::default() };
-        Ok(Ways {
-            writer: self.writer_door(),
-            local: self.local_door(),
-            fetcher: Fetcher::new().with_directory(self.folder.join("store")).with_http(plain)?,
+        Ok(ReaderConfig {
+            writer: self.writer_endpoint(),
+            local: self.local_endpoint(),
+            fetcher: Fetcher::new().with_directory(self.dir.join("store")).with_http(plain)?,
             entropy: Arc::new(SystemEntropy),
-            store_lies: false,
+            store_is_faulty: false,
         })
     }
 
     pub(crate) async fn stream(&self, stream: &str) -> anyhow::Result<StreamInfo> {
         let request = GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
-        Ok(self.patient_client.get_stream(request).await?)
+        Ok(self.retrying_client.get_stream(request).await?)
     }
 
-    /// Seals what a stream holds and waits until all of it is in the object store.
+    /// Seals a stream and waits until all of it is in the object store.
     pub(crate) async fn ship(&self, stream: &str) -> anyhow::Result<StreamInfo> {
         let request = SealRequest { stream: stream.to_owned(), stream_id: None };
-        self.patient_client.seal(request).await.context("seal")?;
+        self.retrying_client.seal(request).await.context("seal")?;
         let mut info = StreamInfo::default();
         wait_until("everything is shipped", PROGRESS_TIMEOUT, async || {
             info = self.stream(stream).await?;
@@ -303,22 +312,22 @@ impl World {
     }
 
     fn database(&self) -> PathBuf {
-        self.folder.join(DATABASE)
+        self.dir.join(DATABASE)
     }
 
-    /// Loses the application's database, as a volume is lost. The application must be down.
+    /// Deletes the application's database, like a lost volume. The application must be down.
     pub(crate) fn lose_database(&self) -> anyhow::Result<()> {
         for suffix in ["", "-wal", "-shm"] {
-            let file = self.folder.join(format!("{DATABASE}{suffix}"));
+            let file = self.dir.join(format!("{DATABASE}{suffix}"));
             if file.exists() {
                 std::fs::remove_file(file)?;
             }
         }
-        tell("the application has lost its database");
+        log_line("the application has lost its database");
         Ok(())
     }
 
-    /// Where the application is in a stream, by its own table.
+    /// Returns the offset that the application has stored for a stream.
     pub(crate) fn position(&self, stream: &str) -> anyhow::Result<Option<u64>> {
         let database =
             Connection::open_with_flags(self.database(), OpenFlags::SQLITE_OPEN_READ_WRITE)?;
@@ -326,7 +335,7 @@ impl World {
         Ok(database.query_row(query, [stream], |row| row.get(0)).optional()?)
     }
 
-    /// The application's rows and its position, of one moment.
+    /// Returns the application's rows and position from one transaction.
     pub(crate) fn table(&self, stream: &str) -> anyhow::Result<(Vec<Row>, Option<u64>)> {
         let mut database =
             Connection::open_with_flags(self.database(), OpenFlags::SQLITE_OPEN_READ_WRITE)?;
@@ -343,6 +352,10 @@ impl World {
     }
 }
 
+fn object_ref(name: &str) -> ObjectRef {
+    ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() }
+}
+
 fn open(connect: Arc<dyn Connect>, port: u16) -> anyhow::Result<Channel> {
     Ok(channel(connect, &format!("127.0.0.1:{port}"))?)
 }
@@ -353,33 +366,31 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A key file with a new key, which is returned too.
+/// Writes a key file with a random key and returns that key.
 fn write_kek(path: &Path) -> anyhow::Result<[u8; 32]> {
     let kek: [u8; 32] = random();
-    let digits: String = kek.iter().map(|byte| format!("{byte:02x}")).collect();
-    std::fs::write(path, format!("test = {digits}\n"))?;
+    std::fs::write(path, format!("test = {}\n", hex::encode(kek)))?;
     Ok(kek)
 }
 
-/// Small enough that a short run seals many chunks. A flag may say otherwise. Unit: bytes.
+/// The default chunk size, small enough that a short run seals many chunks.
 const CHUNK_BYTES: u32 = 256 << 10;
 
-/// The smallest that a Writer takes, so that a run goes through several of them. Unit: bytes.
+/// The smallest segment size that a Writer accepts, so that a run uses several segments.
 const SEGMENT_BYTES: u32 = 16 << 20;
 
-/// Settings of glibc's allocator, with which it returns memory that is free. That of the published
-/// programs does so by itself.
+/// Settings that make glibc's allocator return free memory, as the release allocator does.
 const ALLOCATOR: [&str; 2] = ["MALLOC_ARENA_MAX=2", "MALLOC_MMAP_THRESHOLD_=131072"];
 
-/// A flag of a program and its value.
+/// A command-line flag and its value.
 pub(crate) type Flag = (&'static str, String);
 
-/// Loopback ports.
+/// The loopback ports of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ports {
     pub(crate) writer: u16,
     pub(crate) admin: u16,
-    /// The pusher's own service.
+    /// The port of the pusher's local service.
     pub(crate) local: u16,
     pub(crate) application: u16,
     audit_local: u16,
@@ -399,21 +410,21 @@ impl Ports {
     }
 }
 
-/// Who is started, and what all of them need to know.
-pub(crate) struct Recipes<'a> {
-    pub(crate) folder: &'a Folder,
+/// Builds the command lines of the Writer and the pushers.
+pub(crate) struct ProcessSpecs<'a> {
+    pub(crate) dir: &'a TestDir,
     pub(crate) ports: Ports,
     pub(crate) identities: &'a Identities,
-    /// Where objects lie that are in no bucket.
+    /// The directory that serves as object store if there is no bucket.
     pub(crate) store: &'a Path,
 }
 
-impl Recipes<'_> {
-    /// The Writer, with its data in a directory and these flags besides.
-    pub(crate) fn writer(&self, data: &Path, flags: Vec<Flag>) -> anyhow::Result<Recipe> {
+impl ProcessSpecs<'_> {
+    /// Describes the Writer, with a data directory and additional flags.
+    pub(crate) fn writer(&self, data: &Path, flags: Vec<Flag>) -> anyhow::Result<ProcessSpec> {
         let mut arguments = vec![
             ("--data-dir", data.display().to_string()),
-            ("--kek-file", self.folder.join("kek").display().to_string()),
+            ("--kek-file", self.dir.join("kek").display().to_string()),
             ("--tls", self.identities.writer.display().to_string()),
             ("--listen", loopback(self.ports.writer)),
             ("--admin-listen", loopback(self.ports.admin)),
@@ -424,26 +435,17 @@ impl Recipes<'_> {
             arguments.push(("--chunk-bytes", CHUNK_BYTES.to_string()));
         }
         arguments.extend(flags);
-        self.recipe("writer", "pyramid-writer", arguments)
+        self.spec("writer", "pyramid-writer", arguments)
     }
 
-    /// The pusher of the application.
-    pub(crate) fn pusher(&self, subscription: &str) -> anyhow::Result<Recipe> {
-        self.any_pusher("pusher", subscription, self.ports.application, self.ports.local)
-    }
-
-    /// The pusher of the audit inside the test.
-    pub(crate) fn audit_pusher(&self, subscription: &str) -> anyhow::Result<Recipe> {
-        self.any_pusher("audit-pusher", subscription, self.ports.audit, self.ports.audit_local)
-    }
-
-    fn any_pusher(
+    /// Describes a pusher that delivers a subscription to the application on this port.
+    fn pusher(
         &self,
         name: &str,
         subscription: &str,
         application: u16,
         local: u16,
-    ) -> anyhow::Result<Recipe> {
+    ) -> anyhow::Result<ProcessSpec> {
         let arguments = vec![
             ("--writer", loopback(self.ports.writer)),
             ("--subscriptions", subscription.to_owned()),
@@ -453,51 +455,51 @@ impl Recipes<'_> {
             ("--chunk-directory", self.store.display().to_string()),
             ("--tls", self.identities.pusher.display().to_string()),
         ];
-        let mut recipe = self.recipe(name, "pyramid-pusher", arguments)?;
-        recipe.arguments.push("--object-store-http".to_owned());
-        Ok(recipe)
+        let mut spec = self.spec(name, "pyramid-pusher", arguments)?;
+        spec.arguments.push("--object-store-http".to_owned());
+        Ok(spec)
     }
 
-    fn recipe(
+    fn spec(
         &self,
         name: &str,
         program_name: &str,
         arguments: Vec<Flag>,
-    ) -> anyhow::Result<Recipe> {
+    ) -> anyhow::Result<ProcessSpec> {
         let mut words: Vec<String> = ALLOCATOR.map(str::to_owned).into();
         words.push(program(program_name)?.display().to_string());
         words.extend(arguments.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
-        Ok(Recipe {
+        Ok(ProcessSpec {
             name: name.to_owned(),
             program: "env".into(),
             arguments: words,
             ready: "ready ".to_owned(),
-            log: self.folder.join(format!("{name}.log")),
+            log: self.dir.join(format!("{name}.log")),
         })
     }
 }
 
-/// An application that takes the flags of the sample application: the program of this command, with
-/// its first arguments.
-pub(crate) fn application_recipe(
+/// Describes an application that accepts the flags of the sample application. `command` is the
+/// program and its leading arguments.
+pub(crate) fn application_spec(
     command: &[String],
     port: u16,
     database: &Path,
-    folder: &Folder,
-) -> anyhow::Result<Recipe> {
-    let (program, first) = command.split_first().context("a command has a program")?;
+    dir: &TestDir,
+) -> anyhow::Result<ProcessSpec> {
+    let (program, first) = command.split_first().context("the command is empty")?;
     let flags = [
         "--listen".to_owned(),
         loopback(port),
         "--database".to_owned(),
         database.display().to_string(),
     ];
-    Ok(Recipe {
+    Ok(ProcessSpec {
         name: "application".to_owned(),
         program: program.into(),
         arguments: first.iter().cloned().chain(flags).collect(),
         ready: "listening on ".to_owned(),
-        log: folder.join("application.log"),
+        log: dir.join("application.log"),
     })
 }
 
@@ -505,25 +507,26 @@ fn loopback(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
+/// A bucket on a real S3 server, behind a proxy that can hold the Writer's requests.
 pub(crate) struct Bucket {
     name: String,
-    /// The folder of the credentials.
+    /// The directory of the credentials.
     credentials: String,
     pub(crate) proxy: FaultProxy,
 }
 
 impl Bucket {
-    /// A new one of the shared server.
-    pub(crate) async fn new(folder: &Folder) -> anyhow::Result<Self> {
+    /// Creates a bucket on the shared server.
+    pub(crate) async fn new(dir: &TestDir) -> anyhow::Result<Self> {
         let server = Seaweed::shared().await?;
         let name = server.new_bucket().await?;
-        let credentials = folder.join("credentials");
+        let credentials = dir.join("credentials");
         Credentials::admin().write_into(&credentials)?;
         let proxy = FaultProxy::start(server.address(), 0).await?;
         Ok(Self { name, credentials: credentials.display().to_string(), proxy })
     }
 
-    /// How the Writer reaches it.
+    /// Returns the Writer's flags for this bucket.
     pub(crate) fn flags(&self) -> Vec<(&'static str, String)> {
         vec![
             ("--object-store", format!("s3://{}", self.name)),

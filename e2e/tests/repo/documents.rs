@@ -1,36 +1,34 @@
-//! Documents and comments: what they refer to exists, and printed code is the code.
-//!
-//! `docs/errors.md` quotes messages that the programs really print.
-//!
-//! Alerts, dashboard and documents speak of metrics that there are.
+//! Links, file names, code blocks, error messages and metric names in the documentation and
+//! comments must match the repository.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::{File, checkout, nothing_wrong};
 
-/// Extensions that only files of a checkout have. Programs write files with others, such as JSON.
+/// The extensions of source files. Files that programs write at runtime, such as JSON, are
+/// excluded.
 const SOURCES: [&str; 9] = ["go", "java", "md", "proto", "py", "rs", "sh", "toml", "ts"];
 
-/// A line that says: the block below is this file.
+/// The marker that declares the following code block to be a copy of a file.
 const MARKER: (&str, &str) = ("<!-- file: ", " -->");
 
-/// Relative links of documents to files or folders that do not exist.
+/// Returns the relative links in documents whose targets do not exist.
 fn dead_links(files: &[File]) -> Vec<String> {
-    let mut there: BTreeSet<String> = BTreeSet::new();
+    let mut existing: BTreeSet<String> = BTreeSet::new();
     for file in files {
         let mut path = file.path.as_str();
-        there.insert(path.to_owned());
-        while let Some((folder, _)) = path.rsplit_once('/') {
-            there.insert(folder.to_owned());
-            path = folder;
+        existing.insert(path.to_owned());
+        while let Some((dir, _)) = path.rsplit_once('/') {
+            existing.insert(dir.to_owned());
+            path = dir;
         }
     }
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.has_extension(&["md"])) {
         for (number, line) in prose(file.text()) {
             for target in targets(line) {
-                if !there.contains(&resolve(&file.path, target)) {
+                if !existing.contains(&resolve(&file.path, target)) {
                     problems.push(format!("{}:{number} links to {target}", file.path));
                 }
             }
@@ -39,7 +37,7 @@ fn dead_links(files: &[File]) -> Vec<String> {
     problems
 }
 
-/// Lines outside of code blocks, with their numbers from 1.
+/// Returns the lines outside code blocks, numbered from 1.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut in_block = false;
     (1..).zip(text.lines()).filter(move |(_, line)| {
@@ -49,10 +47,10 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Relative targets of the links in a line, without their anchors.
+/// Returns the relative link targets in a line, without their anchors.
 fn targets(line: &str) -> impl Iterator<Item = &str> {
-    line.match_indices("](").filter_map(|(place, found)| {
-        let rest = &line[place + found.len()..];
+    line.match_indices("](").filter_map(|(index, found)| {
+        let rest = &line[index + found.len()..];
         let target = &rest[..rest.find(')')?];
         let target = target.split('#').next()?;
         (!target.is_empty() && !target.contains("://") && !target.starts_with("mailto:"))
@@ -60,7 +58,7 @@ fn targets(line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The path that a link means, from the root of the checkout.
+/// Resolves a link to a path from the root of the checkout.
 fn resolve(document: &str, target: &str) -> String {
     let mut parts: Vec<&str> = document.split('/').collect();
     parts.pop();
@@ -76,12 +74,12 @@ fn resolve(document: &str, target: &str) -> String {
     parts.join("/")
 }
 
-/// Comments that name a file which does not exist, and how many files all comments name.
+/// Returns the number of file names in comments, and those that do not exist.
 fn unknown_files(files: &[File]) -> (usize, Vec<String>) {
     let exists = |name: &str| {
         files.iter().any(|file| {
-            let folder = file.path.strip_suffix(name);
-            folder.is_some_and(|folder| folder.is_empty() || folder.ends_with('/'))
+            let dir = file.path.strip_suffix(name);
+            dir.is_some_and(|dir| dir.is_empty() || dir.ends_with('/'))
         })
     };
     let (mut named, mut problems) = (0, Vec::new());
@@ -98,7 +96,7 @@ fn unknown_files(files: &[File]) -> (usize, Vec<String>) {
     (named, problems)
 }
 
-/// The names of source files in a line that is a comment. A path may start at any folder.
+/// Returns the source file names in a comment line. A path may start at any directory.
 fn named_files(line: &str) -> impl Iterator<Item = &str> {
     let line = line.trim_start();
     let is_comment = line.starts_with("//") || line.starts_with("# ");
@@ -112,7 +110,7 @@ fn named_files(line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Printed files that differ from the file, and how many are printed.
+/// Returns the number of embedded files, and those that differ from their source.
 fn printed_files(files: &[File]) -> (usize, Vec<String>) {
     let mut printed = 0;
     let mut problems = Vec::new();
@@ -138,12 +136,12 @@ fn printed_files(files: &[File]) -> (usize, Vec<String>) {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn relative_links_are_valid() {
     nothing_wrong(&dead_links(&checkout()));
 }
 
 #[test]
-fn a_dead_link_is_found() {
+fn dead_link_is_detected() {
     let document = "[a](architecture.md#words) [b](../README.md) [c](gone.md)\n\
                     [d](https://example.org/x) [e](#here) [f](examples/)\n```\n[g](code)\n```\n[h](/x)";
     let files = [
@@ -156,14 +154,14 @@ fn a_dead_link_is_found() {
 }
 
 #[test]
-fn files_that_comments_name_exist() {
+fn files_named_in_comments_exist() {
     let (named, problems) = unknown_files(&checkout());
     nothing_wrong(&problems);
     assert!(named > 20, "{named} files are named");
 }
 
 #[test]
-fn a_comment_that_names_an_unknown_file_is_found() {
+fn unknown_file_in_comment_is_detected() {
     let code = [
         "//! See `frame.rs`, ../docs/a.md and b/frame.rs.",
         "let path = \"gone.rs\";",
@@ -187,7 +185,7 @@ fn a_comment_that_names_an_unknown_file_is_found() {
 }
 
 #[test]
-fn printed_code_is_the_code() {
+fn embedded_code_matches_its_source() {
     let files = checkout();
     let (printed, problems) = printed_files(&files);
     nothing_wrong(&problems);
@@ -195,7 +193,7 @@ fn printed_code_is_the_code() {
 }
 
 #[test]
-fn printed_code_that_differs_is_found() {
+fn outdated_embedded_code_is_detected() {
     let printed = |code: &str| {
         let text = format!("Text.\n\n<!-- file: a/b.rs -->\n```rust\n{code}```\nText.");
         [File::new("docs/x.md", &text), File::new("a/b.rs", "fn b() {\n}\n")]
@@ -210,14 +208,14 @@ fn printed_code_that_differs_is_found() {
 }
 
 const ERRORS_PAGE: &str = "docs/errors.md";
-/// Has the reasons of refusals.
+/// The file that defines the refusal reasons.
 const PROTO: &str = "dataplane/protocol/proto/pyramid/v1/types.proto";
-/// Stands for a name or a number in a quoted message.
+/// The placeholder for a name or number in a quoted message.
 const PLACEHOLDER: char = '…';
-/// A shorter part of a message could stand anywhere.
+/// Shorter fragments of a message would match almost anywhere.
 const PART_LEN_MIN: usize = 6;
 
-/// The quoted messages, with the numbers of their lines.
+/// Returns the quoted messages with their line numbers.
 fn quoted(document: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(document.lines()).filter_map(|(number, line)| {
         let (message, _) = line.strip_prefix("| `")?.split_once("` |")?;
@@ -225,7 +223,7 @@ fn quoted(document: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Lines with program texts, as the compiler joins them.
+/// Returns the source lines that contain string literals, with continuation lines joined.
 fn texts(files: &[File]) -> String {
     let sources = files
         .iter()
@@ -240,7 +238,7 @@ fn texts(files: &[File]) -> String {
             joined = line.ends_with('\\');
             text.push_str(line.strip_suffix('\\').unwrap_or(line));
             if !joined {
-                // Most lines have none. Each message is searched for in what is left.
+                // Keeping only lines with literals makes the searches much faster.
                 if text.contains('"') {
                     texts.push_str(&text);
                     texts.push('\n');
@@ -252,12 +250,12 @@ fn texts(files: &[File]) -> String {
     texts
 }
 
-/// A source without the module of tests at its end.
+/// Strips the test module from the end of a source file.
 fn without_tests(source: &str) -> &str {
     source.split_once("#[cfg(test)]\nmod tests {").map_or(source, |(program, _tests)| program)
 }
 
-/// Messages that no program prints, and how many are quoted.
+/// Returns the number of quoted messages, and those that no program prints.
 fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
     let texts = texts(files);
     let document = files.iter().find(|file| file.path == ERRORS_PAGE).map_or("", File::text);
@@ -274,7 +272,7 @@ fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
     (count, problems)
 }
 
-/// Reasons of refusals that the document does not name.
+/// Returns the refusal reasons that the document does not mention.
 fn unexplained_reasons(files: &[File]) -> Vec<String> {
     let text = |path| files.iter().find(|file| file.path == path).map_or("", File::text);
     let (_, reasons) = text(PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
@@ -286,12 +284,12 @@ fn unexplained_reasons(files: &[File]) -> Vec<String> {
 }
 
 #[test]
-fn each_reason_of_a_refusal_is_explained() {
+fn every_refusal_reason_is_documented() {
     nothing_wrong(&unexplained_reasons(&checkout()));
 }
 
 #[test]
-fn a_reason_that_is_not_explained_is_found() {
+fn undocumented_refusal_reason_is_detected() {
     let proto = "enum A {\n  OTHER = 1;\n}\n\nenum Reason {\n  REASON_UNSPECIFIED = 0;\n  // One.\n  \
                  GONE = 1;\n  LATE = 2;\n}\n";
     let files = [File::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"), File::new(PROTO, proto)];
@@ -299,17 +297,17 @@ fn a_reason_that_is_not_explained_is_found() {
 }
 
 #[test]
-fn documented_messages_are_printed_by_a_program() {
+fn documented_messages_exist() {
     let (count, problems) = unknown_messages(&checkout());
     nothing_wrong(&problems);
     assert!(count > 40, "{count} messages are documented");
 }
 
 #[test]
-fn a_documented_message_that_nothing_prints_is_found() {
+fn stale_documented_message_is_detected() {
     let files = |message: &str| {
         let text = format!("| message | why |\n| --- | --- |\n| `{message}` | why |\n");
-        let source = "// in a comment: the bucket is gone from here\n#[error(\n    \"the bucket {bucket} is \\\n     missing at {place}\"\n)]\n\
+        let source = "// in a comment: the bucket is gone from here\n#[error(\n    \"the bucket {bucket} is \\\n     missing at {index}\"\n)]\n\
                       #[cfg(test)]\nmod tests {\n    \"the buckets of a test\"\n}\n";
         [File::new(ERRORS_PAGE, &text), File::new("a/src/b.rs", source)]
     };
@@ -321,13 +319,13 @@ fn a_documented_message_that_nothing_prints_is_found() {
     }
 }
 
-/// Made from the code; a test of each program compares it.
+/// The metrics reference, which is generated from the code and verified by each program's tests.
 const METRICS_PAGE: &str = "docs/metrics.md";
 
-/// What a histogram's series end with.
+/// The suffixes of a histogram's series.
 const OF_HISTOGRAMS: [&str; 3] = ["_bucket", "_sum", "_count"];
 
-/// Names that begin like those of our metrics. Crates have two words, metrics have more.
+/// Returns the words that look like metric names. Crate names have two parts, and metrics more.
 fn named(text: &str) -> impl Iterator<Item = &str> {
     let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
     let words = text.split(move |c| !is_of_name(c));
@@ -335,7 +333,7 @@ fn named(text: &str) -> impl Iterator<Item = &str> {
     names.map(|name| name.trim_end_matches(['.', '_']))
 }
 
-/// Names that stand for no metric, and how many were looked at.
+/// Returns the number of metric names that are mentioned, and those that do not exist.
 fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
     let document = files.iter().find(|file| file.path == METRICS_PAGE).map_or("", File::text);
     let rows = document.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
@@ -344,12 +342,12 @@ fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
         let of_histogram = OF_HISTOGRAMS.iter().find_map(|end| name.strip_suffix(end));
         known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))
     };
-    let speaks = |file: &&File| {
+    let mentions_metrics = |file: &&File| {
         file.path.starts_with("helm/")
             || file.path.starts_with("docs/") && file.has_extension(&["md"])
     };
     let (mut count, mut problems) = (0, Vec::new());
-    for file in files.iter().filter(speaks) {
+    for file in files.iter().filter(mentions_metrics) {
         for name in named(file.text()) {
             count += 1;
             if !is_known(name) {
@@ -361,14 +359,14 @@ fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
 }
 
 #[test]
-fn alerts_dashboard_and_documents_speak_of_metrics_that_there_are() {
+fn mentioned_metrics_exist() {
     let (count, problems) = unknown_metrics(&checkout());
     nothing_wrong(&problems);
-    assert!(count > 100, "{count} names were looked at");
+    assert!(count > 100, "only {count} names were checked");
 }
 
 #[test]
-fn a_metric_that_there_is_not_is_found() {
+fn unknown_metric_is_detected() {
     let files = [
         File::new(
             METRICS_PAGE,

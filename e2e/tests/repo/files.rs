@@ -1,21 +1,19 @@
-//! Length, names, membership and content of source files.
-//!
-//! What templates of the chart must not do. Only a cluster shows the rest.
+//! Rules for the length, names and content of source files and chart templates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{File, checkout, nothing_wrong};
 
-/// Longest source file. Unit: lines.
+/// The maximum length of a source file.
 const LINES_MAX: usize = 1_000;
 
 const MEASURED: [&str; 5] = ["rs", "proto", "md", "sh", "toml"];
 
-/// Names that say nothing about what is inside.
+/// File and directory names that do not describe their content.
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "helper", "helpers", "misc"];
 
-/// Folders that only one machine has.
-const MACHINE_FOLDERS: [&str; 3] = ["work", "root", "home"];
+/// Top-level directories that are specific to one machine.
+const MACHINE_DIRS: [&str; 3] = ["work", "root", "home"];
 
 fn too_long(files: &[File]) -> Vec<String> {
     files
@@ -28,18 +26,18 @@ fn too_long(files: &[File]) -> Vec<String> {
 }
 
 fn empty_names(files: &[File]) -> Vec<String> {
-    let says_nothing = |part: &str| {
+    let is_meaningless = |part: &str| {
         let stem = part.split('.').next().unwrap_or(part);
         EMPTY_NAMES.contains(&stem)
     };
     files
         .iter()
-        .filter(|file| file.path.split('/').any(says_nothing))
-        .map(|file| format!("{} has a name that says nothing", file.path))
+        .filter(|file| file.path.split('/').any(is_meaningless))
+        .map(|file| format!("{} has a meaningless name", file.path))
         .collect()
 }
 
-/// `.rs` files that no `mod` names: they are not compiled.
+/// Returns the `.rs` files that no `mod` declaration includes.
 fn not_compiled(files: &[File]) -> Vec<String> {
     let sources: BTreeMap<&str, &File> = files
         .iter()
@@ -58,11 +56,11 @@ fn not_compiled(files: &[File]) -> Vec<String> {
     sources
         .keys()
         .filter(|path| !reached.contains(**path))
-        .map(|path| format!("{path} is named by no mod"))
+        .map(|path| format!("{path} is not included by any mod"))
         .collect()
 }
 
-/// Cargo compiles these by themselves.
+/// Returns whether cargo compiles this file as a crate root.
 fn is_root(path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').collect();
     let in_source = parts.contains(&"src");
@@ -73,11 +71,11 @@ fn is_root(path: &str) -> bool {
     }
 }
 
-/// The files that the `mod` lines of a file name.
+/// Returns the files that the `mod` declarations of a file refer to.
 fn modules(path: &str, text: &str) -> Vec<String> {
-    let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
     let stem = name.trim_end_matches(".rs");
-    let children = if is_root(path) { folder.to_owned() } else { format!("{folder}/{stem}") };
+    let children = if is_root(path) { dir.to_owned() } else { format!("{dir}/{stem}") };
     let mut explicit = None;
     let mut found = Vec::new();
     for line in text.lines().map(str::trim) {
@@ -91,7 +89,7 @@ fn modules(path: &str, text: &str) -> Vec<String> {
             .and_then(|rest| rest.strip_suffix(';'));
         if let Some(module) = declaration {
             found.push(match explicit.take() {
-                Some(path) => format!("{folder}/{path}"),
+                Some(path) => format!("{dir}/{path}"),
                 None => format!("{children}/{module}.rs"),
             });
         } else if !line.starts_with("#[") && !line.starts_with("//") {
@@ -101,29 +99,25 @@ fn modules(path: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// Paths that only one machine has.
+/// Returns the lines that contain a machine-specific path.
 fn machine_paths(files: &[File]) -> Vec<String> {
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.path != "Cargo.lock") {
         for (number, line) in file.text().lines().enumerate() {
-            if MACHINE_FOLDERS.iter().any(|folder| names_folder(line, folder)) {
-                problems.push(format!(
-                    "{}:{} names a folder of one machine",
-                    file.path,
-                    number + 1
-                ));
+            if MACHINE_DIRS.iter().any(|dir| names_dir(line, dir)) {
+                problems.push(format!("{}:{} has a machine-specific path", file.path, number + 1));
             }
         }
     }
     problems
 }
 
-/// Whether `/folder/` stands in the line as the begin of a path.
-fn names_folder(line: &str, folder: &str) -> bool {
-    let path = format!("/{folder}/");
-    line.match_indices(&path).any(|(place, _)| {
-        // Not the end of a longer path, of a URL or of a variable.
-        let before = line[..place].chars().next_back();
+/// Returns whether a path in the line starts with this top-level directory.
+fn names_dir(line: &str, dir: &str) -> bool {
+    let path = format!("/{dir}/");
+    line.match_indices(&path).any(|(index, _)| {
+        // Ignore matches that continue a longer path, a URL or a variable.
+        let before = line[..index].chars().next_back();
         before.is_none_or(|before| !before.is_alphanumeric() && !"/.-_})*".contains(before))
     })
 }
@@ -134,19 +128,19 @@ fn files_are_short() {
 }
 
 #[test]
-fn a_long_file_is_found() {
+fn long_file_is_detected() {
     let long = |lines: usize| vec![File::new("a/b.rs", &"x\n".repeat(lines))];
     assert_eq!(too_long(&long(1_000)), Vec::<String>::new());
     assert_eq!(too_long(&long(1_001)), ["a/b.rs has 1001 lines, at most 1000"]);
 }
 
 #[test]
-fn names_say_something() {
+fn names_are_meaningful() {
     nothing_wrong(&empty_names(&checkout()));
 }
 
 #[test]
-fn an_empty_name_is_found() {
+fn meaningless_name_is_detected() {
     let names = ["a/utils.rs", "common/src/lib.rs", "a/src/helper/x.rs", "misc.md"];
     for name in names {
         assert_eq!(empty_names(&[File::new(name, "")]).len(), 1, "{name}");
@@ -163,7 +157,7 @@ fn every_source_file_is_compiled() {
 }
 
 #[test]
-fn a_source_file_that_is_not_compiled_is_found() {
+fn uncompiled_source_file_is_detected() {
     let files = [
         File::new(
             "a/src/lib.rs",
@@ -182,24 +176,23 @@ fn a_source_file_that_is_not_compiled_is_found() {
     ];
     let expected =
         ["a/src/b/d.rs", "a/src/b/tests/append.rs", "a/src/tests.rs", "a/tests/it/read.rs"]
-            .map(|path| format!("{path} is named by no mod"));
+            .map(|path| format!("{path} is not included by any mod"));
     assert_eq!(not_compiled(&files), expected);
 }
 
 #[test]
-fn no_file_names_a_folder_of_one_machine() {
+fn no_file_has_a_machine_specific_path() {
     nothing_wrong(&machine_paths(&checkout()));
 }
 
 #[test]
-fn a_folder_of_one_machine_is_found() {
-    for folder in MACHINE_FOLDERS {
-        for line in [format!("cd /{folder}/x"), format!("/{folder}/x"), format!("\"/{folder}/x\"")]
-        {
+fn machine_specific_path_is_detected() {
+    for dir in MACHINE_DIRS {
+        for line in [format!("cd /{dir}/x"), format!("/{dir}/x"), format!("\"/{dir}/x\"")] {
             let found = machine_paths(&[File::new("a.sh", &format!("\n{line}\n"))]);
-            assert_eq!(found, ["a.sh:2 names a folder of one machine"], "{line}");
+            assert_eq!(found, ["a.sh:2 has a machine-specific path"], "{line}");
         }
-        for line in [format!("https://example.org/{folder}/x"), format!("$HOME/{folder}/x")] {
+        for line in [format!("https://example.org/{dir}/x"), format!("$HOME/{dir}/x")] {
             assert_eq!(machine_paths(&[File::new("a.sh", &line)]), Vec::<String>::new(), "{line}");
         }
     }
@@ -212,7 +205,8 @@ fn templates(files: &[File]) -> impl Iterator<Item = &File> {
     files.iter().filter(|file| file.path.starts_with(TEMPLATES))
 }
 
-/// Rules that give tokens of all service accounts: a token for the API server gives all rights of its account.
+/// Returns the roles that can create tokens for any service account. An API server token carries
+/// all permissions of its account.
 fn open_tokens(files: &[File]) -> Vec<String> {
     let rules = templates(files).flat_map(|file| {
         let rules = file.text().split("\n  - apiGroups:");
@@ -222,10 +216,11 @@ fn open_tokens(files: &[File]) -> Vec<String> {
         rule.contains("\"serviceaccounts/token\"") && !rule.contains("resourceNames: [\"default\"]")
     };
     let open = rules.filter(|(_, rule)| is_open(rule));
-    open.map(|(path, _)| format!("{path}: a role gives tokens of all service accounts")).collect()
+    open.map(|(path, _)| format!("{path}: a role allows tokens for all service accounts")).collect()
 }
 
-/// Labels beside the common ones. A value of the chart may have the same key, and YAML takes each key once.
+/// Returns labels that are written next to the common ones. A chart value could repeat the key, and
+/// YAML forbids duplicate keys.
 fn labels_beside_the_common_ones(files: &[File]) -> Vec<String> {
     let indentation = |line: &str| line.len() - line.trim_start().len();
     let lines = templates(files).flat_map(|file| {
@@ -241,7 +236,7 @@ fn labels_beside_the_common_ones(files: &[File]) -> Vec<String> {
 }
 
 #[test]
-fn roles_give_tokens_of_one_service_account() {
+fn roles_allow_tokens_for_one_service_account() {
     nothing_wrong(&open_tokens(&checkout()));
     let role = |names: &str| {
         let text = format!(
@@ -251,7 +246,7 @@ fn roles_give_tokens_of_one_service_account() {
     };
     assert_eq!(open_tokens(&role("")).len(), 1);
     assert!(open_tokens(&role("\n    resourceNames: [\"default\"]")).is_empty());
-    // The role that the documentation names.
+    // The rule must cover the role that the documentation names.
     let files = checkout();
     let use_role = templates(&files).find(|file| file.text().contains("name: pyramid-use\n"));
     assert!(use_role.is_some_and(|file| file.text().contains("\"serviceaccounts/token\"")));

@@ -1,10 +1,10 @@
-//! The top level, and where crates lie.
+//! Rules for the top level of the repository and the layout of crates.
 
 use crate::{NOT_SOURCE, checkout, nothing_wrong, root};
 
-/// Everything that may lie at the root.
+/// The entries that are allowed at the root.
 const TOP_LEVEL: [&str; 24] = [
-    // What Pyramid is made of.
+    // These directories contain Pyramid itself.
     "crds",
     "dataplane",
     "docs",
@@ -12,7 +12,7 @@ const TOP_LEVEL: [&str; 24] = [
     "helm",
     "operator",
     "sidecar",
-    // Files and folders that tools look for at the root.
+    // Tools expect these files and directories at the root.
     ".cargo",
     ".ci",
     ".dockerignore",
@@ -32,7 +32,7 @@ const TOP_LEVEL: [&str; 24] = [
     "Containerfile",
 ];
 
-/// What a checkout must have.
+/// The files that a checkout must have.
 const NEEDED: [&str; 14] = [
     ".ci/run",
     ".gitignore",
@@ -54,7 +54,7 @@ fn unknown_at_the_root<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Stri
     names
         .into_iter()
         .filter(|name| !TOP_LEVEL.contains(name) && !NOT_SOURCE.contains(name))
-        .map(|name| format!("{name} has no place at the root"))
+        .map(|name| format!("{name} is not allowed at the root"))
         .collect()
 }
 
@@ -62,21 +62,21 @@ fn missing<'a>(paths: &[&'a str]) -> Vec<&'a str> {
     NEEDED.iter().filter(|needed| !paths.contains(needed)).copied().collect()
 }
 
-/// Each crate has its source in `src`, and a library its `lib.rs`.
+/// Returns the crates that have neither a library nor a binary root in `src`.
 fn crates_without_a_root(paths: &[&str]) -> Vec<String> {
     paths
         .iter()
         .filter_map(|path| path.strip_suffix("/Cargo.toml"))
-        .filter(|folder| {
-            let is_there = |root: &str| paths.contains(&format!("{folder}/src/{root}").as_str());
+        .filter(|dir| {
+            let is_there = |root: &str| paths.contains(&format!("{dir}/src/{root}").as_str());
             !is_there("lib.rs") && !is_there("main.rs")
         })
-        .map(|folder| format!("{folder} has neither src/lib.rs nor src/main.rs"))
+        .map(|dir| format!("{dir} has neither src/lib.rs nor src/main.rs"))
         .collect()
 }
 
 #[test]
-fn the_top_level_is_as_listed() {
+fn top_level_has_only_listed_entries() {
     let names: Vec<String> = std::fs::read_dir(root())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -85,7 +85,7 @@ fn the_top_level_is_as_listed() {
 }
 
 #[test]
-fn what_a_checkout_needs_is_there() {
+fn required_files_exist() {
     let files = checkout();
     let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
     assert_eq!(missing(&paths), Vec::<&str>::new());
@@ -93,18 +93,18 @@ fn what_a_checkout_needs_is_there() {
 }
 
 #[test]
-fn another_name_at_the_root_is_found() {
+fn unlisted_top_level_entry_is_detected() {
     assert_eq!(unknown_at_the_root(["docs", "target", ".git"]), Vec::<String>::new());
-    assert_eq!(unknown_at_the_root(["scripts"]), ["scripts has no place at the root"]);
+    assert_eq!(unknown_at_the_root(["scripts"]), ["scripts is not allowed at the root"]);
 }
 
 #[test]
-fn a_missing_file_is_found() {
+fn missing_file_is_detected() {
     assert_eq!(missing(&NEEDED[1..]), [".ci/run"]);
 }
 
 #[test]
-fn a_crate_without_a_root_is_found() {
+fn crate_without_root_is_detected() {
     let paths = ["a/Cargo.toml", "a/src/lib.rs", "b/Cargo.toml", "b/src/b.rs"];
     assert_eq!(crates_without_a_root(&paths), ["b has neither src/lib.rs nor src/main.rs"]);
 }

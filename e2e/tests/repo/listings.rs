@@ -1,29 +1,28 @@
-//! What documents list by name is there, and nothing of it is left out: tests, reasons of
-//! conditions, events.
+//! The tests, condition reasons and events that documents list must match the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{File, checkout, nothing_wrong};
 
-/// Lists attacks and the tests that try them.
+/// The document that lists attacks and the tests that attempt them.
 const SECURITY: &str = "docs/security.md";
-/// Explains reasons and events.
+/// The document that explains condition reasons and events.
 const OPERATIONS: &str = "docs/kubernetes.md";
-/// Has the reasons.
+/// The file that defines the condition reasons.
 const CONDITION: &str = "crds/src/condition.rs";
-/// Sends the events.
+/// The sources that emit events.
 const OPERATOR: &str = "operator/src/";
 
 fn text<'a>(files: &'a [File], path: &str) -> &'a str {
     files.iter().find(|file| file.path == path).map_or("", File::text)
 }
 
-/// What stands between backticks in a line.
+/// Returns the spans between backticks in a line.
 fn quoted(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2)
 }
 
-/// The names of tests that a document quotes, with the numbers of their lines.
+/// Returns the test names that a document quotes, with their line numbers.
 fn quoted_tests(document: &str) -> impl Iterator<Item = (usize, &str)> {
     let is_of_path = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_:".contains(c);
     (1..).zip(document.lines()).flat_map(move |(number, line)| {
@@ -33,7 +32,7 @@ fn quoted_tests(document: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// The name of each function, and the files that have one of this name.
+/// Maps each function name to the files that define it.
 fn functions(files: &[File]) -> BTreeMap<&str, Vec<&File>> {
     let mut functions: BTreeMap<&str, Vec<&File>> = BTreeMap::new();
     for file in files.iter().filter(|file| file.has_extension(&["rs"])) {
@@ -45,7 +44,7 @@ fn functions(files: &[File]) -> BTreeMap<&str, Vec<&File>> {
     functions
 }
 
-/// Whether a file has these modules, or lies in them.
+/// Returns whether each of these modules is in the file's path or declared inline.
 fn has_modules(file: &File, modules: &[&str]) -> bool {
     let path = file.path.trim_end_matches(".rs");
     modules.iter().all(|module| {
@@ -54,7 +53,7 @@ fn has_modules(file: &File, modules: &[&str]) -> bool {
     })
 }
 
-/// Tests that are quoted and do not exist, and how many are quoted.
+/// Returns the number of quoted tests, and those that do not exist.
 fn unknown_tests(files: &[File]) -> (usize, Vec<String>) {
     let functions = functions(files);
     let mut count = 0;
@@ -71,19 +70,19 @@ fn unknown_tests(files: &[File]) -> (usize, Vec<String>) {
     (count, problems)
 }
 
-/// What the first cells of a table name, below this heading.
+/// Returns the names in the first column of the table below this heading.
 fn first_cells<'a>(document: &'a str, heading: &str) -> BTreeSet<&'a str> {
     let section = document.lines().skip_while(|line| *line != heading).skip(1);
     let section = section.take_while(|line| !line.starts_with("## "));
     let rows = section.filter_map(|line| line.strip_prefix("| `"));
-    // Cut behind the first backtick: what is quoted stands at every second place from the first.
+    // The opening backtick is stripped, so every second span, starting with the first, is quoted.
     rows.filter_map(|row| row.split_once(" | "))
         .flat_map(|(cell, _)| cell.split('`').step_by(2))
         .filter(|name| name.chars().all(char::is_alphabetic) && !name.is_empty())
         .collect()
 }
 
-/// The reasons of conditions.
+/// Returns all condition reasons.
 fn reasons(files: &[File]) -> BTreeSet<&str> {
     let (_, rest) = text(files, CONDITION).split_once("pub mod reasons {\n").unwrap_or_default();
     let (module, _) = rest.split_once("\n}\n").unwrap_or_default();
@@ -91,16 +90,16 @@ fn reasons(files: &[File]) -> BTreeSet<&str> {
     constants.filter_map(|(_, value)| value.strip_suffix("\";")).collect()
 }
 
-/// Reasons that no row explains, and rows of what is no reason.
+/// Returns undocumented reasons, and documented ones that do not exist.
 fn wrong_reasons(files: &[File]) -> Vec<String> {
     let reasons = reasons(files);
     let explained = first_cells(text(files, OPERATIONS), "## Conditions");
     let missing = reasons.difference(&explained).map(|name| format!("{name} is not explained"));
-    let stale = explained.difference(&reasons).map(|name| format!("{name} is no reason"));
+    let stale = explained.difference(&reasons).map(|name| format!("{name} is not a reason"));
     missing.chain(stale).map(|problem| format!("{OPERATIONS}: {problem}")).collect()
 }
 
-/// Events that no row explains, and rows of what the operator never says.
+/// Returns undocumented events, and documented ones that the operator never emits.
 fn wrong_events(files: &[File]) -> Vec<String> {
     let sources = || files.iter().filter(|file| file.path.starts_with(OPERATOR));
     let mut sent = BTreeSet::new();
@@ -112,13 +111,15 @@ fn wrong_events(files: &[File]) -> Vec<String> {
     }
     let reasons = reasons(files);
     let explained = first_cells(text(files, OPERATIONS), "## Events");
-    let is_said = |name: &str| {
+    let is_emitted = |name: &str| {
         let literal = format!("\"{name}\"");
         reasons.contains(name) || sources().any(|source| source.text().contains(&literal))
     };
     let missing = sent.difference(&explained).map(|name| format!("{name} is not explained"));
-    let stale =
-        explained.iter().filter(|name| !is_said(name)).map(|name| format!("{name} is no event"));
+    let stale = explained
+        .iter()
+        .filter(|name| !is_emitted(name))
+        .map(|name| format!("{name} is not an event"));
     missing.chain(stale).map(|problem| format!("{OPERATIONS}: {problem}")).collect()
 }
 
@@ -130,7 +131,7 @@ fn quoted_tests_exist() {
 }
 
 #[test]
-fn a_quoted_test_that_does_not_exist_is_found() {
+fn unknown_quoted_test_is_detected() {
     let files = |quote: &str| {
         let document = format!("Text `x` and `Admin`.\n\n| A1 | `{quote}`, `a.rs` |\n");
         let source = "mod holder {\n    #[test]\n    fn it_works() {}\n}\n";
@@ -146,14 +147,14 @@ fn a_quoted_test_that_does_not_exist_is_found() {
 }
 
 #[test]
-fn each_reason_of_a_condition_is_explained() {
+fn every_condition_reason_is_documented() {
     let files = checkout();
     nothing_wrong(&wrong_reasons(&files));
     let count = reasons(&files).len();
     assert!(count > 50, "{count} reasons were found");
 }
 
-/// A document and the code that it explains; `row` stands in the table, `reason` in the code.
+/// Builds a document with `row` in its table and a source file that defines `reason`.
 fn with_reason(row: &str, reason: &str) -> [File; 2] {
     let document = format!(
         "## Other\n\n| `No` | x |\n\n## Conditions\n\n| reason | on |\n| --- | --- |\n{row}\n\n## Events\n\n| `More` | x |\n"
@@ -165,10 +166,10 @@ fn with_reason(row: &str, reason: &str) -> [File; 2] {
 }
 
 #[test]
-fn a_reason_that_is_not_explained_is_found_and_an_explained_one_that_is_gone() {
+fn undocumented_and_stale_reasons_are_detected() {
     let row = "| `Pending`, `Lost` | of `Other` |";
     assert_eq!(wrong_reasons(&with_reason(row, "Lost")), Vec::<String>::new());
-    let expected = ["Loss is not explained", "Lost is no reason"];
+    let expected = ["Loss is not explained", "Lost is not a reason"];
     assert_eq!(
         wrong_reasons(&with_reason(row, "Loss")),
         expected.map(|problem| format!("{OPERATIONS}: {problem}"))
@@ -176,7 +177,7 @@ fn a_reason_that_is_not_explained_is_found_and_an_explained_one_that_is_gone() {
 }
 
 #[test]
-fn each_event_is_explained() {
+fn every_event_is_documented() {
     let files = checkout();
     nothing_wrong(&wrong_events(&files));
     let count = first_cells(text(&files, OPERATIONS), "## Events").len();
@@ -184,12 +185,12 @@ fn each_event_is_explained() {
 }
 
 #[test]
-fn an_event_that_is_not_explained_is_found_and_an_explained_one_that_is_never_sent() {
+fn undocumented_and_stale_events_are_detected() {
     let files = |sent: &str| {
         let source = format!(
-            "tell(EventType::Normal, \"{sent}\", note);\ntell(x, EventType::Warning, \"Told\", note);\nlet other = \"Seldom\";\n"
+            "emit(EventType::Normal, \"{sent}\", note);\nemit(x, EventType::Warning, \"Failed\", note);\nlet other = \"Seldom\";\n"
         );
-        let document = "## Events\n\n| `Sent`, `Told` | x |\n| `Seldom` | x |\n| `KeyLost` | x |\n\n## Other\n\n| `No` | x |\n";
+        let document = "## Events\n\n| `Sent`, `Failed` | x |\n| `Seldom` | x |\n| `KeyLost` | x |\n\n## Other\n\n| `No` | x |\n";
         let condition = "pub mod reasons {\n    pub const A: &str = \"KeyLost\";\n}\n";
         [
             File::new(OPERATIONS, document),
@@ -198,7 +199,7 @@ fn an_event_that_is_not_explained_is_found_and_an_explained_one_that_is_never_se
         ]
     };
     assert_eq!(wrong_events(&files("Sent")), Vec::<String>::new());
-    let expected = ["New is not explained", "Sent is no event"];
+    let expected = ["New is not explained", "Sent is not an event"];
     assert_eq!(
         wrong_events(&files("New")),
         expected.map(|problem| format!("{OPERATIONS}: {problem}"))

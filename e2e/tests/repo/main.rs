@@ -1,7 +1,7 @@
-//! Rules about the checkout itself. They need nothing but the files and cargo.
+//! Rules about the repository itself, which need only its files and cargo.
 //!
-//! Each rule is a function from files to what is wrong with them. One test gives it the checkout,
-//! another one files that break the rule, so that no rule passes because it cannot see.
+//! Each rule is a function from files to a list of problems. One test applies it to the checkout
+//! and another to files that violate it, so a rule cannot pass by detecting nothing.
 
 #![allow(
     clippy::unwrap_used,
@@ -21,15 +21,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-/// Folders that are not part of the source: what builds and runs leave behind.
+/// The directories of build and run artifacts, which are not source.
 const NOT_SOURCE: [&str; 7] =
     [".git", ".tools", ".demo", ".cluster", "target", ".venv", "node_modules"];
 
 /// A file of the checkout.
 struct File {
-    /// From the root of the checkout, with `/`.
+    /// The path from the root of the checkout, separated by `/`.
     path: String,
-    /// `None` if it is not UTF-8.
+    /// The content, or `None` if it is not UTF-8.
     text: Option<String>,
 }
 
@@ -52,20 +52,20 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Every source file, in the order of the paths. They are read once for all tests.
+/// Returns all source files, sorted by path. They are read once for all tests.
 fn checkout() -> Arc<[File]> {
     static FILES: LazyLock<Arc<[File]>> = LazyLock::new(|| {
         let mut files = Vec::new();
         walk(&root(), "", &mut files);
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        assert!(files.iter().any(|file| file.path == "Cargo.toml"), "this is no checkout");
+        assert!(files.iter().any(|file| file.path == "Cargo.toml"), "Cargo.toml not found");
         files.into()
     });
     Arc::clone(&FILES)
 }
 
-fn walk(folder: &Path, prefix: &str, files: &mut Vec<File>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn walk(dir: &Path, prefix: &str, files: &mut Vec<File>) {
+    for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
         let path = format!("{prefix}{name}");
@@ -80,7 +80,7 @@ fn walk(folder: &Path, prefix: &str, files: &mut Vec<File>) {
     }
 }
 
-/// Fails with everything that is wrong, one line each.
+/// Fails with one line per problem.
 #[track_caller]
 fn nothing_wrong(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));

@@ -1,17 +1,17 @@
-//! `make check` leaves out a test program only when nothing that it reads has changed.
+//! `make check` skips a test binary only if none of its inputs has changed.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
 #[test]
-fn a_program_that_passed_runs_again_after_each_kind_of_change() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = |path: &str| folder.path().join(path);
+fn passed_test_reruns_after_each_kind_of_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |path: &str| dir.path().join(path);
     fs::create_dir_all(at("target/deps")).unwrap();
     fs::create_dir(at("e2e")).unwrap();
     fs::copy(crate::root().join("e2e/run-if-changed.sh"), at("e2e/run-if-changed.sh")).unwrap();
-    // The system refuses to start a file that was just written while another test starts a program.
+    // A newly written file can fail with ETXTBSY while another test forks, so link a shell instead.
     symlink("/bin/sh", at("target/deps/it-1")).unwrap();
 
     let run = |script: &str, code: Option<&str>| {

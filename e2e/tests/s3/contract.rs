@@ -54,7 +54,7 @@ async fn an_object_is_read_as_it_was_put_until_it_is_deleted() {
 async fn an_object_of_the_size_of_a_chunk_comes_back_whole_and_in_parts() {
     const LEN: usize = 9 << 20;
     let content: Bytes =
-        (0..LEN).map(|place| u8::try_from(place / 7 % 256).unwrap()).collect::<Vec<u8>>().into();
+        (0..LEN).map(|index| u8::try_from(index / 7 % 256).unwrap()).collect::<Vec<u8>>().into();
     for bucket in Bucket::both().await {
         let store = bucket.open().await;
         store.put(&key("a"), content.clone(), Condition::Absent).await.unwrap();

@@ -1,10 +1,8 @@
-//! `pyramid dev` with its chunks in a bucket, and the commands around it.
-//!
-//! Two Writers with copies of one volume and one bucket: the one that runs keeps it.
+//! Tests of `pyramid dev` and the CLI with chunks in a bucket.
 
 use std::process::Stdio;
 
-use pyramid_e2e::process::{Folder, Process, Recipe, program};
+use pyramid_e2e::process::{Process, ProcessSpec, TestDir, program};
 use pyramid_protocol::{Entropy, SystemEntropy};
 use pyramid_storage::ObjectKey;
 use serde_json::{Value, json};
@@ -14,25 +12,25 @@ use tokio::time::timeout;
 use crate::world::{Bucket, DEADLINE};
 
 const LINES: usize = 4000;
-/// Random bytes of a line, as two digits each. Unit: bytes.
+/// The number of random bytes per line, each written as two hex digits.
 const LINE_BYTES: usize = 512;
-/// So that there are many chunks. Unit: bytes of records.
+/// A small chunk size, so that there are many chunks.
 const CHUNK_BYTES: &str = "262144";
 
-/// `stream read` prints this when the Writer did not answer for a while, as on a busy machine, and then
-/// reads the rest.
+/// `stream read` prints this and resumes when the Writer is unresponsive for a while, as happens on
+/// a busy machine.
 const INTERRUPTED: &str = "read interrupted, ";
 
 pub(crate) struct Dev {
-    pub(crate) folder: Folder,
-    /// Where its chunks are, as flags.
+    pub(crate) dir: TestDir,
+    /// The flags that configure the object store.
     store: Vec<String>,
     running: Option<Process>,
 }
 
 impl Dev {
     pub(crate) async fn start(bucket: &Bucket) -> Self {
-        let folder = Folder::new().unwrap();
+        let dir = TestDir::new().unwrap();
         let path = |path: Option<&std::path::PathBuf>| path.unwrap().display().to_string();
         let store: Vec<String> = [
             ("--object-store", format!("s3://{}", bucket.name)),
@@ -45,84 +43,86 @@ impl Dev {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
-        let mut dev = Self { folder, store, running: None };
-        dev.start_again().await;
+        let mut dev = Self { dir, store, running: None };
+        dev.restart().await;
         dev
     }
 
-    /// Starts it on the data that it has left.
-    pub(crate) async fn start_again(&mut self) {
-        self.running = Some(self.recipe("data").start().await.unwrap());
+    /// Starts `pyramid dev` on its existing data.
+    pub(crate) async fn restart(&mut self) {
+        self.running = Some(self.spec("data").start().await.unwrap());
     }
 
-    /// Stops it, as Ctrl-C does.
+    /// Stops `pyramid dev` gracefully.
     pub(crate) async fn stop(&mut self) {
         let ended = self.running.take().unwrap().terminate(DEADLINE).await.unwrap();
         assert!(ended.success(), "{ended}");
     }
 
-    /// How to start one on this folder, with chunks in the same bucket.
-    pub(crate) fn recipe(&self, folder: &str) -> Recipe {
-        let data = self.folder.join(folder).display().to_string();
+    /// Describes a `pyramid dev` with this data directory and the same bucket.
+    pub(crate) fn spec(&self, dir: &str) -> ProcessSpec {
+        let data = self.dir.join(dir).display().to_string();
         let mut arguments = vec!["dev".to_owned(), "--data-dir".to_owned(), data];
         for flag in ["--listen", "--admin-listen", "--local-listen"] {
             arguments.extend([flag.to_owned(), "127.0.0.1:0".to_owned()]);
         }
         arguments.extend(["--chunk-bytes", CHUNK_BYTES].map(str::to_owned));
         arguments.extend(self.store.clone());
-        Recipe {
-            name: folder.to_owned(),
+        ProcessSpec {
+            name: dir.to_owned(),
             program: program("pyramid").unwrap(),
             arguments,
             ready: "Pyramid is ready.".to_owned(),
-            log: self.folder.join(format!("{folder}.log")),
+            log: self.dir.join(format!("{dir}.log")),
         }
     }
 
-    /// Runs a command to its end: exit code and what it printed.
+    /// Runs a CLI command and returns its exit code and standard output.
     async fn run(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let mut command = Command::new(program("pyramid").unwrap());
-        command.args(arguments).arg("--data-dir").arg(self.folder.join("data"));
+        command.args(arguments).arg("--data-dir").arg(self.dir.join("data"));
         if arguments.contains(&"verify") {
             command.args(&self.store);
         }
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
         let output = timeout(DEADLINE, output).await.unwrap().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
         let reads = arguments.starts_with(&["stream", "read"]);
         let is_expected = |line: &str| reads && line.starts_with(INTERRUPTED);
-        assert!(said.lines().all(is_expected), "{arguments:?}: {said}");
+        assert!(stderr.lines().all(is_expected), "{arguments:?}: {stderr}");
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     }
 
     pub(crate) async fn ok(&self, arguments: &[&str]) -> String {
-        let (code, said) = self.run(arguments).await;
-        assert_eq!(code, Some(0), "{arguments:?}: {said}");
-        said
+        let (code, output) = self.run(arguments).await;
+        assert_eq!(code, Some(0), "{arguments:?}: {output}");
+        output
     }
 }
 
-/// Lines that hardly compress.
+/// Generates lines that barely compress.
 fn input() -> String {
     let mut bytes = [0; LINE_BYTES];
     let line = |number| {
         SystemEntropy.fill(&mut bytes);
-        let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{number} {digits}\n")
+        format!("{number} {}\n", hex::encode(bytes))
     };
     (0..LINES).map(line).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_dev_ships_to_a_bucket_is_read_verified_and_missed_when_it_is_gone() {
+async fn verify_detects_chunks_missing_from_the_bucket() {
     let bucket = Bucket::https().await;
     let dev = Dev::start(&bucket).await;
-    let (input, file) = (input(), dev.folder.join("input"));
+    let (input, file) = (input(), dev.dir.join("input"));
     std::fs::write(&file, &input).unwrap();
     dev.ok(&["stream", "create", "orders"]).await;
     dev.ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
     dev.ok(&["stream", "seal", "orders", "--wait"]).await;
-    assert!(dev.ok(&["stream", "read", "orders"]).await == input, "other lines were read");
+    assert!(
+        dev.ok(&["stream", "read", "orders"]).await == input,
+        "the lines that were read differ from the input"
+    );
 
     let report: Value =
         serde_json::from_str(&dev.ok(&["verify", "--output", "json"]).await).unwrap();
@@ -140,41 +140,41 @@ async fn what_a_dev_ships_to_a_bucket_is_read_verified_and_missed_when_it_is_gon
         objects.iter().map(|object| &object.key).filter(is_chunk).collect();
     assert!(chunks.len() > 10, "{} chunks", chunks.len());
     assert_eq!(stream["chunks"], json!(chunks.len()));
-    // The last one, too, is missed by the Writer.
+    // The loss of the last chunk is detected by comparison with the Writer.
     for gone in [chunks[chunks.len() / 2], chunks[chunks.len() - 1]] {
         let len = objects.iter().find(|object| object.key == *gone).unwrap().len;
         let bytes = store.get(gone, 0..len).await.unwrap().bytes;
         store.delete(gone).await.unwrap();
-        let (code, said) = dev.run(&["verify"]).await;
-        assert_eq!(code, Some(1), "{said}");
-        // The offsets are what is known of a chunk that no object shows.
+        let (code, output) = dev.run(&["verify"]).await;
+        assert_eq!(code, Some(1), "{output}");
+        // A missing chunk can only be identified by its offsets.
         let name = gone.to_string();
         let from = name.rsplit('/').next().and_then(|name| name.split('-').next());
         let from: u64 = from.unwrap().parse().unwrap();
         let missing = format!("missing: stream orders, offsets {from} to ");
-        assert!(said.contains(&missing), "{said} lacks {missing}");
-        assert!(said.ends_with("\nnot clean: 1 finding\n"), "{said}");
+        assert!(output.contains(&missing), "{output} lacks {missing}");
+        assert!(output.ends_with("\nnot clean: 1 finding\n"), "{output}");
         store.put(gone, bytes, pyramid_storage::object_store::Condition::Absent).await.unwrap();
         dev.ok(&["verify"]).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copied_dev_refuses_to_start_and_the_other_one_keeps_its_records() {
+async fn copied_data_directory_refuses_to_start() {
     let bucket = Bucket::https().await;
     let mut dev = Dev::start(&bucket).await;
     dev.ok(&["stream", "create", "orders"]).await;
     dev.stop().await;
-    let [data, copy] = ["data", "copy"].map(|name| dev.folder.join(name));
+    let [data, copy] = ["data", "copy"].map(|name| dev.dir.join(name));
     let copied = Command::new("cp").arg("-r").args([&data, &copy]).status().await.unwrap();
     assert!(copied.success(), "{copied}");
 
-    dev.start_again().await;
-    let refused = format!("{:#}", dev.recipe("copy").start().await.unwrap_err());
+    dev.restart().await;
+    let refused = format!("{:#}", dev.spec("copy").start().await.unwrap_err());
     assert!(refused.contains("another Writer uses these objects, according to dev/"), "{refused}");
 
     let input: String = (0..50).map(|number| format!("order {number}\n")).collect();
-    let file = dev.folder.join("input");
+    let file = dev.dir.join("input");
     std::fs::write(&file, &input).unwrap();
     dev.ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
     dev.ok(&["stream", "seal", "orders", "--wait"]).await;

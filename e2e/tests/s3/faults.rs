@@ -1,8 +1,7 @@
-//! The Writer while its object store fails: nothing is lost, no append waits for the store, and
-//! shipping continues.
+//! While the object store fails, nothing is lost, no append waits for it, and shipping resumes.
 
 use pyramid_e2e::fault_proxy::{Call, Fault, Side};
-use pyramid_e2e::process::{tell, wait_until};
+use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
@@ -11,38 +10,38 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::world::{Bucket, DEADLINE, World, answer_to_append};
+use crate::world::{Bucket, DEADLINE, World, append_response};
 
 const STREAMS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// Unit: bytes of records.
+/// The chunk size in record bytes.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// An append is an eighth of a chunk. Unit: bytes.
+/// With this record size, an append is an eighth of a chunk.
 const RECORD_BYTES: usize = 2 << 10;
 
 const RECORDS_PER_APPEND: usize = 4;
 
-/// Random bytes that values are parts of. Unit: bytes.
+/// The size of the random pool that values are sliced from.
 const NOISE_BYTES: usize = 1 << 20;
 
-/// Chunks of each stream while a third of all requests fail.
+/// The number of chunks per stream in the test with random faults.
 const CHUNKS: u64 = 10;
 
-/// Of 1,000 requests so many fail.
+/// The number of failing requests per 1,000.
 const FAILING: u32 = 300;
 
-/// A shipped chunk takes a put, a read of its head and one of `cluster.json`.
+/// Shipping a chunk takes a put, a read of its header and a read of `cluster.json`.
 const CALLS_PER_CHUNK: u64 = 3;
 
 /// The key object of a stream is put and read back.
 const CALLS_PER_STREAM: u64 = 2;
 
-/// Appends, and what was appended.
+/// An appender that remembers what it appended.
 struct Load {
     calls: WriterClient<Channel>,
     record_bytes: usize,
-    /// Makes chunks that hardly compress.
+    /// Random bytes that keep chunks from compressing.
     noise: Vec<u8>,
     /// The values in each stream.
     values: Vec<Vec<Vec<u8>>>,
@@ -56,14 +55,14 @@ impl Load {
         Self { calls: world.calls().unwrap(), record_bytes, noise, values }
     }
 
-    /// One append to each stream, until one is refused.
+    /// Appends once to each stream and stops at the first refusal.
     async fn append(&mut self) -> Result<(), Refusal> {
         for (stream, values) in STREAMS.iter().zip(&mut self.values) {
             let numbers = values.len()..values.len() + RECORDS_PER_APPEND;
             let new: Vec<Vec<u8>> = numbers
                 .map(|number| value(&self.noise, stream, number, self.record_bytes))
                 .collect();
-            match answer_to_append(&mut self.calls, stream, &new).await.unwrap() {
+            match append_response(&mut self.calls, stream, &new).await.unwrap() {
                 Answer::Appended(_) => values.extend(new),
                 Answer::Refused(refusal) => return Err(refusal),
             }
@@ -71,51 +70,51 @@ impl Load {
         Ok(())
     }
 
-    /// Waits until everything is shipped, and reads it in both ways. Returns the number of chunks.
+    /// Ships everything, verifies both read paths and returns the number of chunks.
     async fn check(&self, world: &World) -> anyhow::Result<u64> {
         let mut chunks = 0;
         for (stream, values) in STREAMS.iter().zip(&self.values) {
             world.seal(stream).await?;
             chunks += world.shipped(stream).await?.chunk_count;
-            world.holds(stream, values, false).await?;
-            world.holds(stream, values, true).await?;
+            world.assert_holds(stream, values, false).await?;
+            world.assert_holds(stream, values, true).await?;
         }
         Ok(chunks)
     }
 }
 
-/// A value that no other record has.
+/// Builds a unique record value.
 fn value(noise: &[u8], stream: &str, number: usize, len: usize) -> Vec<u8> {
     let mut value = format!("{number} in {stream} ").into_bytes();
-    let begin = number * len % (noise.len() - len);
-    value.extend_from_slice(&noise[begin..][..len - value.len()]);
+    let start = number * len % (noise.len() - len);
+    value.extend_from_slice(&noise[start..][..len - value.len()]);
     value
 }
 
-async fn founded(
+async fn start_world(
     bucket: Bucket,
     seed: u64,
     chunk_bytes: u64,
     flags: &[&str],
 ) -> anyhow::Result<World> {
-    let world = World::found(bucket, seed, flags).await?;
+    let world = World::bootstrap(bucket, seed, flags).await?;
     for stream in STREAMS {
         world.put_stream(stream, chunk_bytes).await?;
     }
     Ok(world)
 }
 
-/// Requests of the Writer to the bucket.
+/// Counts the Writer's requests to the bucket.
 fn requests(world: &World) -> u64 {
     let traffic = world.proxy.traffic();
     traffic.iter().filter(|(call, _)| **call != Call::Presigned).map(|(_, of)| of.requests).sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_third_of_all_requests_fail_and_nothing_is_lost_or_asked_too_often() {
-    let world = founded(Bucket::http().await, 11, CHUNK_BYTES, &[]).await.unwrap();
+async fn random_faults_lose_nothing_and_retries_are_bounded() {
+    let world = start_world(Bucket::http().await, 11, CHUNK_BYTES, &[]).await.unwrap();
     let mut load = Load::new(&world, 11, RECORD_BYTES);
-    // Each fault once for certain, whatever the dice say.
+    // Inject each fault at least once, regardless of the random draws.
     for fault in Fault::ALL {
         for call in [Call::Put, Call::Get] {
             if fault.fits(call, true) {
@@ -131,43 +130,43 @@ async fn a_third_of_all_requests_fail_and_nothing_is_lost_or_asked_too_often() {
         world.seal(stream).await.unwrap();
         world.shipped(stream).await.unwrap();
     }
-    let asked = requests(&world);
+    let request_count = requests(&world);
     for fault in Fault::ALL {
         if fault.fits(Call::Presigned, false) {
             world.proxy.fail_next(Call::Presigned, fault);
         }
     }
-    // Readers that fetch for themselves meet the faults, too.
+    // Readers that fetch chunks directly are exposed to the faults too.
     for (stream, values) in STREAMS.iter().zip(&load.values) {
-        world.holds(stream, values, true).await.unwrap();
+        world.assert_holds(stream, values, true).await.unwrap();
     }
-    world.proxy.calm();
+    world.proxy.clear_random_faults();
     let chunks = load.check(&world).await.unwrap();
-    let met = world.proxy.faults_met();
+    let injected = world.proxy.injected_faults();
     for fault in Fault::ALL {
-        assert!(met.contains_key(&fault), "{fault:?} was not met: {met:?}");
+        assert!(injected.contains_key(&fault), "{fault:?} was not injected: {injected:?}");
     }
     let streams = u64::try_from(STREAMS.len()).unwrap();
     let needed = chunks * CALLS_PER_CHUNK + streams * CALLS_PER_STREAM + 1;
-    tell(&format!(
-        "faulty store: {chunks} chunks in {asked} requests, {needed} without faults; met {met:?}"
+    log_line(&format!(
+        "faulty store: {chunks} chunks in {request_count} requests, {needed} without faults; injected {injected:?}"
     ));
     assert!(chunks >= CHUNKS * 6, "too quiet: {chunks} chunks");
-    assert!(asked <= needed * 3, "{asked} requests instead of {needed}");
+    assert!(request_count <= needed * 3, "{request_count} requests instead of {needed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_is_killed_and_comes_back_is_gone_on_with() {
+async fn shipping_resumes_after_the_store_restarts() {
     let bucket = Bucket::on_own_server().await;
-    let world = founded(bucket, 12, CHUNK_BYTES, &[]).await.unwrap();
+    let world = start_world(bucket, 12, CHUNK_BYTES, &[]).await.unwrap();
     let mut load = Load::new(&world, 12, RECORD_BYTES);
-    let shipped = async |least: u64| {
+    let shipped = async |minimum: u64| {
         wait_until("chunks are shipped", DEADLINE, async || {
             let mut chunks = 0;
             for stream in STREAMS {
                 chunks += world.info(stream).await?.chunk_count;
             }
-            Ok(chunks >= least)
+            Ok(chunks >= minimum)
         })
         .await
     };
@@ -181,36 +180,37 @@ async fn a_store_that_is_killed_and_comes_back_is_gone_on_with() {
     for _ in 0..40 {
         load.append().await.unwrap();
     }
-    wait_until("the dead store is asked", DEADLINE, async || Ok(requests(&world) > before + 5))
-        .await
-        .unwrap();
-    world.bucket.server.start_again().await.unwrap();
-    world.proxy.calm();
-    world.proxy.refuse_connections().await.unwrap();
+    wait_until("the Writer retries the dead store", DEADLINE, async || {
+        Ok(requests(&world) > before + 5)
+    })
+    .await
+    .unwrap();
+    world.bucket.server.restart().await.unwrap();
+    world.proxy.clear_random_faults();
+    world.proxy.refuse_connections().await;
     load.append().await.unwrap();
     world.proxy.accept_connections().await.unwrap();
     let chunks = load.check(&world).await.unwrap();
-    tell(&format!("killed store: {chunks} chunks"));
+    log_line(&format!("killed store: {chunks} chunks"));
     assert!(chunks >= 6 * 8, "too quiet: {chunks} chunks");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_is_gone_blocks_no_append_until_the_log_is_full() {
-    /// Unit: bytes.
+async fn store_outage_blocks_no_append_until_wal_is_full() {
+    /// The WAL budget in bytes.
     const BUDGET: u64 = 32 << 20;
-    /// Unit: bytes of records.
     const LARGE_CHUNK_BYTES: u64 = 512 << 10;
-    /// An append has 64 KiB.
+    /// With this record size, an append has 64 KiB.
     const LARGE_RECORD_BYTES: usize = 16 << 10;
-    /// Appends to each stream while the store is silent.
+    /// The number of appends per stream while the store is unresponsive.
     const ROUNDS: u64 = 8;
 
     let flags = ["--wal-bytes-max", &BUDGET.to_string()];
-    let world = founded(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
+    let world = start_world(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
     let mut load = Load::new(&world, 13, LARGE_RECORD_BYTES);
     load.append().await.unwrap();
 
-    // A store that takes requests and never answers.
+    // First, the store accepts requests and never responds.
     world.proxy.hold_at(1, Side::Before);
     world.seal(STREAMS[0]).await.unwrap();
     timeout(DEADLINE, world.proxy.held()).await.expect("the Writer calls the store");
@@ -218,13 +218,13 @@ async fn a_store_that_is_gone_blocks_no_append_until_the_log_is_full() {
     for _ in 0..ROUNDS {
         load.append().await.unwrap();
     }
-    // If appends waited for calls, even for those that fail, there would be one for each append.
+    // If appends waited for the store, there would be at least one request per append.
     let appends = ROUNDS * u64::try_from(STREAMS.len()).unwrap();
-    let asked = requests(&world) - before;
-    assert!(asked < appends, "{asked} requests during {appends} appends");
+    let request_count = requests(&world) - before;
+    assert!(request_count < appends, "{request_count} requests during {appends} appends");
 
-    // Then nothing listens there any more.
-    world.proxy.refuse_connections().await.unwrap();
+    // Next, the store refuses connections.
+    world.proxy.refuse_connections().await;
     world.proxy.release();
     let refusal = loop {
         if let Err(refusal) = load.append().await {
@@ -241,11 +241,11 @@ async fn a_store_that_is_gone_blocks_no_append_until_the_log_is_full() {
     // An append of 64 KiB takes 68 KiB, and on a slow machine an idle block of 4 KiB after it.
     assert!(appended > BUDGET / 2, "refused after {appended} bytes of {BUDGET}");
 
-    // Everything is shipped without any help once the store is back.
+    // Once the store is back, everything is shipped without intervention.
     world.proxy.accept_connections().await.unwrap();
     let chunks = load.check(&world).await.unwrap();
-    tell(&format!(
-        "full log: {appended} bytes, {chunks} chunks; {asked} requests to a silent store during \
+    log_line(&format!(
+        "full log: {appended} bytes, {chunks} chunks; {request_count} requests to a silent store during \
          {appends} appends"
     ));
     assert!(chunks >= appended / LARGE_CHUNK_BYTES, "too quiet: {chunks} chunks");

@@ -1,18 +1,18 @@
-//! The Writer is killed at every call of an upload, before the store has done it and after.
+//! Kills the Writer at every request of an upload, both before and after the store executes it.
 
 use std::collections::BTreeSet;
 
 use anyhow::Context;
 use pyramid_e2e::fault_proxy::{Call, Side};
-use pyramid_e2e::process::tell;
+use pyramid_e2e::process::log_line;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::{ClusterId, ObjectNames, cluster_file};
 use tokio::time::timeout;
 
-use crate::world::{Bucket, CLUSTER, DEADLINE, World};
+use crate::world::{Bucket, CLUSTER, DEADLINE, World, values};
 
-/// Calls of an upload: the stream's key and the chunk are put, the chunk's head is read back. The first
-/// call of a process reads `cluster.json`.
+/// The requests of an upload: put the stream key, put the chunk, and read the chunk's header back.
+/// The first request of each process reads `cluster.json`.
 const CALLS: [(Call, PathFilter); 3] =
     [(Call::Put, is_key), (Call::Put, is_chunk), (Call::Get, is_chunk)];
 
@@ -26,11 +26,7 @@ fn is_chunk(path: &str) -> bool {
     path.contains(".pyc")
 }
 
-fn values(round: u64) -> Vec<Vec<u8>> {
-    (0..20).map(|number| format!("record {number} of round {round}").into_bytes()).collect()
-}
-
-/// Keys that the Writer names when it is asked where a stream's chunks are.
+/// Returns the keys of the chunks that the Writer references for a stream.
 async fn referenced(world: &World, stream: &str) -> anyhow::Result<Vec<String>> {
     let request = pb::ReadRequest {
         stream: stream.to_owned(),
@@ -57,7 +53,7 @@ async fn killed_at_every_call(side: Side) {
     // The first object of a new cluster is `cluster.json`.
     world.proxy.hold_call_at(Call::Put, 1, side);
     world.start().await.unwrap();
-    timeout(DEADLINE, world.proxy.held()).await.expect("the cluster is founded in the bucket");
+    timeout(DEADLINE, world.proxy.held()).await.expect("the Writer puts cluster.json");
     let is_there = cluster_file::read(&*store, &names).await.is_ok();
     assert_eq!(is_there, side == Side::After);
     world.kill_writer().await.unwrap();
@@ -71,14 +67,14 @@ async fn killed_at_every_call(side: Side) {
         world.append(&stream, &values(round)).await.unwrap();
         world.proxy.hold_next(call, path, side);
         world.seal(&stream).await.unwrap();
-        timeout(DEADLINE, world.proxy.held()).await.expect("an upload comes to this call");
+        timeout(DEADLINE, world.proxy.held()).await.expect("the upload reaches this request");
         let info = world.info(&stream).await.unwrap();
         assert_eq!((info.shipped_offset, info.chunk_count), (0, 0), "round {round}");
         world.kill_writer().await.unwrap();
-        // Calls of the dead process do not count as calls of the next one.
-        world.proxy.refuse_connections().await.unwrap();
+        // Drop the dead process's connections, so its requests are not attributed to the next one.
+        world.proxy.refuse_connections().await;
         world.proxy.accept_connections().await.unwrap();
-        // The next process is killed at its first call, for which its start waits.
+        // The next process is killed during its first request, which blocks its startup.
         world.proxy.hold_at(1, side);
         world.spawn_writer().unwrap();
         timeout(DEADLINE, world.proxy.held()).await.expect("the next process calls the store");
@@ -86,7 +82,7 @@ async fn killed_at_every_call(side: Side) {
         world.proxy.release();
         world.start_writer().await.unwrap();
         world.shipped(&stream).await.unwrap();
-        world.holds(&stream, &values(round), false).await.unwrap();
+        world.assert_holds(&stream, &values(round), false).await.unwrap();
         streams.push((round, stream));
     }
 
@@ -104,16 +100,16 @@ async fn killed_at_every_call(side: Side) {
     }
     let mut live = BTreeSet::new();
     for (round, stream) in &streams {
-        world.holds(stream, &values(*round), true).await.unwrap();
+        world.assert_holds(stream, &values(*round), true).await.unwrap();
         let keys = referenced(&world, stream).await.unwrap();
         assert_eq!(keys.len(), 1, "{stream}");
         live.extend(keys);
     }
     assert!(live.is_subset(&chunks), "{live:?} {chunks:?}");
     let orphans = chunks.len() - live.len();
-    tell(&format!("killed {side:?} each call: {} chunks, {orphans} orphans", live.len()));
-    // Objects that the store has and the log does not: chunks of the put and of the read of its head,
-    // and a key. There are more if a busy machine lets a call time out, which is then repeated.
+    log_line(&format!("killed {side:?} each call: {} chunks, {orphans} orphans", live.len()));
+    // The store has unreferenced objects: chunks from the put and the header read, and a key. There
+    // are more if a request times out on a busy machine and is retried.
     let (orphans_min, keys_twice) = match side {
         Side::Before => (1, 0),
         Side::After => (2, 1),
@@ -123,11 +119,11 @@ async fn killed_at_every_call(side: Side) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_that_dies_before_any_call_is_done_loses_nothing() {
+async fn kill_before_any_request_loses_nothing() {
     killed_at_every_call(Side::Before).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_that_dies_after_any_call_is_done_loses_nothing() {
+async fn kill_after_any_request_loses_nothing() {
     killed_at_every_call(Side::After).await;
 }

@@ -1,5 +1,5 @@
-//! A real S3 server: what the store promises, what the Writer makes of its faults, and who carries
-//! the bytes of history.
+//! Tests against a real S3 server: the object store contract, the Writer under store faults, and
+//! replay from the bucket.
 //!
 //! `make build tools` builds the programs and installs the server.
 

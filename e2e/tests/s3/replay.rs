@@ -1,16 +1,17 @@
-//! History comes from the object store: the Writer tells where it is, and carries none of it.
+//! A pusher replays history from the object store, and the Writer sends only chunk locations.
 //!
-//! Everything is as in a cluster: certificates on all connections of Pyramid, rights, and a store
-//! with a certificate of a private authority.
+//! The setup matches a cluster: mutual TLS on all connections, permissions, and a store whose
+//! certificate comes from a private CA.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use pyramid_client::AppendSession;
 use pyramid_client::append::Options;
 use pyramid_e2e::counting_proxy::CountingProxy;
-use pyramid_e2e::process::{Recipe, free_port, program, tell, wait_until};
+use pyramid_e2e::process::{ProcessSpec, free_port, log_line, program, wait_until};
 use pyramid_protocol::Batch;
 use pyramid_protocol::net::{TcpAccept, incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
@@ -24,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::world::{Bucket, CLUSTER, DEADLINE, World, append};
+use crate::world::{Bucket, CLUSTER, DEADLINE, World, append, object_ref};
 
-/// Values of the records that are replayed, unless [`BYTES_VARIABLE`] says otherwise. Unit: bytes.
+/// The default size of the replayed values, which [`BYTES_VARIABLE`] overrides.
 const HISTORY_BYTES: usize = 128 << 20;
 
 const BYTES_VARIABLE: &str = "PYRAMID_REPLAY_BYTES";
@@ -34,18 +35,18 @@ const BYTES_VARIABLE: &str = "PYRAMID_REPLAY_BYTES";
 const RECORD_BYTES: usize = 64 << 10;
 const RECORDS_PER_APPEND: usize = 16;
 
-/// Records that are shipped before more are appended: 32 MiB.
+/// The records that are shipped before more are appended: 32 MiB.
 const RECORDS_PER_PART: usize = 512;
 
-/// What the Writer may send to the pusher during the replay, of the history: besides the handshakes, one
-/// location for each chunk of 8 MiB. Unit: per mille.
+/// The Writer's maximum traffic during the replay, per mille of the history. It covers the
+/// handshakes and one location per 8 MiB chunk.
 const WRITER_SHARE_MAX: u64 = 1;
 
-/// Noise of which values are made. An append, which is compressed alone, holds none of it twice.
-/// Unit: bytes.
+/// The size of the random pool for values. No append, which is compressed on its own, contains the
+/// same part twice.
 const NOISE_BYTES: usize = 4 << 20;
 
-/// How many records are replayed.
+/// Returns the number of records to replay.
 fn records_to_replay() -> usize {
     let bytes = std::env::var_os(BYTES_VARIABLE).map_or(HISTORY_BYTES, |text| {
         let bytes = text.to_str().and_then(|text| text.parse().ok());
@@ -56,15 +57,15 @@ fn records_to_replay() -> usize {
     parts * RECORDS_PER_PART
 }
 
-/// The value of a record: its number and noise, so that nothing is compressed away.
+/// Builds an incompressible value from the record number and noise.
 fn value(noise: &[u8], number: usize) -> Vec<u8> {
-    let begin = number * RECORD_BYTES % NOISE_BYTES;
+    let start = number * RECORD_BYTES % NOISE_BYTES;
     let mut value = number.to_le_bytes().to_vec();
-    value.extend(&noise[begin..begin + RECORD_BYTES - value.len()]);
+    value.extend(&noise[start..start + RECORD_BYTES - value.len()]);
     value
 }
 
-/// Takes each record once, in order.
+/// A consumer that verifies that each record arrives once and in order.
 #[derive(Default)]
 struct Application {
     noise: Vec<u8>,
@@ -73,11 +74,11 @@ struct Application {
 
 impl Application {
     fn records(&self) -> usize {
-        self.stored.lock().unwrap().1
+        self.stored.lock().1
     }
 
     fn take(&self, push: PushRequest) -> anyhow::Result<Answer> {
-        let mut stored = self.stored.lock().unwrap();
+        let mut stored = self.stored.lock();
         let (position, next) = &mut *stored;
         if *position != push.base {
             return Ok(Answer::WrongOffset(WrongOffset { stored: *position }));
@@ -88,7 +89,10 @@ impl Application {
             for record in batch.iter() {
                 let (offset, record) = record?;
                 anyhow::ensure!(offset.get() == u64::try_from(*next)?, "{offset} after {next}");
-                anyhow::ensure!(record.value == value(&self.noise, *next), "{offset} is another");
+                anyhow::ensure!(
+                    record.value == value(&self.noise, *next),
+                    "record {offset} is corrupt"
+                );
                 *next += 1;
             }
         }
@@ -101,16 +105,16 @@ impl Application {
 impl Consumer for Application {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         match self.take(request.into_inner()) {
-            Ok(answer) => Ok(Response::new(PushResponse { answer: Some(answer) })),
+            Ok(response) => Ok(Response::new(PushResponse { answer: Some(response) })),
             Err(error) => {
-                tell(&format!("the application was pushed nonsense: {error:#}"));
+                log_line(&format!("the application received an invalid push: {error:#}"));
                 Err(Status::internal(error.to_string()))
             }
         }
     }
 }
 
-/// Appends the history and ships it, one part after the other.
+/// Appends and ships the history part by part.
 async fn write_history(world: &World, noise: &[u8], record_count: usize) {
     world.put_stream("history", 8 << 20).await.unwrap();
     let options = Options { in_flight_max: 16, timeout: DEADLINE, ..Options::default() };
@@ -121,12 +125,12 @@ async fn write_history(world: &World, noise: &[u8], record_count: usize) {
             let values: Vec<_> =
                 (first..first + RECORDS_PER_APPEND).map(|number| value(noise, number)).collect();
             pending.push(session.append(append("history", &values)).await);
-            while let Some(Some(answer)) = futures::FutureExt::now_or_never(pending.next()) {
-                answer.unwrap();
+            while let Some(Some(response)) = futures::FutureExt::now_or_never(pending.next()) {
+                response.unwrap();
             }
         }
-        while let Some(answer) = pending.next().await {
-            answer.unwrap();
+        while let Some(response) = pending.next().await {
+            response.unwrap();
         }
         world.seal("history").await.unwrap();
         let info = world.shipped("history").await.unwrap();
@@ -134,14 +138,10 @@ async fn write_history(world: &World, noise: &[u8], record_count: usize) {
     }
 }
 
-/// Declares who is pushed the history.
+/// Subscribes the pusher's identity to the history.
 async fn subscribe(world: &World, pusher: String) {
     let subscription = pb::PutSubscription {
-        object: Some(pb::ObjectRef {
-            uid: "uid-replay".to_owned(),
-            generation: 1,
-            ..Default::default()
-        }),
+        object: Some(object_ref("replay")),
         name: "replay".to_owned(),
         streams: vec!["history".to_owned()],
         start_from: pb::StartFrom::Earliest.into(),
@@ -153,14 +153,14 @@ async fn subscribe(world: &World, pusher: String) {
         cluster_id: CLUSTER.to_vec().into(),
         subscriptions: vec![subscription],
     };
-    let answer = world.admin().unwrap().put_subscriptions(request).await.unwrap().into_inner();
-    assert!(answer.results.iter().all(|result| result.refused.is_none()), "{answer:?}");
+    let response = world.admin().unwrap().put_subscriptions(request).await.unwrap().into_inner();
+    assert!(response.results.iter().all(|result| result.refused.is_none()), "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pusher_replays_history_from_the_store_and_the_writer_sends_none_of_it() {
+async fn replay_bypasses_the_writer() {
     let record_count = records_to_replay();
-    let begin = Instant::now();
+    let start = Instant::now();
     let bucket = Bucket::https().await;
     let store = CountingProxy::start(bucket.server.https_address()).await.unwrap();
     let mut world = World::prepare(bucket, 31).await.unwrap();
@@ -173,9 +173,9 @@ async fn a_pusher_replays_history_from_the_store_and_the_writer_sends_none_of_it
     let mut noise = vec![0; NOISE_BYTES];
     StdRng::seed_from_u64(31).fill(&mut noise[..]);
     write_history(&world, &noise, record_count).await;
-    let written = begin.elapsed();
+    let written = start.elapsed();
 
-    subscribe(&world, identities.pusher_account().unwrap()).await;
+    subscribe(&world, identities.pusher_identity().unwrap()).await;
 
     let application = Arc::new(Application { noise, ..Application::default() });
     let accept = TcpAccept::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
@@ -197,28 +197,28 @@ async fn a_pusher_replays_history_from_the_store_and_the_writer_sends_none_of_it
         ("--object-store-ca", ca),
     ];
     let arguments = arguments.iter().flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]);
-    let pusher = Recipe {
+    let pusher = ProcessSpec {
         name: "pusher".to_owned(),
         program: program("pyramid-pusher").unwrap(),
         arguments: arguments.collect(),
         ready: "ready ".to_owned(),
-        log: world.folder.join("pusher.log"),
+        log: world.dir.join("pusher.log"),
     };
     let stored = store.sent_by_server();
-    let begin = Instant::now();
+    let start = Instant::now();
     let pusher = pusher.start().await.unwrap();
     for part in (RECORDS_PER_PART..=record_count).step_by(RECORDS_PER_PART) {
         let has_part = async || Ok(application.records() >= part);
         wait_until("the application has the next part", DEADLINE, has_part).await.unwrap();
     }
-    let replayed = begin.elapsed();
+    let replayed = start.elapsed();
     pusher.kill().await.unwrap();
     assert_eq!(application.records(), record_count);
 
     let history = u64::try_from(record_count * RECORD_BYTES).unwrap();
-    // The Writer has nothing to ask of the store meanwhile.
+    // The Writer makes no significant requests to the store during the replay.
     let (sent, fetched) = (between.sent_by_server(), store.sent_by_server() - stored);
-    tell(&format!(
+    log_line(&format!(
         "replay: {history} bytes, written in {written:?}, replayed in {replayed:?}; {sent} bytes \
          from the Writer, {fetched} bytes from the store"
     ));

@@ -1,6 +1,4 @@
-//! The real Writer with its chunks in a bucket, behind a proxy that can fail.
-//!
-//! A bucket of the shared server, as the programs open it.
+//! A real Writer with its chunks in a bucket, behind a fault proxy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +10,7 @@ use pyramid_client::{Client, Reader, connection};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
 pub(crate) use pyramid_e2e::process::DEADLINE;
-use pyramid_e2e::process::{Folder, Process, Recipe, free_port, program, wait_until};
+use pyramid_e2e::process::{Process, ProcessSpec, TestDir, free_port, program, wait_until};
 use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
 use pyramid_protocol::net::{Connect, TcpConnect, channel};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -32,10 +30,10 @@ pub(crate) struct World {
     pub(crate) proxy: FaultProxy,
     pub(crate) writer_port: u16,
     pub(crate) admin_port: u16,
-    pub(crate) folder: Folder,
-    recipe: Recipe,
+    pub(crate) dir: TestDir,
+    spec: ProcessSpec,
     pub(crate) writer: Option<Process>,
-    /// `None`: without TLS, so that everybody has all rights.
+    /// The certificates, or `None` to run without TLS and access control.
     pub(crate) identities: Option<Identities>,
 }
 
@@ -43,22 +41,26 @@ pub(crate) struct World {
 pub(crate) type Row = (u64, Vec<u8>);
 
 impl World {
-    /// Founds a cluster whose Writer reaches `bucket` through a proxy.
-    pub(crate) async fn found(bucket: Bucket, seed: u64, flags: &[&str]) -> anyhow::Result<Self> {
+    /// Starts and bootstraps a Writer that reaches `bucket` through a proxy.
+    pub(crate) async fn bootstrap(
+        bucket: Bucket,
+        seed: u64,
+        flags: &[&str],
+    ) -> anyhow::Result<Self> {
         let mut world = Self::prepare(bucket, seed).await?;
-        world.recipe.arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        world.spec.arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
         world.start().await?;
         Ok(world)
     }
 
-    /// All but the start, with the settings of [`Self::found`].
+    /// Prepares everything that [`Self::bootstrap`] needs without starting the Writer.
     pub(crate) async fn prepare(bucket: Bucket, seed: u64) -> anyhow::Result<Self> {
         let proxy = FaultProxy::start(bucket.server.address(), seed).await?;
-        let folder = Folder::new()?;
+        let dir = TestDir::new()?;
         let kek = Keks::generate("kek-1", &pyramid_protocol::SystemEntropy);
-        std::fs::write(folder.join("kek"), kek.as_bytes())?;
+        std::fs::write(dir.join("kek"), kek.as_bytes())?;
         let (writer_port, admin_port) = (free_port()?, free_port()?);
-        let path = |name: &str| folder.join(name).display().to_string();
+        let path = |name: &str| dir.join(name).display().to_string();
         let credentials = bucket.options.credentials_dir.as_ref().context("credentials")?;
         let region = bucket.options.region.clone().context("a region")?;
         let arguments = [
@@ -77,39 +79,39 @@ impl World {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
-        let recipe = Recipe {
+        let spec = ProcessSpec {
             name: "writer".to_owned(),
             program: program("pyramid-writer")?,
             arguments,
             ready: "ready ".to_owned(),
-            log: folder.join("writer.log"),
+            log: dir.join("writer.log"),
         };
         let (writer, identities) = (None, None);
-        Ok(Self { bucket, proxy, writer_port, admin_port, folder, recipe, writer, identities })
+        Ok(Self { bucket, proxy, writer_port, admin_port, dir, spec, writer, identities })
     }
 
-    /// Another value of a flag of the Writer.
+    /// Sets or replaces a flag of the Writer.
     pub(crate) fn set(&mut self, flag: &str, value: &str) {
-        let arguments = &mut self.recipe.arguments;
+        let arguments = &mut self.spec.arguments;
         match arguments.iter().position(|argument| argument == flag) {
-            Some(place) => value.clone_into(&mut arguments[place + 1]),
+            Some(index) => value.clone_into(&mut arguments[index + 1]),
             None => arguments.extend([flag.to_owned(), value.to_owned()]),
         }
     }
 
-    /// Everybody has a certificate, and rights are needed.
+    /// Enables TLS and access control.
     pub(crate) fn secure(&mut self) -> anyhow::Result<()> {
-        let identities = Identities::make(&self.folder.join("tls"))?;
+        let identities = Identities::generate(&self.dir.join("tls"))?;
         self.set("--tls", &identities.writer.display().to_string());
         self.identities = Some(identities);
         Ok(())
     }
 
-    /// Starts the Writer for the first time.
+    /// Starts the Writer for the first time and bootstraps its cluster.
     pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
         self.start_writer().await?;
         let request = pb::BootstrapRequest { cluster_id: CLUSTER.to_vec().into() };
-        self.admin()?.bootstrap(request).await.context("found the cluster")?;
+        self.admin()?.bootstrap(request).await.context("bootstrap the cluster")?;
         Ok(())
     }
 
@@ -118,24 +120,24 @@ impl World {
     }
 
     pub(crate) async fn start_writer(&mut self) -> anyhow::Result<()> {
-        self.writer = Some(self.recipe.start().await?);
+        self.writer = Some(self.spec.start().await?);
         Ok(())
     }
 
-    /// Starts the Writer and does not wait until it serves.
+    /// Starts the Writer without waiting until it is ready.
     pub(crate) fn spawn_writer(&mut self) -> anyhow::Result<()> {
-        self.writer = Some(self.recipe.spawn()?);
+        self.writer = Some(self.spec.spawn()?);
         Ok(())
     }
 
-    /// What the Writer has said, over all its starts.
+    /// Returns the Writer's log across all restarts.
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(&self.recipe.log).unwrap()
+        std::fs::read_to_string(&self.spec.log).unwrap()
     }
 
-    /// kill -9.
+    /// Kills the Writer with SIGKILL.
     pub(crate) async fn kill_writer(&mut self) -> anyhow::Result<()> {
-        self.writer.take().context("the Writer runs")?.kill().await
+        self.writer.take().context("the Writer is not running")?.kill().await
     }
 
     pub(crate) fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
@@ -158,31 +160,24 @@ impl World {
         })?)
     }
 
-    /// Makes a stream that is cut at so many bytes.
+    /// Declares a stream with this chunk size.
     pub(crate) async fn put_stream(&self, name: &str, chunk_bytes: u64) -> anyhow::Result<()> {
+        let settings = pb::StreamSettings { chunk_bytes, chunk_age_ms: 0, ..Default::default() };
         let put = pb::PutStream {
-            object: Some(pb::ObjectRef {
-                uid: format!("uid-{name}"),
-                generation: 1,
-                ..Default::default()
-            }),
+            object: Some(object_ref(name)),
             name: name.to_owned(),
-            settings: Some(pb::StreamSettings {
-                chunk_bytes,
-                chunk_age_ms: 0,
-                ..Default::default()
-            }),
+            settings: Some(settings),
             rights: self.identities.as_ref().map(Identities::rights).transpose()?,
             expected: None,
         };
         let request =
             pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
-        // Founded is not yet elected.
-        wait_until("a stream is put", DEADLINE, async || {
-            let Ok(answer) = self.admin()?.put_streams(request.clone()).await else {
+        // A bootstrapped Writer may not have been elected yet.
+        wait_until("the stream is declared", DEADLINE, async || {
+            let Ok(response) = self.admin()?.put_streams(request.clone()).await else {
                 return Ok(false);
             };
-            let result = answer.into_inner().results.pop().and_then(|result| result.result);
+            let result = response.into_inner().results.pop().and_then(|result| result.result);
             ensure!(matches!(result, Some(put_stream_result::Result::Stream(_))), "{result:?}");
             Ok(true)
         })
@@ -194,21 +189,21 @@ impl World {
         Ok(self.client()?.get_stream(request).await?)
     }
 
-    /// Appends values at once, and has them acknowledged.
+    /// Sends the values as one append and expects an acknowledgement.
     pub(crate) async fn append(&self, stream: &str, values: &[Vec<u8>]) -> anyhow::Result<()> {
-        let answer = answer_to_append(&mut self.calls()?, stream, values).await?;
-        ensure!(matches!(answer, Answer::Appended(_)), "{answer:?}");
+        let response = append_response(&mut self.calls()?, stream, values).await?;
+        ensure!(matches!(response, Answer::Appended(_)), "{response:?}");
         Ok(())
     }
 
-    /// Cuts a stream at its end.
+    /// Seals the open chunk of a stream.
     pub(crate) async fn seal(&self, stream: &str) -> anyhow::Result<()> {
         let request = pb::SealRequest { stream: stream.to_owned(), stream_id: None };
         self.client()?.seal(request).await.context("seal")?;
         Ok(())
     }
 
-    /// Waits until all that is sealed of a stream, and that is all of it, is in the bucket.
+    /// Waits until a fully sealed stream is in the bucket.
     pub(crate) async fn shipped(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
         let mut info = pb::StreamInfo::default();
         wait_until("all is shipped", DEADLINE, async || {
@@ -219,11 +214,11 @@ impl World {
         Ok(info)
     }
 
-    /// All of a stream: through the Writer, or through chunks that this reader fetches itself.
-    pub(crate) async fn read(&self, stream: &str, by_itself: bool) -> anyhow::Result<Vec<Row>> {
+    /// Reads a whole stream through the Writer or, with `from_chunks`, directly from its chunks.
+    pub(crate) async fn read(&self, stream: &str, from_chunks: bool) -> anyhow::Result<Vec<Row>> {
         let start = Start::Offset(Offset::new(0));
         let mut options = Options::new(stream.parse()?, start);
-        options.fetcher = by_itself.then(|| fetcher(self.bucket.options.ca_file.clone()));
+        options.fetcher = from_chunks.then(|| fetcher(self.bucket.options.ca_file.clone()));
         options.give_up_after = Some(DEADLINE);
         let mut reader = Reader::new(self.client()?, options);
         let mut rows = Vec::new();
@@ -240,31 +235,40 @@ impl World {
         Ok(rows)
     }
 
-    /// Whether a stream holds these values and nothing else, read as [`Self::read`] says.
-    pub(crate) async fn holds(
+    /// Checks that [`Self::read`] returns exactly these values.
+    pub(crate) async fn assert_holds(
         &self,
         stream: &str,
         values: &[Vec<u8>],
-        by_itself: bool,
+        from_chunks: bool,
     ) -> anyhow::Result<()> {
-        let rows = self.read(stream, by_itself).await?;
+        let rows = self.read(stream, from_chunks).await?;
         ensure!(rows.len() == values.len(), "{} of {} in {stream}", rows.len(), values.len());
-        for ((offset, value), (place, expected)) in rows.iter().zip((0..).zip(values)) {
-            if *offset != place || value != expected {
-                bail!("{stream} holds another record at {place}: offset {offset}");
+        for ((offset, value), (index, expected)) in rows.iter().zip((0..).zip(values)) {
+            if *offset != index || value != expected {
+                bail!("{stream} has a wrong record at {index}: offset {offset}");
             }
         }
         Ok(())
     }
 }
 
-/// Opens URLs of HTTP, and those of HTTPS whose certificate comes from this authority.
+pub(crate) fn object_ref(name: &str) -> pb::ObjectRef {
+    pb::ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() }
+}
+
+/// Returns twenty record values that are unique to this round.
+pub(crate) fn values(round: u64) -> Vec<Vec<u8>> {
+    (0..20).map(|number| format!("record {number} of round {round}").into_bytes()).collect()
+}
+
+/// Returns a fetcher for plain HTTP and for HTTPS with this CA.
 pub(crate) fn fetcher(ca_file: Option<PathBuf>) -> Fetcher {
     let settings = HttpSettings { ca_file, allows_plain_http: true };
     Fetcher::new().with_http(settings).unwrap()
 }
 
-/// An append of these values.
+/// Builds an append request for these values.
 pub(crate) fn append(stream: &str, values: &[Vec<u8>]) -> pb::AppendRequest {
     let record = |value: &Vec<u8>| pb::Record { value: value.clone().into(), headers: vec![] };
     let records: Vec<_> = values.iter().map(record).collect();
@@ -272,45 +276,49 @@ pub(crate) fn append(stream: &str, values: &[Vec<u8>]) -> pb::AppendRequest {
     pb::AppendRequest { stream: stream.to_owned(), records, ..Default::default() }
 }
 
-/// Appends these values at once, and returns the Writer's answer.
-pub(crate) async fn answer_to_append(
+/// Sends the values as one append and returns the Writer's response.
+pub(crate) async fn append_response(
     calls: &mut WriterClient<Channel>,
     stream: &str,
     values: &[Vec<u8>],
 ) -> anyhow::Result<Answer> {
     let request = tokio_stream::iter([append(stream, values)]);
-    let answering = async {
-        let mut answers = calls.append(request).await?.into_inner();
-        answers.message().await?.and_then(|response| response.answer).context("an answer")
+    let responding = async {
+        let mut responses = calls.append(request).await?.into_inner();
+        responses
+            .message()
+            .await?
+            .and_then(|response| response.answer)
+            .context("append response is empty")
     };
-    timeout(DEADLINE, answering).await.context("wait for the answer to an append")?
+    timeout(DEADLINE, responding).await.context("wait for the append response")?
 }
 
-/// A bucket and the way to it.
+/// A bucket and the options to access it.
 pub(crate) struct Bucket {
     pub(crate) server: &'static Seaweed,
     pub(crate) name: String,
     pub(crate) options: S3Options,
-    /// Holds the credentials.
-    folder: Folder,
+    /// The directory that holds the credentials.
+    dir: TestDir,
 }
 
 impl Bucket {
-    /// A new one, reached by HTTP.
+    /// Creates a bucket that is accessed over HTTP.
     pub(crate) async fn http() -> Self {
         Self::on(Seaweed::shared().await.unwrap()).await
     }
 
-    /// A new one on a server that may be killed.
+    /// Creates a bucket on a dedicated server, which the test may kill.
     pub(crate) async fn on_own_server() -> Self {
-        // It ends with this process.
+        // The leaked server stops when this process exits.
         Self::on(Box::leak(Box::new(Seaweed::start().await.unwrap()))).await
     }
 
     async fn on(server: &'static Seaweed) -> Self {
         let name = server.new_bucket().await.unwrap();
-        let folder = Folder::new().unwrap();
-        let mut bucket = Self { server, name, options: S3Options::default(), folder };
+        let dir = TestDir::new().unwrap();
+        let mut bucket = Self { server, name, options: S3Options::default(), dir };
         bucket.options = S3Options {
             endpoint: Some(server.http()),
             region: Some(REGION.to_owned()),
@@ -320,7 +328,7 @@ impl Bucket {
         bucket
     }
 
-    /// A new one, reached by HTTPS.
+    /// Creates a bucket that is accessed over HTTPS.
     pub(crate) async fn https() -> Self {
         let mut bucket = Self::http().await;
         bucket.options.endpoint = Some(bucket.server.https());
@@ -328,23 +336,23 @@ impl Bucket {
         bucket
     }
 
-    /// Of each kind one.
+    /// Creates one HTTP and one HTTPS bucket.
     pub(crate) async fn both() -> [Self; 2] {
         [Self::http().await, Self::https().await]
     }
 
-    /// The folder that holds these credentials.
+    /// Writes these credentials into a directory and returns its path.
     pub(crate) fn credentials(&self, name: &str, credentials: &Credentials) -> PathBuf {
-        let folder = self.folder.join(name);
-        credentials.write_into(&folder).unwrap();
-        folder
+        let dir = self.dir.join(name);
+        credentials.write_into(&dir).unwrap();
+        dir
     }
 
     pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {
         self.open_with(self.options.clone()).await
     }
 
-    /// Opens it with other settings.
+    /// Opens the bucket with different options.
     pub(crate) async fn open_with(&self, options: S3Options) -> Arc<dyn ObjectStore> {
         let settings = S3Settings::new(&self.name, options).unwrap();
         Arc::new(S3Store::open(&settings).await.unwrap())

@@ -1,4 +1,4 @@
-//! The whole system, simulated: many seeds, each with its own faults.
+//! Deterministic simulation of the whole system. Each seed has its own faults.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "all of this is test code")]
 
@@ -11,28 +11,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use pyramid_e2e::process::tell;
+use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
     Fault, Run, Scenario, churn, cold_stream, idle_hour, simulate, simulate_with,
 };
 
-/// Seeds of a usual run.
+/// The default number of seeds.
 const SEEDS: u64 = 40;
 
-/// Seeds that run at once.
+/// The number of seeds that run concurrently.
 const THREADS: usize = 2;
 
-/// Seeds whose volume is lost.
+/// The default number of seeds with a lost volume.
 const LOSSES: u64 = 8;
 
 fn setting(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// What all runs did together.
+/// The totals over all runs.
 #[derive(Debug, Default)]
 struct Total {
     runs: u64,
@@ -68,7 +68,7 @@ impl Total {
 }
 
 #[test]
-fn every_seed_keeps_all_promises() {
+fn every_seed_upholds_all_guarantees() {
     let (from, seeds) = (setting("FROM").unwrap_or(1), setting("SEEDS").unwrap_or(SEEDS));
     if seeds == 1 {
         let filter = std::env::var_os("PYRAMID_LOG").map(|text| text.into_string().unwrap());
@@ -90,7 +90,9 @@ fn every_seed_keeps_all_promises() {
                         Ok(run) => total.add(&run),
                         Err(error) => {
                             let text = format!("{error:#}");
-                            tell(&format!("{text}\nrepeat it: make sim SEEDS=1 FROM={seed}"));
+                            log_line(&format!(
+                                "{text}\nreproduce with: make sim SEEDS=1 FROM={seed}"
+                            ));
                             total.failed.push((seed, text));
                         }
                     }
@@ -99,29 +101,29 @@ fn every_seed_keeps_all_promises() {
         }
     });
     let total = total.into_inner().unwrap();
-    tell(&format!("simulation: {total:#?}"));
+    log_line(&format!("simulation: {total:#?}"));
     assert!(total.failed.is_empty(), "{} of {seeds} seeds failed", total.failed.len());
     if seeds >= SEEDS {
         for fault in Fault::ALL {
             let count = total.faults.get(&fault).copied().unwrap_or(0);
-            assert!(count >= seeds / 20, "too quiet: {fault:?} came {count} times");
+            assert!(count >= seeds / 20, "too quiet: {fault:?} occurred {count} times");
         }
         for scenario in Scenario::ALL {
             let count = total.scenarios.get(&scenario).copied().unwrap_or(0);
-            assert!(count >= seeds / 20, "too quiet: {scenario:?} came {count} times");
+            assert!(count >= seeds / 20, "too quiet: {scenario:?} occurred {count} times");
         }
         assert!(total.acknowledged >= 100 * seeds, "too quiet: {total:?}");
         assert!(total.chunks >= seeds, "too quiet: {total:?}");
-        let least = usize::try_from(seeds / 2).unwrap();
-        assert!(total.checkpoints >= least, "too quiet: {total:?}");
+        let minimum = usize::try_from(seeds / 2).unwrap();
+        assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
         assert!(total.freed_files > 0, "too quiet: {total:?}");
-        assert!(total.snapshots >= least, "too quiet: {total:?}");
+        assert!(total.snapshots >= minimum, "too quiet: {total:?}");
         assert!(total.takeovers >= seeds / 5, "too quiet: {total:?}");
     }
 }
 
 #[test]
-fn a_lost_volume_costs_what_was_not_shipped_and_nothing_else() {
+fn lost_volume_loses_only_unshipped_records() {
     let from = setting("FROM").unwrap_or(1);
     let (mut total, mut gone) = (Total::default(), 0);
     for seed in from..from + setting("LOSSES").unwrap_or(LOSSES) {
@@ -129,44 +131,44 @@ fn a_lost_volume_costs_what_was_not_shipped_and_nothing_else() {
         gone += run.report.counts.unknown_not_found;
         total.add(&run);
     }
-    tell(&format!("lost volumes: {gone} records are gone, {total:#?}"));
+    log_line(&format!("lost volumes: {gone} records were lost, {total:#?}"));
     assert!(gone > 0, "too quiet: everything was shipped");
 }
 
-/// Seeds of the simulations that last for hours of their own clock: `HOURS` of them, usually one.
+/// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
 fn seeds_of_hours() -> Range<u64> {
     let from = setting("FROM").unwrap_or(1);
     from..from + setting("HOURS").unwrap_or(1)
 }
 
 #[test]
-fn the_object_store_has_what_the_log_refers_to_and_nothing_else() {
+fn object_store_has_exactly_the_referenced_objects() {
     for seed in seeds_of_hours() {
-        let churned = churn(seed).unwrap();
-        tell(&format!("churn, seed {seed}: {churned:?}"));
-        assert!(churned.gone > 20 && churned.left > 5 && churned.crashes > 2, "too quiet");
+        let stats = churn(seed).unwrap();
+        log_line(&format!("churn, seed {seed}: {stats:?}"));
+        assert!(stats.gone > 20 && stats.left > 5 && stats.crashes > 2, "too quiet");
     }
 }
 
 #[test]
-fn an_idle_writer_appends_only_the_time_and_publishes_nothing() {
+fn idle_writer_only_appends_the_time() {
     for seed in seeds_of_hours() {
         let calls = idle_hour(seed).unwrap();
-        // It looks for orphaned objects and lost snapshots every hour, and reads cluster.json every 5 s.
+        // The Writer scans for orphans and lost snapshots hourly, and reads cluster.json every 5 s.
         let most = 2 * 4 + 12 * 73;
         assert!(calls <= most, "seed {seed}: {calls} calls of the object store");
     }
 }
 
 #[test]
-fn a_cold_stream_is_sealed_before_it_holds_up_snapshots_for_long() {
+fn cold_stream_does_not_block_snapshots() {
     let used = cold_stream(1).unwrap();
-    assert!(used >= 25, "nothing was held up: {used} % of the log's budget");
-    assert!(used < 70, "{used} % of the log's budget were used before a snapshot was published");
+    assert!(used >= 25, "the cold stream blocked nothing: {used} % of the WAL budget");
+    assert!(used < 70, "{used} % of the WAL budget was used before a snapshot was published");
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn same_seed_gives_the_same_trace() {
     let [one, other] = [1, 2].map(|seed| {
         let [first, second] = [simulate(seed), simulate(seed)].map(|run| run.unwrap().trace);
         let differs = first.history.iter().zip(&second.history).find(|(a, b)| a != b);
@@ -174,5 +176,5 @@ fn the_same_seed_gives_the_same_trace() {
         assert!(first == second, "seed {seed}: the disk or the object store differs");
         first
     });
-    assert!(one != other, "the seed changes nothing");
+    assert!(one != other, "different seeds give the same trace");
 }

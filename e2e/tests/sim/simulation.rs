@@ -1,14 +1,14 @@
-//! A whole system on one thread, that can be repeated.
+//! A reproducible simulation of the whole system on one thread.
 //!
-//! The real Writer on a simulated disk, the real pusher, and an application with transactions run
-//! as tasks of one runtime, whose clock stands still until all of them wait. They are connected in
-//! memory, and chunks go to an object store in memory. All randomness comes from one seed, so the
-//! same seed gives the same run, down to the bytes of every chunk.
+//! The real Writer on a simulated disk, the real pusher and a transactional application run as
+//! tasks of one runtime, whose clock advances only when all of them are waiting. The network and
+//! the object store are in memory. All randomness comes from one seed, so a seed reproduces a run
+//! down to the bytes of every chunk.
 //!
-//! The seed also draws what goes wrong (`plan`), and when. While it does, nobody may do what they
-//! never may; once everything is mended, all must be done in time (`world`); and then the
-//! [`check`](pyramid_e2e::check) of the history judges. Besides, each run has one scenario, such as a
-//! copied volume (`world::scenarios`).
+//! The seed also selects the faults and their timing (`plan`). Safety must hold during the faults,
+//! and all work must finish in time once they are healed (`world`). The
+//! [`check`](pyramid_e2e::check) of the history gives the verdict. Each run also has one
+//! [`Scenario`], such as a copied volume.
 
 mod admin;
 mod application;
@@ -36,46 +36,46 @@ use pyramid_storage::ObjectKey;
 use pyramid_writer::log::disk::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
-pub(crate) use self::churn::Churned;
+pub(crate) use self::churn::ChurnStats;
 pub(crate) use self::plan::{Fault, Scenario};
 use self::world::World;
 use pyramid_e2e::check::Report;
 use pyramid_e2e::history::Line;
 
-/// Everything that can be seen of a run.
+/// Everything that is observable about a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Trace {
-    /// What was asked and answered.
+    /// The requests and responses.
     pub(crate) history: Vec<Line>,
-    /// What the Writer did to its disk.
+    /// The Writer's disk operations.
     pub(crate) disk: Vec<Operation>,
-    /// What is in the object store at the end.
+    /// The final contents of the object store.
     pub(crate) objects: Vec<(ObjectKey, Bytes)>,
 }
 
 impl Trace {
-    /// How long the run took on its own clock.
+    /// Returns the simulated duration of the run.
     #[must_use]
     pub(crate) fn time(&self) -> Duration {
         Duration::from_nanos(self.history.last().map_or(0, |line| line.t_ns))
     }
 
-    /// How many checkpoints were written.
+    /// Returns the number of checkpoints that were written.
     #[must_use]
     pub(crate) fn checkpoints(&self) -> usize {
         self.operations(OperationKind::Rename, "checkpoint/")
     }
 
-    /// How many files of the log were given back: used again, or removed.
+    /// Returns the number of WAL segments that were recycled or removed.
     #[must_use]
     pub(crate) fn freed_files(&self) -> usize {
-        // A spare is a new file, or one that held what is purged.
-        let made = self.operations(OperationKind::Create, "wal/spare-");
-        let reused = self.operations(OperationKind::Rename, "wal/spare-").saturating_sub(made);
+        // A spare is either a new file or a recycled segment.
+        let created = self.operations(OperationKind::Create, "wal/spare-");
+        let reused = self.operations(OperationKind::Rename, "wal/spare-").saturating_sub(created);
         reused + self.operations(OperationKind::Remove, "wal/0")
     }
 
-    /// How many snapshots are kept.
+    /// Returns the number of retained snapshots.
     #[must_use]
     pub(crate) fn snapshots(&self) -> usize {
         self.objects.iter().filter(|(key, _)| key.as_str().ends_with(".pys")).count()
@@ -86,71 +86,49 @@ impl Trace {
     }
 }
 
-/// A run that kept all promises.
+/// A run that upheld all guarantees.
 #[derive(Debug)]
 pub(crate) struct Run {
-    /// The verdict on its history.
+    /// The checker's report on the history.
     pub(crate) report: Report,
-    /// How often each kind of fault came.
+    /// How often each kind of fault was injected.
     pub(crate) faults: BTreeMap<Fault, u64>,
-    /// What it tried besides.
     pub(crate) scenario: Scenario,
-    /// How often another pod has gone on with an Exclusive stream.
+    /// How often another pod took over an Exclusive stream.
     pub(crate) takeovers: u64,
-    /// What happened.
     pub(crate) trace: Trace,
 }
 
-/// Runs the simulation of this seed.
-///
-/// # Errors
-///
-/// A promise that was not kept.
+/// Runs the simulation for this seed. An error describes the violated guarantee.
 pub(crate) fn simulate(seed: u64) -> anyhow::Result<Run> {
     simulate_with(seed, None)
 }
 
-/// The same with a scenario that was not drawn.
-///
-/// # Errors
-///
-/// As those of [`simulate`].
+/// Runs the simulation, optionally overriding the scenario that the seed selects.
 pub(crate) fn simulate_with(seed: u64, scenario: Option<Scenario>) -> anyhow::Result<Run> {
-    on_own_clock(seed, async {
+    run_simulated(seed, async {
         let mut world = World::new(seed, scenario)?;
-        let report = world.through().await?;
+        let report = world.run().await?;
         let report = report.verdict().map_err(|report| anyhow!("\n{report}"))?;
         let (faults, takeovers) = (world.faults().clone(), world.takeovers());
         Ok(Run { report, faults, scenario: world.scenario(), takeovers, trace: world.trace() })
     })
 }
 
-/// Runs the hours of [`churn`] of this seed.
-///
-/// # Errors
-///
-/// What should have been deleted, or should not.
-pub(crate) fn churn(seed: u64) -> anyhow::Result<Churned> {
-    on_own_clock(seed, churn::churn(seed))
+/// Runs the [`mod@churn`] simulation for this seed.
+pub(crate) fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
+    run_simulated(seed, churn::churn(seed))
 }
 
-/// How often an idle Writer of this seed calls the object store in 72 minutes.
-///
-/// # Errors
-///
-/// It does more than that and an entry with the time.
+/// Returns how often an idle Writer calls the object store in 72 minutes.
 pub(crate) fn idle_hour(seed: u64) -> anyhow::Result<u64> {
-    on_own_clock(seed, idle::idle_hour(seed))
+    run_simulated(seed, idle::idle_hour(seed))
 }
 
-/// How much of its budget the log uses before a snapshot is published, although the record of a cold
-/// stream is in no chunk. Unit: percent.
-///
-/// # Errors
-///
-/// None is published.
+/// Returns the percentage of the WAL budget that is used before a snapshot is published, while the
+/// record of a cold stream is not yet in a chunk.
 pub(crate) fn cold_stream(seed: u64) -> anyhow::Result<u64> {
-    on_own_clock(seed, idle::cold_stream(seed))
+    run_simulated(seed, idle::cold_stream(seed))
 }
 
 thread_local! {
@@ -158,8 +136,8 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// A runtime whose clock stands still while somebody has something to do.
-fn on_own_clock<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+/// Runs a future on a seeded runtime whose clock advances only when all tasks are waiting.
+fn run_simulated<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     remember_panics();
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -178,7 +156,7 @@ fn on_own_clock<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> a
     ended.with_context(|| format!("seed {seed}"))
 }
 
-/// Keeps the text of each panic in [`PANIC`], and forgets the panics of earlier runs.
+/// Installs a hook that stores each panic in [`PANIC`], and clears panics of earlier runs.
 fn remember_panics() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -191,9 +169,9 @@ fn remember_panics() {
     PANIC.set(None);
 }
 
-/// Waits until a task panics, which may belong to a library: the runtime continues without it. Tokio
-/// can shut the runtime down instead, but then the tasks that it drops may panic as well, which aborts
-/// the process.
+/// Waits until any task panics, including a library's task that the runtime would silently drop.
+/// Tokio could shut the runtime down instead, but the tasks that it then drops may panic too, which
+/// aborts the process.
 async fn task_panic() -> String {
     poll_fn(|_| PANIC.take().map_or(Poll::Pending, Poll::Ready)).await
 }

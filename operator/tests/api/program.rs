@@ -8,7 +8,7 @@ use http::Request;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
-use pyramid_e2e::process::{Folder, wait_until};
+use pyramid_e2e::process::{TestDir, wait_until};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
@@ -27,7 +27,7 @@ pub(crate) struct Operator<'a> {
 }
 
 impl Operator<'_> {
-    pub(crate) fn start(&self, folder: &Folder) -> Child {
+    pub(crate) fn start(&self, folder: &TestDir) -> Child {
         let settings = folder.join("settings.yaml");
         fs::write(&settings, self.settings).unwrap();
         let log = File::create(folder.join("operator.log")).unwrap();
@@ -117,7 +117,7 @@ async fn an_object_that_the_operator_cannot_read_says_so() {
         wait_until(&format!("the {kind} is taken"), SOON, is_taken).await.unwrap();
     }
 
-    let folder = Folder::new().unwrap();
+    let folder = TestDir::new().unwrap();
     let kubeconfig = world.server.kubeconfig();
     let operator = Operator {
         namespace: &world.namespace,

@@ -15,7 +15,7 @@ use http::header::{HOST, TRANSFER_ENCODING};
 use http::{Method, Request, StatusCode};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
-use pyramid_e2e::process::{Folder, free_port, wait_until};
+use pyramid_e2e::process::{TestDir, free_port, wait_until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -83,7 +83,7 @@ async fn forward(client: Client, lossy: Lossy, request: Request<Body>) -> Respon
 }
 
 /// A kubeconfig for an API server without TLS.
-fn kubeconfig(folder: &Folder, server: SocketAddr) -> PathBuf {
+fn kubeconfig(folder: &TestDir, server: SocketAddr) -> PathBuf {
     let path = folder.join("kubeconfig");
     let config = json!({
         "apiVersion": "v1",
@@ -131,7 +131,7 @@ async fn each_controller_continues_after_a_lost_request() {
         world.client.request::<Value>(request).await.unwrap();
     }
 
-    let folder = Folder::new().unwrap();
+    let folder = TestDir::new().unwrap();
     let kubeconfig = kubeconfig(&folder, proxy.address);
     let operator = Operator { namespace, kubeconfig: &kubeconfig, settings: SETTINGS, ops_port: 0 };
     let _operator = operator.start(&folder);
@@ -162,7 +162,7 @@ async fn probe(port: u16, path: &str) -> io::Result<String> {
 /// Otherwise its Pod would be restarted again and again, and be late when the API server is back.
 #[tokio::test]
 async fn an_operator_that_starts_without_an_api_server_is_alive_and_not_ready() {
-    let folder = Folder::new().unwrap();
+    let folder = TestDir::new().unwrap();
     let nobody = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
     let kubeconfig = kubeconfig(&folder, nobody);
     let ops_port = free_port().unwrap();

@@ -1,6 +1,4 @@
-//! C9.
-//!
-//! C10.
+//! Tests of C9 (pushes) and C10 (effects).
 
 use super::*;
 
@@ -9,113 +7,113 @@ fn push(base: Option<u64>, next: u64, records: &[u64]) -> Call {
     Call::Push { subscription, stream, base, next, records }
 }
 
-impl Story {
+impl History {
     fn pushed(self, base: Option<u64>, next: u64, records: &[u64], accepted: u64) -> Self {
-        self.done("application", push(base, next, records), Outcome::Accepted { next: accepted })
+        self.operation(
+            "application",
+            push(base, next, records),
+            Outcome::Accepted { next: accepted },
+        )
     }
 }
 
-const LOG: [u64; 3] = [10, 11, 12];
-
-fn at_start() -> Story {
-    Story::default().append(&LOG, 0).pushed(None, 0, &[], 0)
+fn at_start() -> History {
+    History::default().append(&LOG, 0).pushed(None, 0, &[], 0)
 }
 
-fn violated(story: Story) -> BTreeMap<Rule, u64> {
-    story.complete(&LOG).violated()
+fn violated(history: History) -> BTreeMap<Rule, u64> {
+    history.complete(&LOG).violated()
 }
 
 #[test]
-fn pushes_that_follow_each_other_pass() {
-    let story = at_start().pushed(Some(0), 2, &LOG[..2], 2).pushed(Some(2), 3, &LOG[2..], 3);
-    let report = story.complete(&LOG).report();
+fn consecutive_pushes_pass() {
+    let history = at_start().pushed(Some(0), 2, &LOG[..2], 2).pushed(Some(2), 3, &LOG[2..], 3);
+    let report = history.complete(&LOG).report();
     assert_eq!((report.violated, report.counts.pushed), (none(), 3));
 }
 
 #[test]
-fn a_push_that_was_accepted_in_part_goes_on_there() {
-    let story = at_start().pushed(Some(0), 3, &LOG, 1);
-    assert_eq!(violated(story.clone().pushed(Some(1), 3, &LOG[1..], 3)), none());
-    assert_eq!(violated(story.pushed(Some(3), 3, &[], 3)), only(Rule::Push));
+fn partly_accepted_push_resumes_at_accepted_offset() {
+    let history = at_start().pushed(Some(0), 3, &LOG, 1);
+    assert_eq!(violated(history.clone().pushed(Some(1), 3, &LOG[1..], 3)), none());
+    assert_eq!(violated(history.pushed(Some(3), 3, &[], 3)), only(Rule::Push));
 }
 
 #[test]
-fn a_skipped_record_is_found() {
-    let story = at_start().pushed(Some(0), 1, &LOG[..1], 1).pushed(Some(2), 3, &LOG[2..], 3);
-    assert_eq!(violated(story), only(Rule::Push));
+fn skipped_record_is_detected() {
+    let history = at_start().pushed(Some(0), 1, &LOG[..1], 1).pushed(Some(2), 3, &LOG[2..], 3);
+    assert_eq!(violated(history), only(Rule::Push));
 }
 
 #[test]
-fn a_repeated_record_is_found() {
-    let story = at_start().pushed(Some(0), 1, &LOG[..1], 1).pushed(Some(0), 2, &LOG[..2], 2);
-    assert_eq!(violated(story), only(Rule::Push));
+fn repeated_record_is_detected() {
+    let history = at_start().pushed(Some(0), 1, &LOG[..1], 1).pushed(Some(0), 2, &LOG[..2], 2);
+    assert_eq!(violated(history), only(Rule::Push));
 }
 
 #[test]
-fn a_push_that_was_given_up_counts_where_it_was_accepted() {
-    // The repeated push is accepted before it, with this many records.
+fn abandoned_push_is_ordered_by_its_acceptance() {
+    // The repeated push is accepted first, with `accepted` records.
     for (accepted, expected) in [(0, none()), (1, only(Rule::Push))] {
-        let mut story = at_start();
-        let slow = story.begin("application", push(Some(0), 3, &LOG));
-        let mut story = story.pushed(Some(0), 3, &LOG, accepted);
-        story.end(slow, Outcome::Accepted { next: 3 });
-        assert_eq!(violated(story), expected, "{accepted} records");
+        let mut history = at_start();
+        let slow = history.invoke("application", push(Some(0), 3, &LOG));
+        let mut history = history.pushed(Some(0), 3, &LOG, accepted);
+        history.succeed(slow, Outcome::Accepted { next: 3 });
+        assert_eq!(violated(history), expected, "{accepted} records");
     }
 }
 
 #[test]
-fn a_lost_database_begins_a_new_chain() {
-    let story = at_start().pushed(Some(0), 3, &LOG, 3).pushed(None, 0, &[], 0);
-    assert_eq!(violated(story.pushed(Some(0), 3, &LOG, 3)), none());
+fn lost_database_starts_a_new_chain() {
+    let history = at_start().pushed(Some(0), 3, &LOG, 3).pushed(None, 0, &[], 0);
+    assert_eq!(violated(history.pushed(Some(0), 3, &LOG, 3)), none());
 }
 
 #[test]
-fn records_that_are_not_those_of_the_log_are_found() {
+fn pushed_records_must_match_the_log() {
     for records in [&[11][..], &[99]] {
         assert_eq!(violated(at_start().pushed(Some(0), 1, records, 1)), only(Rule::Push));
     }
 }
 
 #[test]
-fn a_push_of_the_wrong_length_is_found() {
+fn push_of_wrong_length_is_detected() {
     for next in [0, 2] {
-        let story = at_start().pushed(Some(0), next, &LOG[..1], next.min(1));
-        assert_eq!(violated(story), only(Rule::Push), "next {next}");
+        let history = at_start().pushed(Some(0), next, &LOG[..1], next.min(1));
+        assert_eq!(violated(history), only(Rule::Push), "next {next}");
     }
 }
 
 #[test]
-fn an_acceptance_outside_of_the_push_is_found() {
-    let story = at_start().pushed(Some(0), 1, &LOG[..1], 1);
+fn accepted_offset_outside_the_push_is_detected() {
+    let history = at_start().pushed(Some(0), 1, &LOG[..1], 1);
     for (accepted, expected) in
         [(0, only(Rule::Push)), (1, none()), (2, none()), (3, only(Rule::Push))]
     {
-        let story = story.clone().pushed(Some(1), 2, &LOG[1..2], accepted);
-        assert_eq!(violated(story), expected, "accepted {accepted}");
+        let history = history.clone().pushed(Some(1), 2, &LOG[1..2], accepted);
+        assert_eq!(violated(history), expected, "accepted {accepted}");
     }
 }
 
-const RECORDS: [u64; 3] = [10, 11, 12];
-
 fn effects(rows: &[(u64, u64)], position: Option<u64>, complete: bool) -> Report {
     let call = Call::Effects { application: "till".into(), stream: STREAM.into(), complete };
-    Story::default()
-        .append(&RECORDS, 0)
-        .done("judge", call, Outcome::Effects { rows: rows.to_vec(), position })
-        .complete(&RECORDS)
+    History::default()
+        .append(&LOG, 0)
+        .operation("checker", call, Outcome::Effects { rows: rows.to_vec(), position })
+        .complete(&LOG)
         .report()
 }
 
 const ROWS: [(u64, u64); 3] = [(0, 10), (1, 11), (2, 12)];
 
 #[test]
-fn a_table_that_equals_the_log_passes() {
+fn table_that_equals_the_log_passes() {
     let report = effects(&ROWS, Some(3), true);
     assert_eq!((report.violated, report.counts.effects), (none(), 3));
 }
 
 #[test]
-fn a_table_behind_the_log_passes_only_before_the_end() {
+fn lagging_table_passes_only_before_the_end() {
     for rows in 0..3 {
         let position = Some(rows as u64);
         assert_eq!(effects(&ROWS[..rows], position, false).violated, none(), "{rows} rows");
@@ -126,7 +124,7 @@ fn a_table_behind_the_log_passes_only_before_the_end() {
 }
 
 #[test]
-fn a_missing_row_is_found() {
+fn missing_row_is_detected() {
     for missing in 0..3 {
         let mut rows = ROWS.to_vec();
         rows.remove(missing);
@@ -137,35 +135,35 @@ fn a_missing_row_is_found() {
 }
 
 #[test]
-fn a_second_row_of_a_record_is_found() {
+fn duplicate_row_is_detected() {
     let report = effects(&[(0, 10), (1, 10), (2, 12)], Some(3), true);
-    // The copy, and the record that it stands in place of.
+    // Both the duplicate and the record that it replaced are reported.
     assert_eq!(report.violated, BTreeMap::from([(Rule::Effects, 2)]));
     assert_eq!((report.counts.effects_duplicated, report.counts.effects_lost), (1, 1));
 }
 
 #[test]
-fn rows_that_changed_places_are_found() {
+fn swapped_rows_are_detected() {
     let report = effects(&[(0, 11), (1, 10), (2, 12)], Some(3), true);
     assert_eq!(report.violated, BTreeMap::from([(Rule::Effects, 2)]));
     assert_eq!(report.counts.effects_reordered, 2);
 }
 
 #[test]
-fn a_row_at_or_above_the_position_is_found() {
+fn row_at_or_above_the_position_is_detected() {
     assert_eq!(effects(&ROWS, Some(2), false).violated, only(Rule::Effects));
     assert_eq!(effects(&ROWS[..1], None, false).violated, only(Rule::Effects));
 }
 
 #[test]
-fn a_position_behind_the_end_of_the_log_is_found() {
+fn position_beyond_the_log_is_detected() {
     assert_eq!(effects(&ROWS, Some(4), false).violated, only(Rule::Effects));
 }
 
 #[test]
-fn a_row_that_nobody_sent_is_found() {
+fn row_that_was_never_sent_is_detected() {
     let report = effects(&[(0, 10), (1, 99)], Some(2), false);
-    // The foreign row, and the record in place of which it stands.
+    // Both the unknown row and the record that it replaced are reported.
     assert_eq!(report.violated, BTreeMap::from([(Rule::Effects, 2)]));
     assert_eq!((report.counts.effects_reordered, report.counts.effects_lost), (1, 1));
 }

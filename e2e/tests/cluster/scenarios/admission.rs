@@ -1,8 +1,8 @@
-//! Pods that are odd or mean harm: what they get, and what they are told.
+//! Sidecar injection into unusual and malicious Pods.
 
 use anyhow::{Context, ensure};
-use pyramid_e2e::cluster::{Cluster, Ended};
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::cluster::Cluster;
+use pyramid_e2e::process::{CommandOutput, DEADLINE};
 use serde_json::{Value, json};
 
 use super::shop::Shop;
@@ -10,32 +10,32 @@ use super::shop::Shop;
 const PUSHER: &str = "pyramid-pusher";
 const APPEND: &str = "pyramid.dev/append";
 const SUBSCRIPTIONS: &str = "pyramid.dev/subscriptions";
-/// Annotations of one Pod. The API server takes 256 KiB of them.
+/// A large number of annotations that still fits the API server's limit of 256 KiB.
 const MANY: usize = 10_000;
-/// Unknown annotations that are warned of.
-const WARNED_OF: usize = 8;
+/// The maximum number of warnings about unknown annotations.
+const WARNINGS_MAX: usize = 8;
 
-/// What the server makes of a Pod, on trial.
-async fn judge(shop: &Shop<'_>, pod: &Value) -> anyhow::Result<Ended> {
+/// Creates a Pod with a server-side dry run.
+async fn dry_run(shop: &Shop<'_>, pod: &Value) -> anyhow::Result<CommandOutput> {
     let create = ["--namespace", shop.namespace, "create", "--dry-run=server", "-o", "json"];
     let create = [&create[..], &["-f", "-"]].concat();
     shop.cluster.try_kubectl(&create, Some(&pod.to_string())).await
 }
 
-/// The Pod as the server would keep it.
-async fn kept(shop: &Shop<'_>, pod: &Value) -> anyhow::Result<Value> {
-    let ended = judge(shop, pod).await?;
-    ensure!(ended.success, "{}", ended.stderr);
-    Ok(serde_json::from_str(&ended.stdout)?)
+/// Returns the Pod as the API server would store it.
+async fn admit(shop: &Shop<'_>, pod: &Value) -> anyhow::Result<Value> {
+    let result = dry_run(shop, pod).await?;
+    ensure!(result.success, "{}", result.stderr);
+    Ok(serde_json::from_str(&result.stdout)?)
 }
 
-async fn refused(shop: &Shop<'_>, pod: &Value, text: &str) -> anyhow::Result<()> {
-    let ended = judge(shop, pod).await?;
-    ensure!(!ended.success && ended.stderr.contains(text), "{text:?}: {ended:?}");
+async fn expect_rejection(shop: &Shop<'_>, pod: &Value, text: &str) -> anyhow::Result<()> {
+    let result = dry_run(shop, pod).await?;
+    ensure!(!result.success && result.stderr.contains(text), "{text:?}: {result:?}");
     Ok(())
 }
 
-/// A Pod with little in it.
+/// Returns a minimal Pod.
 fn plain() -> Value {
     json!({
         "apiVersion": "v1",
@@ -48,9 +48,10 @@ fn plain() -> Value {
     })
 }
 
-/// A Pod with something in each place that injection looks at, and signs of other languages.
-fn odd() -> Value {
-    const SIGNS: &str = "'; rm -rf / #\n- {{ .Values }} $(HOME) ~0~1 \\ \" ]}";
+/// Returns a Pod that sets every field that injection reads, with shell, Helm and JSON patch syntax
+/// in its values.
+fn unusual() -> Value {
+    const SYNTAX: &str = "'; rm -rf / #\n- {{ .Values }} $(HOME) ~0~1 \\ \" ]}";
     const PATCH: &str = r#"[{"op":"remove","path":"/spec/containers"}]"#;
     json!({
         "apiVersion": "v1",
@@ -58,7 +59,7 @@ fn odd() -> Value {
         "metadata": {
             "name": "odd",
             "labels": {"app": "odd", "example.com/a": "b"},
-            "annotations": {"example.com/patch": PATCH, "example.com/signs": SIGNS},
+            "annotations": {"example.com/patch": PATCH, "example.com/signs": SYNTAX},
         },
         "spec": {
             "automountServiceAccountToken": false,
@@ -66,7 +67,7 @@ fn odd() -> Value {
             "hostPID": false,
             "terminationGracePeriodSeconds": 7,
             "initContainers": [
-                {"name": "native", "image": "x", "restartPolicy": "Always", "args": [SIGNS]},
+                {"name": "native", "image": "x", "restartPolicy": "Always", "args": [SYNTAX]},
                 {
                     "name": "early",
                     "image": "x",
@@ -82,13 +83,13 @@ fn odd() -> Value {
                     "image": "x",
                     "command": ["sh", "-c", PATCH],
                     "env": [
-                        {"name": "A/B~1-c.d", "value": SIGNS},
+                        {"name": "A/B~1-c.d", "value": SYNTAX},
                         {"name": "PYRAMID_POD_NAME", "value": "$(A/B~1-c.d)"},
                     ],
                     "ports": [{"containerPort": 7410, "protocol": "UDP"}],
                     "securityContext": {"runAsUser": 0},
                 },
-                {"name": "second", "image": "x", "workingDir": SIGNS},
+                {"name": "second", "image": "x", "workingDir": SYNTAX},
             ],
             "volumes": [{"name": "own", "emptyDir": {}}],
             "nodeSelector": {"example.com/a": "b"},
@@ -101,36 +102,40 @@ fn annotated(mut pod: Value, annotation: &str, value: &str) -> Value {
     pod
 }
 
-/// Removes what is documented as added, and gives the pusher; an error if it is not exactly that.
-fn take_out(pod: &mut Value, annotation: &str) -> anyhow::Result<Value> {
+/// Removes the documented additions from an injected Pod and returns the pusher container. Fails if
+/// the additions differ from the documentation.
+fn strip_injection(pod: &mut Value, annotation: &str) -> anyhow::Result<Value> {
     let metadata = &mut pod["metadata"];
-    ensure!(removed(&mut metadata["labels"], "pyramid.dev/injected")? == "true", "the label");
-    removed(&mut metadata["annotations"], "pyramid.dev/injected-by")?;
-    removed(&mut metadata["annotations"], annotation)?;
+    ensure!(
+        remove_key(&mut metadata["labels"], "pyramid.dev/injected")? == "true",
+        "wrong label value"
+    );
+    remove_key(&mut metadata["annotations"], "pyramid.dev/injected-by")?;
+    remove_key(&mut metadata["annotations"], annotation)?;
     let evictable = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
-    let volumes = removed(&mut metadata["annotations"], evictable)?;
+    let volumes = remove_key(&mut metadata["annotations"], evictable)?;
     ensure!(volumes == "pyramid-identity,pyramid-no-token", "{volumes}");
     let spec = &mut pod["spec"];
     for container in spec["containers"].as_array_mut().into_iter().flatten() {
-        let added = removed_elements(&mut container["env"], &["PYRAMID_APPEND_ENDPOINT"])?;
+        let added = remove_elements(&mut container["env"], &["PYRAMID_APPEND_ENDPOINT"])?;
         ensure!(added[0]["value"] == "http://127.0.0.1:7410", "{added:?}");
         if container["env"] == json!([]) {
-            removed(container, "env")?;
+            remove_key(container, "env")?;
         }
     }
     let volumes = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
-    removed_elements(&mut spec["volumes"], &volumes)?;
-    let mut pushers = removed_elements(&mut spec["initContainers"], &[PUSHER])?;
-    pushers.pop().context("a pusher")
+    remove_elements(&mut spec["volumes"], &volumes)?;
+    let mut pushers = remove_elements(&mut spec["initContainers"], &[PUSHER])?;
+    pushers.pop().context("the Pod has no pusher")
 }
 
-fn removed(object: &mut Value, name: &str) -> anyhow::Result<Value> {
+fn remove_key(object: &mut Value, name: &str) -> anyhow::Result<Value> {
     let object = object.as_object_mut().with_context(|| format!("an object with {name}"))?;
-    object.remove(name).with_context(|| format!("{name} is not there"))
+    object.remove(name).with_context(|| format!("{name} is missing"))
 }
 
-/// One element of each of these names.
-fn removed_elements(list: &mut Value, names: &[&str]) -> anyhow::Result<Vec<Value>> {
+/// Removes exactly one element with each of these names.
+fn remove_elements(list: &mut Value, names: &[&str]) -> anyhow::Result<Vec<Value>> {
     let all = list.as_array_mut().context("a list")?;
     let is_ours = |element: &Value| names.iter().any(|name| element["name"] == *name);
     let (ours, others): (Vec<_>, Vec<_>) = std::mem::take(all).into_iter().partition(is_ours);
@@ -139,8 +144,8 @@ fn removed_elements(list: &mut Value, names: &[&str]) -> anyhow::Result<Vec<Valu
     Ok(ours)
 }
 
-/// What differs between any two Pods, and what Kubernetes derives from the containers.
-fn without_own(mut pod: Value) -> Value {
+/// Removes the fields that differ between any two Pods, and the derived status.
+fn without_generated_fields(mut pod: Value) -> Value {
     for name in ["uid", "creationTimestamp", "resourceVersion"] {
         if let Some(metadata) = pod["metadata"].as_object_mut() {
             metadata.remove(name);
@@ -152,51 +157,49 @@ fn without_own(mut pod: Value) -> Value {
     pod
 }
 
-/// Whatever is in a Pod: it gets what every Pod gets, and all else is kept byte for byte. On trial,
-/// nothing is made; and a Pod that was injected is kept as it is.
-pub(crate) async fn a_pod_gets_a_pusher_and_is_as_it_was_otherwise(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// Every Pod gets the same additions and is otherwise unchanged. A dry run creates nothing, and
+/// injection is idempotent.
+pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "odd-pods").await?;
-    let mut many = odd();
+    let mut many = unusual();
     for number in 0..MANY {
         many = annotated(many, &format!("pyramid.dev/n{number:05}"), "");
     }
-    let expected = take_out(&mut kept(&shop, &annotated(odd(), APPEND, "orders")).await?, APPEND)?;
-    let mut hides = odd();
-    hides["spec"]["hostPID"] = json!(true);
-    removed(&mut hides["spec"], "shareProcessNamespace")?;
-    hides["spec"]["hostIPC"] = json!(true);
-    for pod in [odd(), hides, many.clone()] {
-        let as_it_was = without_own(kept(&shop, &pod).await?);
-        let injected = kept(&shop, &annotated(pod, APPEND, "orders")).await?;
+    let expected =
+        strip_injection(&mut admit(&shop, &annotated(unusual(), APPEND, "orders")).await?, APPEND)?;
+    let mut host_namespaces = unusual();
+    host_namespaces["spec"]["hostPID"] = json!(true);
+    remove_key(&mut host_namespaces["spec"], "shareProcessNamespace")?;
+    host_namespaces["spec"]["hostIPC"] = json!(true);
+    for pod in [unusual(), host_namespaces, many.clone()] {
+        let original = without_generated_fields(admit(&shop, &pod).await?);
+        let injected = admit(&shop, &annotated(pod, APPEND, "orders")).await?;
 
-        // A second call, about a Pod that was injected.
-        let again = without_own(injected.clone());
-        ensure!(without_own(kept(&shop, &again).await?) == again, "{again:#}");
+        // Submit the injected Pod again.
+        let again = without_generated_fields(injected.clone());
+        ensure!(without_generated_fields(admit(&shop, &again).await?) == again, "{again:#}");
 
-        let mut rest = without_own(injected);
-        let pusher = take_out(&mut rest, APPEND)?;
-        ensure!(rest == as_it_was, "{rest:#} instead of {as_it_was:#}");
+        let mut rest = without_generated_fields(injected);
+        let pusher = strip_injection(&mut rest, APPEND)?;
+        ensure!(rest == original, "{rest:#} instead of {original:#}");
         ensure!(pusher == expected, "{pusher:#} instead of {expected:#}");
     }
-    let warned = judge(&shop, &annotated(many, APPEND, "orders")).await?.stderr;
+    let warned = dry_run(&shop, &annotated(many, APPEND, "orders")).await?.stderr;
     let warnings = warned.matches("is unknown and does nothing").count();
-    ensure!(warnings == WARNED_OF, "{warned}");
+    ensure!(warnings == WARNINGS_MAX, "{warned}");
     let pods = shop.kubectl(&["get", "pods", "-o", "name"]).await?;
-    ensure!(pods.is_empty(), "made on trial: {pods}");
-    shop.leave().await
+    ensure!(pods.is_empty(), "a dry run created Pods: {pods}");
+    shop.delete().await
 }
 
-/// Names of other namespaces and of other languages, more names than may be, and names that are the
-/// pusher's: each refused, beside one that differs in one thing.
-pub(crate) async fn names_that_are_not_the_pods_to_give_are_refused(
+/// Invalid, excessive and reserved names are rejected, while the closest valid Pod is accepted.
+pub(crate) async fn invalid_and_reserved_names_are_rejected(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "odd-names").await?;
-    let asks = || annotated(plain(), SUBSCRIPTIONS, "orders");
-    kept(&shop, &asks()).await?;
-    let no_name = "give names of Subscriptions in the pod's namespace";
+    let requesting = || annotated(plain(), SUBSCRIPTIONS, "orders");
+    admit(&shop, &requesting()).await?;
+    let invalid_name = "give names of Subscriptions in the pod's namespace";
     for name in [
         "shop/orders",
         "../orders",
@@ -208,32 +211,33 @@ pub(crate) async fn names_that_are_not_the_pods_to_give_are_refused(
         "Orders",
         "orders,",
     ] {
-        refused(&shop, &annotated(plain(), SUBSCRIPTIONS, name), no_name).await?;
+        expect_rejection(&shop, &annotated(plain(), SUBSCRIPTIONS, name), invalid_name).await?;
     }
     let list = |count| (0..count).map(|n| format!("s{n}")).collect::<Vec<_>>().join(",");
-    kept(&shop, &annotated(plain(), SUBSCRIPTIONS, &list(16))).await?;
+    admit(&shop, &annotated(plain(), SUBSCRIPTIONS, &list(16))).await?;
     let too_many = annotated(plain(), SUBSCRIPTIONS, &list(17));
-    refused(&shop, &too_many, "names 17 Subscriptions and a pod may have 16").await?;
+    expect_rejection(&shop, &too_many, "names 17 Subscriptions and a pod may have 16").await?;
 
     let container = |place: &str, name: &str| {
-        let mut pod = asks();
+        let mut pod = requesting();
         pod["spec"][place] = json!([{"name": name, "image": "x"}]);
         pod
     };
     for place in ["containers", "initContainers"] {
-        kept(&shop, &container(place, "pyramid-pushed")).await?;
-        refused(&shop, &container(place, PUSHER), "was not injected by the operator").await?;
+        admit(&shop, &container(place, "pyramid-pushed")).await?;
+        expect_rejection(&shop, &container(place, PUSHER), "was not injected by the operator")
+            .await?;
     }
     let volume = |name: &str| {
-        let mut pod = asks();
+        let mut pod = requesting();
         pod["spec"]["volumes"] = json!([{"name": name, "emptyDir": {}}]);
         pod
     };
-    kept(&shop, &volume("pyramid-identities")).await?;
+    admit(&shop, &volume("pyramid-identities")).await?;
     let taken = "volume \"pyramid-identity\" is one that the operator adds";
-    refused(&shop, &volume("pyramid-identity"), taken).await?;
+    expect_rejection(&shop, &volume("pyramid-identity"), taken).await?;
 
-    // A mount of what only the pusher is to have, beside one of the Pod's own.
+    // A container may mount the Pod's own volumes, but not the pusher's.
     let mounts = |place: &str, name: &str| {
         let mut pod = volume("pyramid-identities");
         let mount = json!({"name": name, "mountPath": "/var/run/pyramid/identity"});
@@ -241,109 +245,111 @@ pub(crate) async fn names_that_are_not_the_pods_to_give_are_refused(
         pod
     };
     for place in ["containers", "initContainers"] {
-        kept(&shop, &mounts(place, "pyramid-identities")).await?;
+        admit(&shop, &mounts(place, "pyramid-identities")).await?;
         for name in ["pyramid-identity", "pyramid-token"] {
-            let told = format!("container \"takes\" mounts volume \"{name}\"");
-            refused(&shop, &mounts(place, name), &told).await?;
+            let expected = format!("container \"takes\" mounts volume \"{name}\"");
+            expect_rejection(&shop, &mounts(place, name), &expected).await?;
         }
     }
 
-    // Who says that it was injected keeps the container that it brings, and gets nothing for it.
-    let says = annotated(container("initContainers", PUSHER), "pyramid.dev/injected-by", "me");
-    let ended = judge(&shop, &says).await?;
-    let told = ended.success && ended.stderr.contains("the pod brings a pusher from me");
-    ensure!(told, "{ended:?}");
-    let brought = serde_json::from_str::<Value>(&ended.stdout)?;
-    ensure!(brought["spec"]["volumes"].is_null(), "{brought:#}");
-    shop.leave().await
+    // A Pod that claims to be injected keeps its own container and gets no volumes.
+    let claims_injection =
+        annotated(container("initContainers", PUSHER), "pyramid.dev/injected-by", "me");
+    let result = dry_run(&shop, &claims_injection).await?;
+    let expected = result.success && result.stderr.contains("the pod brings a pusher from me");
+    ensure!(expected, "{result:?}");
+    let admitted = serde_json::from_str::<Value>(&result.stdout)?;
+    ensure!(admitted["spec"]["volumes"].is_null(), "{admitted:#}");
+    shop.delete().await
 }
 
-/// Neither a Pod that is there, nor one of namespaces that are the cluster's, ours, or closed to it.
-pub(crate) async fn only_new_pods_of_open_namespaces_get_a_pusher(
+/// Existing Pods get no pusher, nor do Pods in system namespaces or in those that opted out.
+pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "changed-pods").await?;
     let closed = Shop::new(cluster, "closed-to-pods").await?;
-    closed.cluster.kubectl(&["label", "namespace", closed.namespace, CLOSED]).await?;
-    let asks = annotated(plain(), APPEND, "orders");
+    closed.cluster.kubectl(&["label", "namespace", closed.namespace, DISABLED_LABEL]).await?;
+    let requesting = annotated(plain(), APPEND, "orders");
     let kube_system = Shop { cluster, namespace: "kube-system" };
-    let own = Shop { cluster, namespace: "pyramid-system" };
+    let own = Shop::system(cluster);
     for (shop, count) in [(&shop, 1), (&closed, 0), (&kube_system, 0), (&own, 0)] {
         let what = format!("{count} pushers in a Pod of {}", shop.namespace);
-        let as_expected = async || Ok(pushers(&kept(shop, &asks).await?) == count);
+        let as_expected = async || Ok(pushers(&admit(shop, &requesting).await?) == count);
         cluster.wait_for(&what, DEADLINE, as_expected).await?;
     }
 
-    for (pod, annotation) in [("plain", "app=x"), ("asks", "pyramid.dev/append=orders")] {
+    for (pod, annotation) in [("plain", "app=x"), ("annotated", "pyramid.dev/append=orders")] {
         let annotation = format!("--annotations={annotation}");
         let image = ["--image=localhost/pyramid-probe:0.1.0", "--restart=Never", &annotation];
         let run = [&["run", pod][..], &image, &["--", "wait"]].concat();
         shop.kubectl(&run).await?;
     }
-    shop.wait(&["--for=condition=Ready", "pod/plain", "pod/asks"]).await?;
+    shop.wait_ready(&["pod/plain", "pod/annotated"]).await?;
     shop.kubectl(&["annotate", "pod", "plain", "pyramid.dev/append=orders"]).await?;
-    shop.kubectl(&["annotate", "pod", "asks", "pyramid.dev/append-"]).await?;
-    // A container that comes later, as from who looks for a fault.
-    let debug = ["debug", "asks", "--image=localhost/pyramid-probe:0.1.0", "--container=late"];
+    shop.kubectl(&["annotate", "pod", "annotated", "pyramid.dev/append-"]).await?;
+    // An ephemeral debug container must not trigger injection either.
+    let debug = ["debug", "annotated", "--image=localhost/pyramid-probe:0.1.0", "--container=late"];
     shop.kubectl(&[&debug[..], &["--profile=general", "--", "/pyramid-probe", "wait"]].concat())
         .await?;
     let runs = "jsonpath={.status.ephemeralContainerStatuses[*].state.running.startedAt}";
-    let late = async || Ok(!shop.kubectl(&["get", "pod", "asks", "-o", runs]).await?.is_empty());
-    cluster.wait_for("the late container runs", DEADLINE, late).await?;
-    for (pod, count) in [("plain", 0), ("asks", 1)] {
+    let late =
+        async || Ok(!shop.kubectl(&["get", "pod", "annotated", "-o", runs]).await?.is_empty());
+    cluster.wait_for("the debug container is running", DEADLINE, late).await?;
+    for (pod, count) in [("plain", 0), ("annotated", 1)] {
         let get = ["get", "pod", pod, "-n", shop.namespace];
         let pod = cluster.kubectl_json(&get).await?;
         ensure!(pushers(&pod) == count, "{pod:#}");
         let states = pod["status"]["initContainerStatuses"].as_array().into_iter().flatten();
-        let well = states.filter(|state| state["ready"] == true && state["restartCount"] == 0);
-        ensure!(well.count() == count, "{pod:#}");
+        let healthy = states.filter(|state| state["ready"] == true && state["restartCount"] == 0);
+        ensure!(healthy.count() == count, "{pod:#}");
     }
-    closed.leave().await?;
-    shop.leave().await
+    closed.delete().await?;
+    shop.delete().await
 }
 
-/// While the webhook passes over a namespace, the policy behind it refuses there what would run
-/// without its pusher, and nothing else.
-pub(crate) async fn a_pod_that_the_webhook_passed_over_is_refused_by_the_policy(
+/// If the webhook skips a namespace, the admission policy rejects exactly the Pods that would run
+/// without the pusher they requested.
+pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     const TEXT: &str = "the pod asks for Pyramid but has no pusher";
     let shop = Shop::new(cluster, "passed-over").await?;
     let next = Shop::new(cluster, "not-passed-over").await?;
-    let asks = annotated(plain(), APPEND, "orders");
-    ensure!(pushers(&kept(&shop, &asks).await?) == 1, "the webhook passes over it already");
+    let requesting = annotated(plain(), APPEND, "orders");
+    ensure!(pushers(&admit(&shop, &requesting).await?) == 1, "the namespace is already skipped");
     let conditions = async |condition: Value| {
         let webhook = json!({"name": "inject.pyramid.dev", "matchConditions": [condition]});
         let patch = json!({"webhooks": [webhook]}).to_string();
         let configuration = ["mutatingwebhookconfigurations", "pyramid-sidecar-injector"];
         cluster.kubectl(&[&["patch"], &configuration[..], &["--patch", &patch]].concat()).await
     };
-    // Added to those of the chart by its name, and taken out by it.
+    // Match conditions are merged and deleted by name, so those of the chart stay in place.
     let but_one = "but-for-one-namespace";
     let expression = format!("request.namespace != '{}'", shop.namespace);
     let passed_over = async {
         conditions(json!({"name": but_one, "expression": expression})).await?;
-        let denied = async || refused(&shop, &asks, TEXT).await.map(|()| true);
+        let denied = async || expect_rejection(&shop, &requesting, TEXT).await.map(|()| true);
         cluster.wait_for("the policy refuses the Pod", DEADLINE, denied).await?;
-        // Both who ask for nothing and who opt out run without one.
-        for pod in [plain(), annotated(asks.clone(), "pyramid.dev/inject", "false")] {
-            ensure!(pushers(&kept(&shop, &pod).await?) == 0, "{pod:#} gets a pusher");
+        // Pods without annotations and Pods that opt out are still accepted.
+        for pod in [plain(), annotated(requesting.clone(), "pyramid.dev/inject", "false")] {
+            ensure!(pushers(&admit(&shop, &pod).await?) == 0, "{pod:#} gets a pusher");
         }
-        let elsewhere = kept(&next, &asks).await?;
+        let elsewhere = admit(&next, &requesting).await?;
         ensure!(pushers(&elsewhere) == 1, "{elsewhere:#}");
         anyhow::Ok(())
     };
     let outcome = passed_over.await;
     conditions(json!({"name": but_one, "$patch": "delete"})).await?;
     outcome?;
-    let through = async || Ok(pushers(&kept(&shop, &asks).await?) == 1);
-    cluster.wait_for("the webhook is asked again", DEADLINE, through).await?;
-    next.leave().await?;
-    shop.leave().await
+    let is_admitted = async || Ok(pushers(&admit(&shop, &requesting).await?) == 1);
+    cluster.wait_for("injection works again", DEADLINE, is_admitted).await?;
+    next.delete().await?;
+    shop.delete().await
 }
 
-/// The label by which a namespace is closed to pushers.
-const CLOSED: &str = "pyramid.dev/injection=disabled";
+/// The label that disables injection in a namespace.
+const DISABLED_LABEL: &str = "pyramid.dev/injection=disabled";
 
 fn pushers(pod: &Value) -> usize {
     let containers = pod["spec"]["initContainers"].as_array().into_iter().flatten();

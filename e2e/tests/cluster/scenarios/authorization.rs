@@ -1,4 +1,4 @@
-//! Who may not, with the means of a Pod: an [`Intruder`] beside one who may.
+//! Access control, tested from inside Pods with and without permissions.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
@@ -6,26 +6,26 @@ use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 
 use super::certificates::POD_LIFE_SECONDS;
-use super::metrics::Numbers;
+use super::metrics::PodMetrics;
 use super::shop::{Shop, TIMEOUT, example};
 
-/// Records that a consumer is behind only if it gets none: three seconds of the producer.
-const BEHIND: u64 = 30;
+/// A lag that shows that delivery has stopped: three seconds of the producer's output.
+const STALLED_LAG: u64 = 30;
 /// The audience of the issuer's tokens.
 const ISSUER: &str = "pyramid-issuer";
 
-/// A Pod with a token for the issuer, and nothing in it but the probe.
+/// A Pod that runs only the probe and has a token for the issuer.
 #[derive(Clone, Copy)]
-pub(crate) struct Intruder<'a> {
+pub(crate) struct ProbePod<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) namespace: &'a str,
     pub(crate) pod: &'a str,
 }
 
-impl Intruder<'_> {
-    /// Makes service account and Pod, both of that name. The Pod has a pusher, as any other Pod of
-    /// the namespace may.
-    pub(crate) async fn enter(self) -> anyhow::Result<Self> {
+impl ProbePod<'_> {
+    /// Creates the Pod and a service account of the same name. The Pod also gets a pusher, like any
+    /// other Pod in the namespace could.
+    pub(crate) async fn create(self) -> anyhow::Result<Self> {
         let Self { cluster, namespace, pod } = self;
         cluster
             .apply(&format!(
@@ -40,14 +40,14 @@ impl Intruder<'_> {
         Ok(self)
     }
 
-    pub(crate) async fn is_ready(self) -> anyhow::Result<Self> {
+    pub(crate) async fn wait_ready(self) -> anyhow::Result<Self> {
         let (namespace, pod) = (self.namespace, format!("pod/{}", self.pod));
         let wait = ["wait", TIMEOUT, "--for=condition=Ready"];
         self.cluster.kubectl(&[&wait[..], &["-n", namespace, &pod]].concat()).await?;
         Ok(self)
     }
 
-    /// What the probe printed.
+    /// Runs the probe and parses its output.
     pub(crate) async fn probe(
         self,
         arguments: &[&str],
@@ -55,33 +55,33 @@ impl Intruder<'_> {
     ) -> anyhow::Result<Value> {
         let exec = ["exec", "--stdin", "--container=probe", "-n", self.namespace, self.pod];
         let exec = [&exec[..], &["--", "/pyramid-probe"], arguments].concat();
-        let ended = self.cluster.try_kubectl(&exec, Some(input.unwrap_or_default())).await?;
-        ensure!(ended.success, "{arguments:?}: {ended:?}");
-        serde_json::from_str(&ended.stdout).with_context(|| ended.stdout)
+        let result = self.cluster.try_kubectl(&exec, Some(input.unwrap_or_default())).await?;
+        ensure!(result.success, "{arguments:?}: {result:?}");
+        serde_json::from_str(&result.stdout).with_context(|| result.stdout)
     }
 
-    /// Gets a certificate by the token of its own Pod; what it says.
+    /// Exchanges the Pod's own token for a certificate and returns the certificate's fields.
     async fn get_certificate(self) -> anyhow::Result<Value> {
         self.probe(&["issue", "--token=/token/token", "--into=/identity/own"], None).await
     }
 
-    /// A call of the Writer with that certificate.
+    /// Calls the Writer with that certificate.
     async fn call(self, call: &str, name: &str) -> anyhow::Result<Value> {
         self.probe(&[call, "--identity=/identity/own", name], None).await
     }
 
-    /// Shows this token to the issuer.
-    async fn shows(self, token: &str, more: &[&str]) -> anyhow::Result<Value> {
+    /// Presents a token to the issuer.
+    async fn present_token(self, token: &str, more: &[&str]) -> anyhow::Result<Value> {
         self.probe(&[&["issue", "--token=-"], more].concat(), Some(token)).await
     }
 
-    /// A token of a service account here.
+    /// Creates a token for a service account in the Pod's namespace.
     async fn token(self, account: &str, audience: &str, more: &[&str]) -> anyhow::Result<String> {
         let create = ["create", "token", account, "-n", self.namespace, "--audience", audience];
         self.cluster.kubectl(&[&create[..], more].concat()).await
     }
 
-    /// A token that is bound to the Pod of that name, as the Pod's own is.
+    /// Creates a token that is bound to the named Pod, like a projected token.
     async fn bound_token(self, pod: &str) -> anyhow::Result<String> {
         let bound = ["--bound-object-kind=Pod", "--bound-object-name", pod];
         self.token(pod, ISSUER, &bound).await
@@ -123,7 +123,7 @@ spec:
     )
 }
 
-/// Opens a namespace whose stream and Subscription are for `till` alone.
+/// Creates a namespace whose Stream and Subscription only the account `till` may use.
 async fn closed_shop<'a>(
     cluster: &'a Cluster,
     namespace: &'static str,
@@ -133,17 +133,16 @@ async fn closed_shop<'a>(
         "spec:\n  appenders: [{serviceAccount: till}]\n  subscribers: [{serviceAccount: till}]\n";
     shop.apply(&format!("{}{rights}", example("stream")?)).await?;
     shop.apply(&format!("{}  serviceAccounts: [till]\n", example("subscription")?)).await?;
-    let kinds = ["streams.pyramid.dev/orders", "subscriptions.pyramid.dev/orders-projector"];
-    shop.wait(&["--for=condition=Ready", kinds[0], kinds[1]]).await?;
-    tell_places(cluster, namespace, namespace).await?;
+    shop.wait_subscribed().await?;
+    copy_bootstrap(cluster, namespace, namespace).await?;
     Ok(shop)
 }
 
-/// Gives what the pushers of one namespace know to the Pods of another: addresses are no secret.
-pub(crate) async fn tell_places(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<()> {
+/// Copies the bootstrap ConfigMap of one namespace to another. The addresses are not secret.
+pub(crate) async fn copy_bootstrap(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<()> {
     let get = ["get", "configmap", "pyramid-bootstrap", "-n", from];
     let written = async || Ok(cluster.kubectl(&get).await.is_ok());
-    cluster.wait_for("the pushers of the namespace are told", DEADLINE, written).await?;
+    cluster.wait_for("the bootstrap ConfigMap exists", DEADLINE, written).await?;
     let known = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -154,75 +153,80 @@ pub(crate) async fn tell_places(cluster: &Cluster, from: &str, to: &str) -> anyh
     Ok(())
 }
 
-fn reason(answer: &Value) -> &str {
-    answer["refused"]["reason"].as_str().unwrap_or_default()
+fn reason(response: &Value) -> &str {
+    response["refused"]["reason"].as_str().unwrap_or_default()
 }
 
-/// Calls that the Writer has refused because there is nothing for the caller.
+/// Counts the appends, reads and attaches that the Writer has refused with `NOT_FOUND`.
 async fn refused_calls(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let mut counts = Vec::new();
     for call in ["call=\"append\"", "call=\"read\"", "call=\"attach\""] {
         let labels = [call, "reason=\"NOT_FOUND\""];
-        let writer = Numbers::of_default_writer(cluster);
+        let writer = PodMetrics::of_default_writer(cluster);
         counts.push(writer.sum("pyramid_writer_refusals_total", &labels).await?);
     }
     Ok(counts)
 }
 
-/// Three Pods: one who may all, one of another service account, and one of the same name in another
-/// namespace.
-pub(crate) async fn who_has_no_right_neither_appends_nor_reads_nor_is_pushed_to(
+/// Compares an authorized Pod with one that has another service account, and with one that has the
+/// same account name in another namespace.
+pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     const NEXT: &str = "intruders-next";
     let shop = closed_shop(cluster, "intruders").await?;
     let next = Shop::new(cluster, NEXT).await?;
-    tell_places(cluster, shop.namespace, NEXT).await?;
-    let till = Intruder { cluster, namespace: shop.namespace, pod: "till" }.enter().await?;
-    let thief = Intruder { pod: "thief", ..till }.enter().await?;
-    let stranger = Intruder { namespace: NEXT, ..till }.enter().await?;
+    copy_bootstrap(cluster, shop.namespace, NEXT).await?;
+    let till = ProbePod { cluster, namespace: shop.namespace, pod: "till" }.create().await?;
+    let thief = ProbePod { pod: "thief", ..till }.create().await?;
+    let stranger = ProbePod { namespace: NEXT, ..till }.create().await?;
     let before = refused_calls(cluster).await?;
     let calls = [
         ("append", "intruders/orders"),
         ("read", "intruders/orders"),
         ("attach", "intruders/orders-projector"),
     ];
-    // Each just before its calls: certificates live for minutes.
-    let identify = async |intruder: Intruder<'_>| {
-        let granted = intruder.is_ready().await?.get_certificate().await?;
-        let identity = format!("/ns/{}/sa/{}", intruder.namespace, intruder.pod);
+    // Certificates expire within minutes, so each is requested just before it is used.
+    let identify = async |probe_pod: ProbePod<'_>| {
+        let granted = probe_pod.wait_ready().await?.get_certificate().await?;
+        let identity = format!("/ns/{}/sa/{}", probe_pod.namespace, probe_pod.pod);
         let uri = granted["done"]["uris"][0].as_str().unwrap_or_default();
         ensure!(uri.ends_with(&identity), "{granted}");
         anyhow::Ok(())
     };
     identify(till).await?;
     let appended = till.call(calls[0].0, calls[0].1).await?;
-    // On a cluster where this ran before, the stream has kept its records.
+    // On a reused cluster, the stream still has the records of earlier runs.
     let offset = appended["done"]["offset"].as_u64().with_context(|| appended.to_string())?;
     let records = offset + 1;
-    let may = [till.call(calls[1].0, calls[1].1).await?, till.call(calls[2].0, calls[2].1).await?];
+    let allowed =
+        [till.call(calls[1].0, calls[1].1).await?, till.call(calls[2].0, calls[2].1).await?];
     let expected =
         [json!({"done": {"records": records}}), json!({"done": {"streams": ["intruders/orders"]}})];
-    ensure!(may == expected, "{may:?}");
-    for intruder in [thief, stranger] {
-        identify(intruder).await?;
+    ensure!(allowed == expected, "{allowed:?}");
+    for probe_pod in [thief, stranger] {
+        identify(probe_pod).await?;
         for (call, name) in calls {
-            let answer = intruder.call(call, name).await?;
-            ensure!(reason(&answer) == "NOT_FOUND", "{call} by {}: {answer}", intruder.namespace);
+            let response = probe_pod.call(call, name).await?;
+            ensure!(
+                reason(&response) == "NOT_FOUND",
+                "{call} by {}: {response}",
+                probe_pod.namespace
+            );
         }
     }
     let after = refused_calls(cluster).await?;
-    let rose = before.iter().zip(&after).all(|(before, after)| after - before >= 2);
-    ensure!(rose, "two of each were refused: {before:?}, then {after:?}");
-    // Nothing of theirs was written.
+    let increased = before.iter().zip(&after).all(|(before, after)| after - before >= 2);
+    ensure!(increased, "expected two refusals per call: {before:?}, then {after:?}");
+    // The unauthorized appends must not have been written.
     ensure!(shop.appended().await? == records, "{} records", shop.appended().await?);
-    next.leave().await?;
-    shop.leave().await
+    next.delete().await?;
+    shop.delete().await
 }
 
-/// Why the issuer refuses, and how often it does at least in
-/// [`the_issuer_believes_good_tokens_only_and_no_request`]. A Pod that is gone is seen by the API
-/// server or by the operator, whichever looks first.
+/// The issuer's denial reasons and their minimum counts in
+/// [`issuer_trusts_only_valid_tokens`]. A deleted Pod is detected by either the
+/// API server or the operator, so that case has two possible reasons.
 const DENIALS: [(&[&str], u64); 4] = [
     (&[r#"reason="audience""#], 1),
     (&[r#"reason="not_named""#], 1),
@@ -230,8 +234,7 @@ const DENIALS: [(&[&str], u64); 4] = [
     (&[r#"reason="pod_gone""#, r#"reason="invalidated""#], 1),
 ];
 
-/// Requests for certificates that all operators have refused for what the caller is, for each of
-/// [`DENIALS`].
+/// Counts the certificate requests that all operators have denied, for each entry of [`DENIALS`].
 async fn denied(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let mut counts = Vec::new();
     for (reasons, _) in DENIALS {
@@ -239,30 +242,27 @@ async fn denied(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
         for reason in reasons {
             let labels = [r#"result="denied""#, reason];
             let requests = "pyramid_issuer_requests_total";
-            count += Numbers::of_operators(cluster, requests, &labels).await?;
+            count += PodMetrics::of_operators(cluster, requests, &labels).await?;
         }
         counts.push(count);
     }
     Ok(counts)
 }
 
-/// Tokens that get no certificate, each beside one that differs in one thing and gets it; and
-/// requests that want more than they get.
-pub(crate) async fn the_issuer_believes_good_tokens_only_and_no_request(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// Invalid tokens get no certificate, and the content of a signing request is ignored.
+pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = closed_shop(cluster, "issuing").await?;
     shop.kubectl(&["create", "serviceaccount", "nobody"]).await?;
-    let till = Intruder { cluster, namespace: shop.namespace, pod: "till" }.enter().await?;
-    let thief = Intruder { pod: "thief", ..till }.enter().await?;
-    let gone = Intruder { pod: "gone", ..till }.enter().await?;
+    let till = ProbePod { cluster, namespace: shop.namespace, pod: "till" }.create().await?;
+    let thief = ProbePod { pod: "thief", ..till }.create().await?;
+    let gone = ProbePod { pod: "gone", ..till }.create().await?;
     for pod in [till, thief, gone] {
-        pod.is_ready().await?;
+        pod.wait_ready().await?;
     }
     let before = denied(cluster).await?;
 
     let good = till.token("till", ISSUER, &[]).await?;
-    let granted = till.shows(&good, &[]).await?;
+    let granted = till.present_token(&good, &[]).await?;
     ensure!(granted["done"]["life_seconds"] == 3600, "{granted}");
     let elsewhere = till.token("till", "https://kubernetes.default.svc", &[]).await?;
     let unnamed = till.token("nobody", ISSUER, &[]).await?;
@@ -273,12 +273,12 @@ pub(crate) async fn the_issuer_believes_good_tokens_only_and_no_request(
         (&format!("{cut}.AAAA"), "the token is refused"),
         ("no token", "the token is refused"),
     ] {
-        let answer = till.shows(token, &[]).await?;
-        let said = answer["refused"]["message"].as_str().unwrap_or_default();
-        ensure!(reason(&answer) == "DENIED" && said.contains(text), "{text:?}: {answer}");
+        let response = till.present_token(token, &[]).await?;
+        let message = response["refused"]["message"].as_str().unwrap_or_default();
+        ensure!(reason(&response) == "DENIED" && message.contains(text), "{text:?}: {response}");
     }
 
-    // Who asks for another's name, for hosts and for an authority gets what its token says.
+    // A request for another identity, a DNS name or a CA yields only the token's own identity.
     let bound = till.bound_token("thief").await?;
     let trust_domain = granted["done"]["uris"][0].as_str().unwrap_or_default();
     let trust_domain = trust_domain.split("/ns/").next().unwrap_or_default();
@@ -293,31 +293,30 @@ pub(crate) async fn the_issuer_believes_good_tokens_only_and_no_request(
         "for_clients": true,
         "life_seconds": POD_LIFE_SECONDS,
     }});
-    let anothers = format!("--uri={trust_domain}/ns/issuing/sa/till");
+    let other_identity = format!("--uri={trust_domain}/ns/issuing/sa/till");
     let host = "--dns=pyramid-operator.pyramid-system.svc";
-    for more in [&[][..], &[&anothers, host], &["--authority"]] {
-        let answer = thief.shows(&bound, more).await?;
-        ensure!(answer == own, "{more:?}: {answer}");
+    for more in [&[][..], &[&other_identity, host], &["--authority"]] {
+        let response = thief.present_token(&bound, more).await?;
+        ensure!(response == own, "{more:?}: {response}");
     }
 
     let of_gone = till.bound_token("gone").await?;
-    let granted = till.shows(&of_gone, &[]).await?;
+    let granted = till.present_token(&of_gone, &[]).await?;
     ensure!(granted["done"]["life_seconds"] == POD_LIFE_SECONDS, "{granted}");
     shop.kubectl(&["delete", "pod", "gone", "--grace-period=0", "--force"]).await?;
-    let answer = till.shows(&of_gone, &[]).await?;
-    ensure!(reason(&answer) == "DENIED", "{answer}");
+    let response = till.present_token(&of_gone, &[]).await?;
+    ensure!(reason(&response) == "DENIED", "{response}");
 
     let after = denied(cluster).await?;
     let mut counts = before.iter().zip(&after).zip(DENIALS);
-    let rose = counts.all(|((before, after), (_, times))| after - before >= times);
-    ensure!(rose, "denied for {DENIALS:?}: {before:?}, then {after:?}");
-    shop.leave().await
+    let increased = counts.all(|((before, after), (_, times))| after - before >= times);
+    ensure!(increased, "denied for {DENIALS:?}: {before:?}, then {after:?}");
+    shop.delete().await
 }
 
-/// Neither a deleted Subscription nor one that no longer names the account is pushed from; made and
-/// named again, it goes on in the same Pod. Whom the Stream no longer names appends nothing, though
-/// the session is open; named again, it goes on, too.
-pub(crate) async fn a_right_that_is_taken_ends_pushes_and_appends_and_given_back_they_go_on(
+/// Pushes stop when the Subscription is deleted or drops the account, and appends stop within an
+/// open session when the Stream drops it. Both resume in the same Pods when access is restored.
+pub(crate) async fn revoked_access_stops_traffic_until_restored(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "revoked").await?;
@@ -329,46 +328,41 @@ pub(crate) async fn a_right_that_is_taken_ends_pushes_and_appends_and_given_back
         shop.kubectl(&["get", "pods", "--selector", both, "-o", columns]).await
     };
     let before = pods().await?;
-    let behind = async || Ok(shop.appended().await? >= shop.orders().await? + BEHIND);
-    let again = async || Ok(shop.appended().await? < shop.orders().await? + BEHIND / 2);
+    let is_lagging = async || Ok(shop.appended().await? >= shop.orders().await? + STALLED_LAG);
+    let has_caught_up =
+        async || Ok(shop.appended().await? < shop.orders().await? + STALLED_LAG / 2);
 
     shop.kubectl(&["delete", "subscriptions.pyramid.dev", "orders-projector"]).await?;
-    cluster.wait_for("a deleted Subscription is not pushed from", DEADLINE, behind).await?;
-    shop.apply_example("subscription").await?;
-    cluster.wait_for("pushes go on with the Subscription", DEADLINE, again).await?;
+    cluster.wait_for("pushes stop without the Subscription", DEADLINE, is_lagging).await?;
+    shop.apply_examples(&["subscription"]).await?;
+    cluster.wait_for("pushes resume with the Subscription", DEADLINE, has_caught_up).await?;
 
-    let is_for = async |object: [&str; 2], spec: Value| {
-        let spec = json!({ "spec": spec }).to_string();
-        shop.kubectl(&[&["patch"], &object[..], &["--type=merge", "-p", &spec]].concat()).await
-    };
-    let subscription = ["subscriptions.pyramid.dev", "orders-projector"];
-    is_for(subscription, json!({"serviceAccounts": ["nobody"]})).await?;
-    cluster.wait_for("who is not named is not pushed to", DEADLINE, behind).await?;
-    is_for(subscription, json!({"serviceAccounts": null})).await?;
-    cluster.wait_for("pushes go on with the right", DEADLINE, again).await?;
+    let subscription = "subscriptions.pyramid.dev/orders-projector";
+    shop.patch_spec(subscription, json!({"serviceAccounts": ["unused"]})).await?;
+    cluster.wait_for("pushes stop without permission", DEADLINE, is_lagging).await?;
+    shop.patch_spec(subscription, json!({"serviceAccounts": null})).await?;
+    cluster.wait_for("pushes resume with permission", DEADLINE, has_caught_up).await?;
 
-    let stream = ["streams.pyramid.dev", "orders"];
-    let told = refused_appends(&shop).await?;
-    ensure!(told == 0, "{told} appends were refused before");
-    is_for(stream, json!({"appenders": [{"serviceAccount": "nobody"}]})).await?;
+    let stream = "streams.pyramid.dev/orders";
+    let refusals = refused_appends(&shop).await?;
+    ensure!(refusals == 0, "{refusals} appends were refused before");
+    shop.patch_spec(stream, json!({"appenders": [{"serviceAccount": "unused"}]})).await?;
     let refused = async |times| Ok(refused_appends(&shop).await? >= times);
-    cluster
-        .wait_for("who is not named appends no more", DEADLINE, async || refused(1).await)
-        .await?;
+    cluster.wait_for("appends are refused", DEADLINE, async || refused(1).await).await?;
     let appended = shop.appended().await?;
-    cluster.wait_for("it tries again", DEADLINE, async || refused(3).await).await?;
+    cluster.wait_for("the producer retries", DEADLINE, async || refused(3).await).await?;
     let more = shop.appended().await? - appended;
-    ensure!(more == 0, "{more} records came without the right to append");
-    is_for(stream, json!({"appenders": null})).await?;
-    let goes_on = async || Ok(shop.appended().await? >= appended + BEHIND);
-    cluster.wait_for("appends go on with the right", DEADLINE, goes_on).await?;
+    ensure!(more == 0, "{more} records were appended without permission");
+    shop.patch_spec(stream, json!({"appenders": null})).await?;
+    let has_resumed = async || Ok(shop.appended().await? >= appended + STALLED_LAG);
+    cluster.wait_for("appends resume with permission", DEADLINE, has_resumed).await?;
     ensure!(pods().await? == before, "restarted: {before:?}, then {:?}", pods().await?);
-    shop.close().await
+    shop.finish_and_delete().await
 }
 
-/// How often the producer was told that it has not the right.
+/// Counts the permission errors in the producer's log.
 async fn refused_appends(shop: &Shop<'_>) -> anyhow::Result<usize> {
     let logs = ["logs", "deployment/orders-producer", "--container", "producer"];
-    let said = shop.kubectl(&logs).await?;
-    Ok(said.lines().filter(|line| line.contains("lacks the append permission")).count())
+    let message = shop.kubectl(&logs).await?;
+    Ok(message.lines().filter(|line| line.contains("lacks the append permission")).count())
 }

@@ -1,11 +1,11 @@
-//! People outside of the cluster: a kubeconfig, the command `pyramid`, and nothing else.
+//! The CLI, used from outside the cluster with nothing but a kubeconfig.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
-use pyramid_e2e::cluster::{Cluster, Ended};
-use pyramid_e2e::process::{DEADLINE, Folder, program};
+use pyramid_e2e::cluster::Cluster;
+use pyramid_e2e::process::{CommandOutput, DEADLINE, TestDir, output_of, program};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -15,17 +15,17 @@ use super::shop::Shop;
 
 const NAMESPACE: &str = "outside";
 
-/// Somebody who may edit in one namespace, as developers often may.
-struct Person {
-    /// With the kubeconfig, and a home directory.
-    folder: Folder,
+/// A user with the `edit` role in one namespace, like a typical developer.
+struct User {
+    /// Holds the user's kubeconfig and home directory.
+    dir: TestDir,
 }
 
-impl Person {
+impl User {
     async fn new(cluster: &Cluster) -> anyhow::Result<Self> {
-        let folder = Folder::new()?;
-        let person = Self { folder };
-        let config = person.kubeconfig().display().to_string();
+        let dir = TestDir::new()?;
+        let user = Self { dir };
+        let config = user.kubeconfig().display().to_string();
         let admin = cluster.kubeconfig().display().to_string();
         cluster
             .shell(&format!(
@@ -39,84 +39,76 @@ impl Person {
                  kubectl config set-context --current --user=alice --namespace={NAMESPACE}"
             ))
             .await?;
-        Ok(person)
+        Ok(user)
     }
 
     fn kubeconfig(&self) -> PathBuf {
-        self.folder.join("kubeconfig")
+        self.dir.join("kubeconfig")
     }
 
     fn command(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.args(arguments).env_clear().stdin(Stdio::null()).kill_on_drop(true);
-        command.env("KUBECONFIG", self.kubeconfig()).env("HOME", self.folder.join("home"));
+        command.env("KUBECONFIG", self.kubeconfig()).env("HOME", self.dir.join("home"));
         command.current_dir(std::env::temp_dir());
         command
     }
 
-    /// Runs the command, which may fail.
-    async fn try_pyramid(&self, arguments: &[&str]) -> anyhow::Result<Ended> {
-        let output = self.command(&program("pyramid")?, arguments).output().await?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ok(Ended {
-            success: output.status.success(),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
-        })
+    /// Runs the CLI and returns its result, even if it fails.
+    async fn try_pyramid(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
+        output_of(&mut self.command(&program("pyramid")?, arguments), None).await
     }
 
-    /// What the command printed.
+    /// Runs the CLI and returns its standard output.
     async fn pyramid(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let ended = self.try_pyramid(arguments).await?;
-        ensure!(ended.success, "{arguments:?}: {ended:?}");
-        Ok(ended.stdout)
+        let result = self.try_pyramid(arguments).await?;
+        ensure!(result.success, "{arguments:?}: {result:?}");
+        Ok(result.stdout)
     }
 }
 
-/// Creates a stream, is told which right is missing, gets it by that very command, appends, reads,
-/// follows, and removes the stream.
-pub(crate) async fn who_has_a_kubeconfig_needs_the_command_alone(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// A user creates a stream, obtains the missing permission with the command that the error
+/// suggests, appends, reads, follows and removes the stream.
+pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
-    let alice = Person::new(cluster).await?;
-    let said = alice.pyramid(&["stream", "create", "orders"]).await?;
-    ensure!(said == "created stream outside/orders\n", "{said}");
+    let alice = User::new(cluster).await?;
+    let output = alice.pyramid(&["stream", "create", "orders"]).await?;
+    ensure!(output == "created stream outside/orders\n", "{output}");
 
     let append = ["stream", "append", "orders", "tea", "coffee"];
     let refused = alice.try_pyramid(&append).await?;
-    let gives = refused.stderr.split('`').find(|quoted| quoted.starts_with("kubectl create"));
-    let gives = gives.with_context(|| format!("no command in {refused:?}"))?;
-    ensure!(gives.contains("pyramid-connect") && gives.contains(SYSTEM), "{gives}");
+    let fix = refused.stderr.split('`').find(|quoted| quoted.starts_with("kubectl create"));
+    let fix = fix.with_context(|| format!("no command in {refused:?}"))?;
+    ensure!(fix.contains("pyramid-connect") && fix.contains(SYSTEM), "{fix}");
     let checked = alice.try_pyramid(&["install-check"]).await?;
-    ensure!(!checked.success && checked.stdout.contains(gives), "{checked:?}");
-    cluster.shell(gives).await?;
+    ensure!(!checked.success && checked.stdout.contains(fix), "{checked:?}");
+    cluster.shell(fix).await?;
 
-    let said = alice.pyramid(&append).await?;
-    ensure!(said.starts_with("appended 2 records "), "{said}");
+    let output = alice.pyramid(&append).await?;
+    ensure!(output.starts_with("appended 2 records "), "{output}");
     let checked = alice.pyramid(&["install-check"]).await?;
     ensure!(
         !checked.contains("FAILED") && checked.contains("certificates are issued"),
         "{checked}"
     );
-    uses_the_stream(&alice).await?;
+    use_stream(&alice).await?;
 
-    let said = alice.pyramid(&["stream", "rm", "orders", "--yes"]).await?;
-    ensure!(said.contains("deletionPolicy Retain"), "{said}");
-    // The operator tells the namespace a moment later.
-    let there_is_none = "stream orders not found in namespace outside";
+    let output = alice.pyramid(&["stream", "rm", "orders", "--yes"]).await?;
+    ensure!(output.contains("deletionPolicy Retain"), "{output}");
+    // The operator updates the bootstrap ConfigMap asynchronously.
+    let not_found = "stream orders not found in namespace outside";
     let gone = async || {
-        let ended = alice.try_pyramid(&["tail", "orders"]).await?;
-        Ok(ended.stderr.contains(there_is_none))
+        let result = alice.try_pyramid(&["tail", "orders"]).await?;
+        Ok(result.stderr.contains(not_found))
     };
     cluster.wait_for("the stream is gone", DEADLINE, gone).await?;
     let binding = "pyramid-connect:system:serviceaccount:outside:alice";
     cluster.kubectl(&["delete", "rolebinding", binding, "--namespace", SYSTEM]).await?;
-    shop.leave().await
+    shop.delete().await
 }
 
-async fn uses_the_stream(alice: &Person) -> anyhow::Result<()> {
-    let file = alice.folder.join("orders.txt");
+async fn use_stream(alice: &User) -> anyhow::Result<()> {
+    let file = alice.dir.join("orders.txt");
     std::fs::write(&file, "milk\nsugar\n")?;
     let path = file.display().to_string();
     alice.pyramid(&["stream", "append", "orders", "--file", &path]).await?;
@@ -126,12 +118,12 @@ async fn uses_the_stream(alice: &Person) -> anyhow::Result<()> {
     ensure!(listed.contains(r#""name":"outside/orders""#), "{listed}");
     ensure!(listed.contains(r#""next_offset":4"#), "{listed}");
 
-    // As a plugin of kubectl, which finds programs by their names.
-    let plugin = alice.folder.join("kubectl-pyramid");
+    // The CLI also works under the name of a kubectl plugin.
+    let plugin = alice.dir.join("kubectl-pyramid");
     std::os::unix::fs::symlink(program("pyramid")?, &plugin)?;
     let mut follow = alice.command(&plugin, &["tail", "orders", "-n", "1", "-f"]);
     let mut following = follow.stdout(Stdio::piped()).spawn()?;
-    let output = following.stdout.take().context("standard output is a pipe")?;
+    let output = following.stdout.take().context("standard output is not piped")?;
     let mut lines = BufReader::new(output).lines();
     let mut next = async || anyhow::Ok(timeout(DEADLINE, lines.next_line()).await??);
     ensure!(next().await?.as_deref() == Some("sugar"));
@@ -139,10 +131,10 @@ async fn uses_the_stream(alice: &Person) -> anyhow::Result<()> {
     ensure!(next().await?.as_deref() == Some("bread"));
     following.kill().await?;
 
-    // The key is nobody else's.
+    // The cached key must be readable only by its owner.
     let keys = "find home -name tls.key -follow -type f ! -perm 600 -o -name '*.lock' ! -perm 600";
     let mut find = Command::new("sh");
-    let found = find.args(["-c", keys]).current_dir(alice.folder.join(".")).output().await?;
+    let found = find.args(["-c", keys]).current_dir(alice.dir.join(".")).output().await?;
     ensure!(found.status.success() && found.stdout.is_empty(), "{found:?}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Which Pods get which records.
+//! Delivery modes and stream selection.
 
 use std::ops::Range;
 
@@ -8,34 +8,33 @@ use pyramid_e2e::process::DEADLINE;
 
 use super::shop::{Shop, TIMEOUT, is_complete, orders};
 
-/// The consumer of the documentation, which is written for a Subscription of its own name.
+/// The example consumer, which names the example Subscription.
 const CONSUMER: &str = include_str!("../../../../docs/examples/kubernetes/consumer.yaml");
 const SUBSCRIPTION: &str = include_str!("../../../../docs/examples/kubernetes/subscription.yaml");
-/// The name of both.
+/// The name of both the consumer and the Subscription.
 const PROJECTOR: &str = "orders-projector";
 
-/// The names of the Pods of a Deployment.
+/// Returns the names of a Deployment's Pods.
 async fn pods(shop: &Shop<'_>, app: &str) -> anyhow::Result<Vec<String>> {
-    let (selector, names) = (format!("app={app}"), "jsonpath={.items[*].metadata.name}");
-    let pods = shop.kubectl(&["get", "pods", "--selector", &selector, "-o", names]).await?;
+    let pods =
+        shop.get(&["pods", &format!("--selector=app={app}")], "{.items[*].metadata.name}").await?;
     Ok(pods.split_whitespace().map(str::to_owned).collect())
 }
 
-/// The Pod of an Exclusive subscription that gets the orders, once it is not `gone`: while more
-/// come, its table grows, and that of the other Pod does not.
+/// Waits until a Pod other than `gone` is the only one whose table grows, and returns its name.
 ///
-/// The other one may have orders, too: a pusher that sends nothing for 3 s loses its lease, which
+/// The standby may have orders too, because a pusher that is silent for 3 s loses its lease, which
 /// happens on a busy machine.
 async fn active(shop: &Shop<'_>, app: &str, gone: &str) -> anyhow::Result<String> {
     let mut active = String::new();
     let found = async || {
         let pods = pods(shop, app).await?;
-        let [one, other] = &pods[..] else { anyhow::bail!("not two pods: {pods:?}") };
+        let [one, other] = &pods[..] else { anyhow::bail!("expected two pods: {pods:?}") };
         let counts = async || {
             anyhow::Ok([orders(&shop.check(one).await?)?, orders(&shop.check(other).await?)?])
         };
         let before = counts().await?;
-        shop.goes_on(20).await?;
+        shop.wait_more_orders(20).await?;
         let after = counts().await?;
         active = match [after[0] > before[0], after[1] > before[1]] {
             [true, false] => one.clone(),
@@ -44,33 +43,30 @@ async fn active(shop: &Shop<'_>, app: &str, gone: &str) -> anyhow::Result<String
         };
         Ok(active != gone)
     };
-    let what = format!("one pod of {app} gets orders, and the other does not");
+    let what = format!("exactly one pod of {app} receives orders");
     shop.cluster.wait_for(&what, DEADLINE, found).await?;
     Ok(active)
 }
 
-/// One Pod gets all. When it dies another one gets all from the position of its own table on, which
-/// is the first record: after one that was killed, and after one that was stopped. How soon is
-/// tested on a simulated clock.
-pub(crate) async fn another_pod_of_an_exclusive_subscription_takes_over(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// When the active Pod is killed or stopped, another one receives everything from its own position,
+/// here offset 0. The simulation tests how quickly this happens.
+pub(crate) async fn exclusive_subscription_fails_over(cluster: &Cluster) -> anyhow::Result<()> {
     const NAME: &str = "exclusive";
     let shop = Shop::open(cluster, "takeover").await?;
     let subscription = SUBSCRIPTION.replace(PROJECTOR, NAME);
     shop.apply(&format!("{subscription}  delivery: {{mode: Exclusive}}\n")).await?;
-    shop.wait(&["--for=condition=Ready", "subscriptions.pyramid.dev/exclusive"]).await?;
+    shop.wait_ready(&["subscriptions.pyramid.dev/exclusive"]).await?;
     shop.apply(&CONSUMER.replace(PROJECTOR, NAME).replace("replicas: 1", "replicas: 2")).await?;
 
     let first = active(&shop, NAME, "").await?;
     cluster.kill_pod(shop.namespace, &first).await?;
-    // Else its node would start it again.
+    // Otherwise the kubelet would restart it.
     shop.kubectl(&["delete", "pod", &first, "--grace-period=0", "--force"]).await?;
     let second = active(&shop, NAME, &first).await?;
     shop.kubectl(&["delete", "pod", &second, "--wait=false"]).await?;
     active(&shop, NAME, &second).await?;
 
-    let count = shop.ends_complete().await?;
+    let count = shop.finish().await?;
     let one_has_all = async || {
         for pod in pods(&shop, NAME).await? {
             if is_complete(&shop.check(&pod).await?, count)? {
@@ -80,36 +76,32 @@ pub(crate) async fn another_pod_of_an_exclusive_subscription_takes_over(
         Ok(false)
     };
     cluster.wait_for("one of the pods has all orders", DEADLINE, one_has_all).await?;
-    shop.leave().await
+    shop.delete().await
 }
 
-/// Each Pod has a table of its own, and all of the stream in it, however late it came.
-pub(crate) async fn each_pod_of_a_broadcast_subscription_gets_all(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// Each Pod receives the whole stream into its own table, however late it starts.
+pub(crate) async fn broadcast_reaches_every_pod(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "broadcast").await?;
     shop.kubectl(&["scale", "deployment/orders-projector", "--replicas=2"]).await?;
     shop.kubectl(&["rollout", "status", "deployment/orders-projector", TIMEOUT]).await?;
-    shop.goes_on(20).await?;
-    let count = shop.ends_producing().await?;
+    shop.wait_more_orders(20).await?;
+    let count = shop.stop_producer().await?;
     let pods = pods(&shop, PROJECTOR).await?;
     ensure!(pods.len() == 2, "{pods:?}");
     for pod in pods {
         shop.wait_complete(&pod, "orders", count).await?;
     }
-    shop.leave().await
+    shop.delete().await
 }
 
-/// One pusher serves two applications of its Pod, each at the port that its Subscription names.
-pub(crate) async fn two_subscriptions_of_one_pod_have_a_port_each(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// One pusher serves two applications in its Pod, each on the port of its Subscription.
+pub(crate) async fn subscriptions_use_their_own_ports(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "two-in-one-pod").await?;
     let (first, second) = (SUBSCRIPTION.replace(PROJECTOR, "first"), "  target: {port: 50052}\n");
     shop.apply(&first).await?;
     shop.apply(&format!("{}{second}", SUBSCRIPTION.replace(PROJECTOR, "second"))).await?;
-    let kinds = ["subscriptions.pyramid.dev/first", "subscriptions.pyramid.dev/second"];
-    shop.wait(&["--for=condition=Ready", kinds[0], kinds[1]]).await?;
+    shop.wait_ready(&["subscriptions.pyramid.dev/first", "subscriptions.pyramid.dev/second"])
+        .await?;
 
     let consumer = CONSUMER
         .replace("dev/subscriptions: orders-projector", "dev/subscriptions: first,second")
@@ -133,17 +125,15 @@ pub(crate) async fn two_subscriptions_of_one_pod_have_a_port_each(
         Ok(both.iter().all(|checked| checked["orders"].as_u64() > Some(20)))
     };
     cluster.wait_for("both containers receive", DEADLINE, receives).await?;
-    let count = shop.ends_complete().await?;
+    let count = shop.finish().await?;
     for container in ["orders", "second"] {
         shop.wait_complete("deployment/both", container, count).await?;
     }
-    shop.leave().await
+    shop.delete().await
 }
 
-/// A stream that appears while it is received is received, too, in the same Pod.
-pub(crate) async fn a_subscription_by_labels_gets_ten_streams_and_one_that_comes_later(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// A running Pod also receives a matching stream that is created later.
+pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> anyhow::Result<()> {
     const EACH: u64 = 50;
     let shop = Shop::new(cluster, "by-labels").await?;
     let create = async |numbers: Range<u8>| {
@@ -155,7 +145,7 @@ pub(crate) async fn a_subscription_by_labels_gets_ten_streams_and_one_that_comes
     let subscription = SUBSCRIPTION.split_once("spec:").context("a spec")?.0;
     let selector = "spec:\n  selector: {matchLabels: {kind: till}}\n";
     shop.apply(&format!("{subscription}{selector}")).await?;
-    // Not among them.
+    // This Stream does not match the selector.
     shop.apply("apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {name: another}\n")
         .await?;
     shop.apply(CONSUMER).await?;
@@ -163,15 +153,15 @@ pub(crate) async fn a_subscription_by_labels_gets_ten_streams_and_one_that_comes
         let count = EACH * u64::try_from(streams)?;
         shop.wait_complete("deployment/orders-projector", "orders", count).await?;
         let checked = shop.check("deployment/orders-projector").await?;
-        let told = checked["streams"].as_array().context("streams")?;
-        let full = told.iter().filter(|stream| stream["orders"] == EACH).count();
-        ensure!(full == streams && told.len() == streams, "{checked}");
+        let reported = checked["streams"].as_array().context("streams")?;
+        let full = reported.iter().filter(|stream| stream["orders"] == EACH).count();
+        ensure!(full == streams && reported.len() == streams, "{checked}");
         anyhow::Ok(())
     };
     complete(10).await?;
     create(10..11).await?;
     complete(11).await?;
-    shop.leave().await
+    shop.delete().await
 }
 
 fn labelled_stream(number: u8) -> String {
@@ -181,7 +171,7 @@ fn labelled_stream(number: u8) -> String {
     )
 }
 
-/// A Job of one Pod with a producer for each of these streams.
+/// Returns a Job whose single Pod runs one producer per stream.
 fn appends_to_each(numbers: Range<u8>, count: u64) -> anyhow::Result<String> {
     let names: Vec<String> = numbers.map(|number| format!("till-{number}")).collect();
     let first = names.first().context("a stream")?;

@@ -1,20 +1,20 @@
-//! What users see of their objects: columns, explanations, and when helm has waited long enough.
+//! What users see of their objects: printer columns, `kubectl explain` and `helm --wait`.
 
 use std::fs;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::{DEADLINE, Folder};
+use pyramid_e2e::process::{DEADLINE, TestDir};
 
 use super::shop::{PROJECTOR, Shop, example, own_writer};
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 const WRITER: &str = "writers.pyramid.dev/charted";
-/// Records that a consumer is behind only if it gets none: three seconds of the producer.
-const BEHIND: u64 = 30;
+/// A lag that shows that delivery has stopped: three seconds of the producer's output.
+const STALLED_LAG: u64 = 30;
 
-/// The columns of `kubectl get` and what is below them, but for the age.
+/// Returns the columns of `kubectl get` and their values, without the age.
 async fn columns(shop: &Shop<'_>, object: &str) -> anyhow::Result<Vec<(String, String)>> {
     let printed = shop.kubectl(&["get", object]).await?;
     let [head, row] = printed.lines().collect::<Vec<_>>()[..] else {
@@ -32,23 +32,20 @@ fn expected(columns: &[(&str, &str)]) -> Vec<(String, String)> {
     columns.iter().map(owned).collect()
 }
 
-/// How many records there are, and how far behind the consumers are, follows what happens.
-pub(crate) async fn columns_show_how_far_streams_and_subscriptions_are(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// The columns track the number of records and the consumers' lag.
+pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "columns").await?;
-    let is_to_be = async |state: &str| {
-        let spec = format!(r#"{{"spec": {{"state": "{state}"}}}}"#);
-        shop.kubectl(&["patch", SUBSCRIPTION, "--type=merge", "--patch", &spec]).await
+    let set_state = async |state: &str| {
+        shop.patch_spec(SUBSCRIPTION, serde_json::json!({"state": state})).await
     };
-    is_to_be("Paused").await?;
-    let behind = async || Ok(shop.appended().await? >= shop.orders().await? + BEHIND);
-    cluster.wait_for("the consumer is behind", DEADLINE, behind).await?;
-    let count = shop.ends_producing().await?;
+    set_state("Paused").await?;
+    let is_lagging = async || Ok(shop.appended().await? >= shop.orders().await? + STALLED_LAG);
+    cluster.wait_for("the consumer lags", DEADLINE, is_lagging).await?;
+    let count = shop.stop_producer().await?;
 
     let shows_lag = async |lag: u64| {
         let shown = columns(&shop, SUBSCRIPTION).await?;
-        let right = expected(&[
+        let wanted = expected(&[
             ("NAME", "orders-projector"),
             ("MODE", "Broadcast"),
             ("STREAMS", "1"),
@@ -56,41 +53,41 @@ pub(crate) async fn columns_show_how_far_streams_and_subscriptions_are(
             ("PUSHERS", "1"),
             ("READY", "True"),
         ]);
-        ensure!(shown == right, "{shown:?} instead of {right:?}");
+        ensure!(shown == wanted, "{shown:?} instead of {wanted:?}");
         Ok(true)
     };
-    let how_far = async || {
+    let shows_current_lag = async || {
         let lag = count - shop.orders().await?;
         ensure!(lag > 0, "the consumer has all {count} orders");
         shows_lag(lag).await
     };
-    cluster.wait_for("the Subscription shows how far behind it is", DEADLINE, how_far).await?;
+    cluster.wait_for("the Subscription shows its lag", DEADLINE, shows_current_lag).await?;
 
     let of_stream = async || {
         let shown = columns(&shop, STREAM).await?;
         let (_, bytes) = shown.get(3).context("a fourth column")?;
-        let right = expected(&[
+        let wanted = expected(&[
             ("NAME", "orders"),
             ("WRITER", "default"),
             ("NEXT", &count.to_string()),
             ("BYTES", bytes),
             ("READY", "True"),
         ]);
-        ensure!(shown == right, "{shown:?} instead of {right:?}");
+        ensure!(shown == wanted, "{shown:?} instead of {wanted:?}");
         // No record is empty.
         ensure!(bytes.parse::<u64>()? > count, "{shown:?}");
         Ok(true)
     };
-    cluster.wait_for("the Stream shows what it has", DEADLINE, of_stream).await?;
+    cluster.wait_for("the Stream shows its offset and size", DEADLINE, of_stream).await?;
 
-    is_to_be("Active").await?;
+    set_state("Active").await?;
     let caught_up = async || shows_lag(0).await;
-    cluster.wait_for("the Subscription shows that nothing is left", DEADLINE, caught_up).await?;
+    cluster.wait_for("the Subscription shows no lag", DEADLINE, caught_up).await?;
     shop.wait_complete(PROJECTOR, "orders", count).await?;
-    shop.leave().await
+    shop.delete().await
 }
 
-/// What a field is for, and what it may be, is asked of the cluster.
+/// `kubectl explain` describes the purpose and the valid values of fields.
 pub(crate) async fn kubectl_explains_kinds_and_fields(cluster: &Cluster) -> anyhow::Result<()> {
     for (field, text) in [
         (
@@ -106,22 +103,20 @@ pub(crate) async fn kubectl_explains_kinds_and_fields(cluster: &Cluster) -> anyh
         ("writer.spec.storage.size", "It may grow later, if the StorageClass can, but not shrink"),
     ] {
         let printed = cluster.kubectl(&["explain", field]).await?;
-        // Lines end where it suits kubectl.
+        // Normalize whitespace, because kubectl wraps lines.
         let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
         ensure!(words.contains(text), "{field}: {text:?} is not in {printed}");
     }
     Ok(())
 }
 
-/// A chart of a user is installed when its Writer, its Stream and its Subscription are ready, and not
-/// before; the same after a change.
-pub(crate) async fn helm_waits_until_writers_streams_and_subscriptions_are_ready(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
-    let system = Shop { cluster, namespace: "pyramid-system" };
+/// `helm --wait` returns exactly when the Writer, Stream and Subscription of a user's chart are
+/// ready, for both installs and upgrades.
+pub(crate) async fn helm_waits_for_ready_objects(cluster: &Cluster) -> anyhow::Result<()> {
+    let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "helm-waits").await?;
-    let folder = Folder::new()?;
-    let chart = folder.join("shop");
+    let dir = TestDir::new()?;
+    let chart = dir.join("shop");
     fs::create_dir_all(chart.join("templates"))?;
     fs::write(chart.join("Chart.yaml"), "apiVersion: v2\nname: shop\nversion: 0.1.0\n")?;
     fs::write(chart.join("values.yaml"), "stream: orders\n")?;
@@ -130,7 +125,7 @@ pub(crate) async fn helm_waits_until_writers_streams_and_subscriptions_are_ready
     ensure!(subscription.contains(".Values.stream"), "the example has changed: {subscription}");
     let name = "name: charted, namespace: pyramid-system";
     let writer = own_writer("charted").replace("{name: charted}", &format!("{{{name}}}"));
-    ensure!(writer.contains(name), "the Writer has no such place: {writer}");
+    ensure!(writer.contains(name), "the Writer template has changed: {writer}");
     let stream = format!("{}spec: {{writerRef: {{{name}}}}}\n", example("stream")?);
     let objects = [writer, stream, subscription].join("---\n");
     fs::write(chart.join("templates/objects.yaml"), objects)?;
@@ -150,12 +145,12 @@ pub(crate) async fn helm_waits_until_writers_streams_and_subscriptions_are_ready
 
     helm("install", "600s", "orders").await?;
     ensure!(ready().await? == "True True True", "installed: {}", ready().await?);
-    // What cannot be ready is waited for in vain.
+    // A Subscription that cannot become ready makes helm time out.
     let error = helm("upgrade", "10s", "refunds").await.err();
-    let error = format!("{:#}", error.context("helm has not waited")?);
+    let error = format!("{:#}", error.context("helm did not wait")?);
     ensure!(error.contains("orders-projector"), "{error}");
     let others = async || Ok(ready().await? == "True True False");
-    cluster.wait_for("all is ready but the Subscription", DEADLINE, others).await?;
+    cluster.wait_for("only the Subscription is not ready", DEADLINE, others).await?;
     helm("upgrade", "600s", "orders").await?;
     ensure!(ready().await? == "True True True", "changed back: {}", ready().await?);
     let uninstall =
@@ -163,11 +158,11 @@ pub(crate) async fn helm_waits_until_writers_streams_and_subscriptions_are_ready
     cluster.helm(&uninstall).await?;
 
     let error = helm("install", "10s", "refunds").await.err();
-    let error = format!("{:#}", error.context("helm has not waited")?);
+    let error = format!("{:#}", error.context("helm did not wait")?);
     ensure!(error.contains("orders-projector"), "{error}");
-    // The Writer may take longer than that to come back.
-    cluster.wait_for("all is ready but the Subscription", DEADLINE, others).await?;
+    // The Writer may need longer than the helm timeout to become ready again.
+    cluster.wait_for("only the Subscription is not ready", DEADLINE, others).await?;
     cluster.helm(&uninstall).await?;
     system.kubectl(&["delete", "pvc", "data-charted-writer-0", "--wait=false"]).await?;
-    shop.leave().await
+    shop.delete().await
 }

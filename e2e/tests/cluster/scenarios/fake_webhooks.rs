@@ -1,4 +1,4 @@
-//! Webhooks that are not Pyramid's: servers of this process, and what the API server is told of them.
+//! Third-party webhooks that this process serves, and their configurations.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
-/// Longer than any run.
+/// The certificate lifetime, which exceeds any test run.
 const LIFE: Duration = Duration::from_secs(24 * 60 * 60);
-/// Name of the container that a mesh adds.
+/// The name of the container that the fake mesh adds.
 pub(crate) const PROXY: &str = "proxy";
 
-/// What a server of this process answers, by path.
+/// A webhook server in this process.
 ///
-/// `/first` and `/last` are a mesh: they put a proxy in front of all init containers or behind them.
-/// `/allow` lets everything through, and `/silent` answers nothing.
+/// `/first` and `/last` act as a service mesh and insert a proxy before or after all init
+/// containers. `/allow` admits everything, and `/silent` never responds.
 pub(crate) struct Webhooks {
     address: SocketAddr,
     bundle: String,
     _serving: JoinSet<()>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Webhooks {
-    /// Serves until it is dropped.
+    /// Starts the server, which runs until it is dropped.
     pub(crate) async fn serve(cluster: &Cluster) -> anyhow::Result<Self> {
         const TRUST_DOMAIN: &str = "others.example";
         let authority = Authority::generate(TRUST_DOMAIN, LIFE, &SystemClock)?;
@@ -46,30 +46,30 @@ impl Webhooks {
             ip_addresses: vec![IpAddr::V4(cluster.host())],
             life: LIFE,
         };
-        let folder = tempfile::tempdir()?;
+        let dir = tempfile::tempdir()?;
         let issued = authority.issue(&request, &SystemClock)?;
-        write_directory(folder.path(), &issued, authority.bundle_pem())?;
-        let tls = Tls::open(folder.path(), Arc::new(SystemClock))?;
+        write_directory(dir.path(), &issued, authority.bundle_pem())?;
+        let tls = Tls::open(dir.path(), Arc::new(SystemClock))?;
         let accept = TcpAccept::bind((cluster.host(), 0).into()).await?;
         let address = accept.local_address()?;
         let incoming = net::incoming(tls.accept_anybody(accept, Protocols::Http));
-        // The API server asks by HTTP/1.1.
+        // The API server uses HTTP/1.1.
         let served = net::server().accept_http1(true).add_routes(Routes::from(router()));
         let mut serving = JoinSet::new();
         serving.spawn(async move {
-            // Who asks for something is told that there is no answer.
+            // A server failure surfaces as failed webhook calls.
             drop(served.serve_with_incoming(incoming).await);
         });
         let bundle = BASE64_STANDARD.encode(authority.bundle_pem());
-        Ok(Self { address, bundle, _serving: serving, _folder: folder })
+        Ok(Self { address, bundle, _serving: serving, _dir: dir })
     }
 
-    /// Where the API server finds what is served at this path.
+    /// Returns the `clientConfig` for a path of this server.
     pub(crate) fn client(&self, path: &str) -> Value {
         json!({"url": format!("https://{}{path}", self.address), "caBundle": self.bundle})
     }
 
-    /// The root by which this server is believed, as configurations have it.
+    /// Returns the server's CA bundle in base64, as webhook configurations expect it.
     pub(crate) fn bundle(&self) -> &str {
         &self.bundle
     }
@@ -80,11 +80,14 @@ fn router() -> Router {
     Router::new()
         .route("/first", mesh("0"))
         .route("/last", mesh("-"))
-        .route("/allow", post(async |Json(review): Json<Value>| Json(answer(&review, json!({})))))
+        .route(
+            "/allow",
+            post(async |Json(review): Json<Value>| Json(review_response(&review, json!({})))),
+        )
         .route("/silent", post(std::future::pending::<&'static str>))
 }
 
-fn answer(review: &Value, more: Value) -> Value {
+fn review_response(review: &Value, more: Value) -> Value {
     let mut response = json!({"uid": review["request"]["uid"], "allowed": true});
     if let (Some(response), Value::Object(more)) = (response.as_object_mut(), more) {
         response.extend(more);
@@ -92,12 +95,12 @@ fn answer(review: &Value, more: Value) -> Value {
     json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})
 }
 
-/// Adds a proxy to a Pod that has none, at this place among its init containers.
+/// Inserts a proxy at index `place` of the init containers, unless the Pod already has one.
 fn mesh(review: &Value, place: &str) -> Value {
     let containers = review["request"]["object"]["spec"]["initContainers"].as_array();
     let is_proxy = |container: &Value| container["name"] == PROXY;
     if containers.is_some_and(|containers| containers.iter().any(is_proxy)) {
-        return answer(review, json!({}));
+        return review_response(review, json!({}));
     }
     let list = "/spec/initContainers";
     let patch = match containers {
@@ -105,7 +108,7 @@ fn mesh(review: &Value, place: &str) -> Value {
         Some(_) => json!([{"op": "add", "path": format!("{list}/{place}"), "value": proxy()}]),
     };
     let patch = BASE64_STANDARD.encode(patch.to_string());
-    answer(review, json!({"patchType": "JSONPatch", "patch": patch}))
+    review_response(review, json!({"patchType": "JSONPatch", "patch": patch}))
 }
 
 fn proxy() -> Value {
@@ -118,16 +121,16 @@ fn proxy() -> Value {
     })
 }
 
-/// A configuration that is there until [`Configuration::remove`].
+/// A MutatingWebhookConfiguration that exists until [`Configuration::remove`] is called.
 pub(crate) struct Configuration<'a> {
     cluster: &'a Cluster,
     name: String,
 }
 
 impl<'a> Configuration<'a> {
-    /// Has the API server ask the server of `client` about each new Pod of one namespace. Servers
-    /// are asked in the order of the configurations' names.
-    pub(crate) async fn of_all_pods(
+    /// Registers `client` for all new Pods of one namespace. The API server calls webhooks in the
+    /// order of their configurations' names.
+    pub(crate) async fn for_all_pods(
         cluster: &'a Cluster,
         name: &str,
         namespace: &str,
@@ -149,15 +152,15 @@ impl<'a> Configuration<'a> {
         Self::apply(cluster, name, namespace, client, webhook).await
     }
 
-    /// The chart's configuration, but for one namespace only and with another way to a server.
-    pub(crate) async fn as_the_charts(
+    /// Registers a copy of the chart's webhook for one namespace, with a different `clientConfig`.
+    pub(crate) async fn copy_of_chart(
         cluster: &'a Cluster,
         name: &str,
         namespace: &str,
         client: &Value,
     ) -> anyhow::Result<Self> {
-        let charts = charts(cluster).await?;
-        let mut webhook = charts["webhooks"][0].clone();
+        let chart_configuration = chart_configuration(cluster).await?;
+        let mut webhook = chart_configuration["webhooks"][0].clone();
         webhook["name"] = json!("copy.example.com");
         Self::apply(cluster, name, namespace, client, webhook).await
     }
@@ -182,26 +185,26 @@ impl<'a> Configuration<'a> {
         Ok(Self { cluster, name: name.to_owned() })
     }
 
-    /// It goes. One that is left after a failure holds back Pods of its namespace only.
+    /// Deletes the configuration. One that is left after a failure affects only its namespace.
     pub(crate) async fn remove(self) -> anyhow::Result<()> {
         let delete = ["delete", "mutatingwebhookconfigurations", &self.name];
         self.cluster.kubectl(&delete).await.map(|_| ())
     }
 }
 
-/// The configuration that the chart makes.
-pub(crate) async fn charts(cluster: &Cluster) -> anyhow::Result<Value> {
+/// Returns the webhook configuration that the chart installs.
+pub(crate) async fn chart_configuration(cluster: &Cluster) -> anyhow::Result<Value> {
     let get = ["get", "mutatingwebhookconfigurations", "pyramid-sidecar-injector"];
     cluster.kubectl_json(&get).await
 }
 
 #[test]
-fn a_proxy_is_put_where_it_is_asked_for_and_once() {
+fn proxy_is_inserted_once_at_the_requested_index() {
     let patched = |spec: Value, place| {
         let review = json!({"request": {"uid": "7", "object": {"spec": spec}}});
-        let answer = mesh(&review, place);
-        assert_eq!(answer["response"]["uid"], "7");
-        let patch = answer["response"]["patch"].as_str()?;
+        let reviewed = mesh(&review, place);
+        assert_eq!(reviewed["response"]["uid"], "7");
+        let patch = reviewed["response"]["patch"].as_str()?;
         let patch: Value = serde_json::from_slice(&BASE64_STANDARD.decode(patch).unwrap()).unwrap();
         patch[0]["path"].as_str().map(str::to_owned)
     };

@@ -1,39 +1,39 @@
-//! What programs in Pods count of themselves, as Prometheus would read it.
+//! Scrapes the metrics of Pods through the API server's proxy.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 
-/// Where a program in a Pod tells its numbers.
+/// The metrics endpoint of a Pod.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Numbers<'a> {
+pub(crate) struct PodMetrics<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) namespace: &'a str,
     pub(crate) pod: &'a str,
     pub(crate) port: u16,
 }
 
-impl<'a> Numbers<'a> {
-    /// Of the Writer that bare Streams get.
+impl<'a> PodMetrics<'a> {
+    /// Returns the endpoint of the default Writer.
     pub(crate) fn of_default_writer(cluster: &'a Cluster) -> Self {
         Self { cluster, namespace: "pyramid-system", pod: "default-writer-0", port: 7403 }
     }
 
-    /// Of the one Pod of another Writer beside it.
+    /// Returns the endpoint of another Writer's Pod in the system namespace.
     pub(crate) fn of_writer_pod(cluster: &'a Cluster, pod: &'a str) -> Self {
         Self { pod, ..Self::of_default_writer(cluster) }
     }
 
-    /// Of the pusher in a Pod.
+    /// Returns the endpoint of the pusher in a Pod.
     pub(crate) fn of_pusher(cluster: &'a Cluster, namespace: &'a str, pod: &'a str) -> Self {
         Self { cluster, namespace, pod, port: 7411 }
     }
 
-    /// Of one operator.
+    /// Returns the endpoint of one operator.
     pub(crate) fn of_operator(cluster: &'a Cluster, pod: &'a str) -> Self {
         Self { cluster, namespace: "pyramid-system", pod, port: 8444 }
     }
 
-    /// The sum over all operators.
+    /// Sums a metric over all operators.
     pub(crate) async fn of_operators(
         cluster: &'a Cluster,
         name: &str,
@@ -41,22 +41,22 @@ impl<'a> Numbers<'a> {
     ) -> anyhow::Result<u64> {
         let mut sum = 0;
         for pod in operators(cluster).await? {
-            sum += Numbers::of_operator(cluster, &pod).sum(name, labels).await?;
+            sum += PodMetrics::of_operator(cluster, &pod).sum(name, labels).await?;
         }
         Ok(sum)
     }
 
-    /// The sum of all series of this name that have all of these labels, each as `name="value"`;
-    /// 0 if there is none.
+    /// Sums the series of a metric that have all of these `name="value"` labels. The sum is 0 if
+    /// none match.
     pub(crate) async fn sum(&self, name: &str, labels: &[&str]) -> anyhow::Result<u64> {
         sum(&self.text().await?, name, labels)
     }
 
-    /// The one series of this name, which has no labels.
+    /// Returns the value of a metric without labels.
     pub(crate) async fn gauge(&self, name: &str) -> anyhow::Result<f64> {
         let text = self.text().await?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.with_context(|| format!("{self:?} does not tell {name}"))?.parse()?)
+        Ok(value.with_context(|| format!("{self:?} does not export {name}"))?.parse()?)
     }
 
     async fn text(&self) -> anyhow::Result<String> {
@@ -68,7 +68,7 @@ impl<'a> Numbers<'a> {
     }
 }
 
-/// The names of the operators' Pods.
+/// Returns the names of the operator Pods.
 pub(crate) async fn operators(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let label = "app.kubernetes.io/name=pyramid-operator";
     let get = ["get", "pods", "-n", "pyramid-system", "-l", label, "-o"];

@@ -1,5 +1,4 @@
-//! Pods that are not a Deployment's: Jobs, under rules, and before their Subscription; and Pods at
-//! their IPv6 addresses.
+//! Jobs, restricted Pods, readiness modes, Pods that precede their Subscription, and IPv6.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
@@ -8,22 +7,17 @@ use pyramid_e2e::process::DEADLINE;
 use super::SYSTEM;
 use super::shop::{PROJECTOR, Shop, example, is_complete};
 
-/// The strictest rules of Kubernetes for pods hold with the pusher in them, and a Pod with it ends.
-pub(crate) async fn under_restricted_rules_all_runs_and_jobs_complete(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// Injected Pods satisfy the restricted Pod Security Standard, and injected Jobs complete.
+pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "restricted").await?;
     let rule = "pod-security.kubernetes.io/enforce=restricted";
     cluster.kubectl(&["label", "namespace", shop.namespace, rule]).await?;
-    for file in ["stream", "subscription", "consumer", "job", "producer"] {
-        shop.apply_example(file).await?;
-    }
-    // The rule is in force.
-    let run = ["--namespace", shop.namespace, "run", "x", "--image=x", "--dry-run=server"];
-    let ended = cluster.try_kubectl(&run, None).await?;
-    ensure!(!ended.success && ended.stderr.contains("violates PodSecurity"), "{ended:?}");
+    shop.apply_examples(&["stream", "subscription", "consumer", "job", "producer"]).await?;
+    // Verify that the policy is enforced.
+    let result = shop.dry_run_pod(&[]).await?;
+    ensure!(!result.success && result.stderr.contains("violates PodSecurity"), "{result:?}");
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
-    // Under another producer's name, which appends once though the Job may run twice.
+    // The CronJob uses its own producer name, so it appends once even if its Job runs twice.
     let other_items = example("job")?.replace("tea\n    coffee\n", "milk\n    sugar\n");
     ensure!(other_items.contains("milk"), "the example has changed: {other_items}");
     let nightly = other_items.replace("orders-append", "nightly");
@@ -38,83 +32,67 @@ pub(crate) async fn under_restricted_rules_all_runs_and_jobs_complete(
          spec:\n  schedule: '0 3 * * *'\n  jobTemplate:\n    spec:\n{indented}"
     ))
     .await?;
-    // Now, not only at night.
+    // Trigger the CronJob immediately.
     shop.kubectl(&["create", "job", "tonight", "--from=cronjob/nightly"]).await?;
     shop.wait(&["--for=condition=Complete", "job/tonight"]).await?;
-    shop.goes_on(20).await?;
-    // Two records of each of two Jobs, once, beside all of the producer.
-    shop.ends_complete_beside(4).await?;
-    shop.leave().await
+    shop.wait_more_orders(20).await?;
+    // Each of the two Jobs adds exactly two records to those of the producer.
+    shop.finish_with_others(4).await?;
+    shop.delete().await
 }
 
-/// Nothing is restarted for it.
-pub(crate) async fn a_pod_waits_for_its_subscription_and_then_receives(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// A Pod starts receiving without a restart once its Subscription is created.
+pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "early-pod").await?;
-    let run = ["--namespace", shop.namespace, "run", "x", "--image=x", "--dry-run=server"];
     let annotation = "--annotations=pyramid.dev/subscriptions=orders-projector";
-    let warned = cluster.try_kubectl(&[&run[..], &[annotation]].concat(), None).await?;
+    let warned = shop.dry_run_pod(&[annotation]).await?;
     let text = "Warning: Subscription early-pod/orders-projector does not exist";
     ensure!(warned.success && warned.stderr.contains(text), "{warned:?}");
-    for file in ["stream", "consumer", "job"] {
-        shop.apply_example(file).await?;
-    }
+    shop.apply_examples(&["stream", "consumer", "job"]).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
     shop.wait(&["--for=condition=Available", "deployment/orders-projector"]).await?;
     let pod = async || {
-        let pods = ["get", "pods", "-l", "app=orders-projector", "-o"];
-        let column = "jsonpath={.items[*].metadata.uid}";
-        shop.kubectl(&[&pods[..], &[column]].concat()).await
+        shop.get(&["pods", "-l", "app=orders-projector"], "{.items[*].metadata.uid}").await
     };
     let before = pod().await?;
-    shop.apply_example("subscription").await?;
+    shop.apply_examples(&["subscription"]).await?;
     let receives = async || is_complete(&shop.check(PROJECTOR).await?, 2);
-    cluster.wait_for("both records have come", DEADLINE, receives).await?;
-    ensure!(pod().await? == before, "another Pod took its place");
-    shop.leave().await
+    cluster.wait_for("both records are delivered", DEADLINE, receives).await?;
+    ensure!(pod().await? == before, "the Pod was replaced");
+    shop.delete().await
 }
 
-/// Three Pods that differ in when they count as ready: as soon as they run, once they are attached
-/// to their Subscription, and once they have all records.
-pub(crate) async fn a_pod_is_ready_when_its_annotation_says_so(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// Depending on their annotation, three Pods become ready when they start, when they are attached
+/// to their Subscription, and when they have caught up.
+pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyhow::Result<()> {
     const READY: &str = "--for=condition=Available";
     const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
     let shop = Shop::new(cluster, "readiness").await?;
-    for file in ["stream", "job"] {
-        shop.apply_example(file).await?;
-    }
+    shop.apply_examples(&["stream", "job"]).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
     for (name, readiness) in
         [("caught-up", "CaughtUp"), ("connected", "Connected"), ("local", "Local")]
     {
         let own = format!("dev/subscriptions: {name}\n");
-        let asks = format!(
+        let annotations = format!(
             "dev/subscriptions: orders-projector\n        pyramid.dev/readiness: {readiness}\n"
         );
         let consumer = example("consumer")?.replace("orders-projector", name);
         ensure!(consumer.contains(&own), "the example has changed: {consumer}");
-        shop.apply(&consumer.replace(&own, &asks)).await?;
+        shop.apply(&consumer.replace(&own, &annotations)).await?;
     }
-    // Both in whole seconds of the one clock of the machine.
-    let made = async |object: &str| {
-        let column = "jsonpath={.metadata.creationTimestamp}";
-        shop.kubectl(&["get", object, "-o", column]).await
+    // All timestamps are whole seconds of the same clock.
+    let created_at =
+        async |object: &str| shop.get(&[object], "{.metadata.creationTimestamp}").await;
+    let ready_field = async |name: &str, field: &str| {
+        let path = format!("{{.items[*].status.conditions[?(@.type=='Ready')].{field}}}");
+        shop.get(&["pods", &format!("--selector=app={name}")], &path).await
     };
-    let ready_since = async |name: &str| {
-        let selector = format!("app={name}");
-        let time = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].lastTransitionTime}";
-        shop.kubectl(&["get", "pods", "--selector", &selector, "-o", time]).await
-    };
+    let ready_since = async |name: &str| ready_field(name, "lastTransitionTime").await;
     let are_ready = async |ready: [&str; 3]| {
-        let column = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
         let mut found = Vec::new();
         for name in ["local", "connected", "caught-up"] {
-            let selector = format!("app={name}");
-            found
-                .push(shop.kubectl(&["get", "pods", "--selector", &selector, "-o", column]).await?);
+            found.push(ready_field(name, "status").await?);
         }
         ensure!(found == ready, "ready: {found:?} instead of {ready:?}");
         anyhow::Ok(())
@@ -124,33 +102,29 @@ pub(crate) async fn a_pod_is_ready_when_its_annotation_says_so(
     are_ready(["True", "False", "False"]).await?;
 
     shop.apply(&format!("{}  state: Paused\n", example("subscription")?)).await?;
-    let subscribed = made(SUBSCRIPTION).await?;
+    let subscribed = created_at(SUBSCRIPTION).await?;
     shop.wait(&[READY, "deployment/connected"]).await?;
     are_ready(["True", "True", "False"]).await?;
     let since = ready_since("connected").await?;
-    ensure!(since >= subscribed, "connected at {since}, the Subscription is of {subscribed}");
+    ensure!(since >= subscribed, "ready at {since}, before the Subscription at {subscribed}");
 
-    shop.kubectl(&["create", "configmap", "goes-on"]).await?;
-    let active = r#"{"spec": {"state": "Active"}}"#;
-    shop.kubectl(&["patch", SUBSCRIPTION, "--type=merge", "--patch", active]).await?;
+    shop.kubectl(&["create", "configmap", "resumed"]).await?;
+    shop.patch(SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#).await?;
     shop.wait(&[READY, "deployment/caught-up"]).await?;
     let checked = shop.check("deployment/caught-up").await?;
     ensure!(is_complete(&checked, 2)?, "ready with {checked}");
     are_ready(["True", "True", "True"]).await?;
-    let (since, goes_on) = (ready_since("caught-up").await?, made("configmap/goes-on").await?);
-    ensure!(since >= goes_on, "caught up at {since}, though records came from {goes_on} on");
-    shop.leave().await
+    let (since, resumed) =
+        (ready_since("caught-up").await?, created_at("configmap/resumed").await?);
+    ensure!(since >= resumed, "caught up at {since}, before delivery resumed at {resumed}");
+    shop.delete().await
 }
 
-/// The API server reads their metrics through Services that have IPv6 endpoints only, also where
-/// IPv4 is the first family.
-pub(crate) async fn operator_writer_and_pusher_serve_ipv6_clients(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// The API server can scrape every program through an IPv6-only Service, even if IPv4 is the
+/// primary family.
+pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "ipv6-clients").await?;
-    for file in ["stream", "producer"] {
-        shop.apply_example(file).await?;
-    }
+    shop.apply_examples(&["stream", "producer"]).await?;
     for (namespace, label, port) in [
         (SYSTEM, "app.kubernetes.io/name: pyramid-operator", 8444),
         (SYSTEM, "app.kubernetes.io/name: pyramid-writer", 7403),
@@ -166,12 +140,12 @@ pub(crate) async fn operator_writer_and_pusher_serve_ipv6_clients(
             ))
             .await?;
         let path = format!("/api/v1/namespaces/{namespace}/services/{name}:{port}/proxy/metrics");
-        let answers = async || {
+        let responds = async || {
             let page = cluster.kubectl(&["get", "--raw", &path]).await?;
             Ok(page.contains("# TYPE "))
         };
-        cluster.wait_for(&format!("an answer of {path}"), DEADLINE, answers).await?;
+        cluster.wait_for(&format!("{path} responds"), DEADLINE, responds).await?;
         cluster.kubectl(&["delete", "service", &name, "--namespace", namespace]).await?;
     }
-    shop.leave().await
+    shop.delete().await
 }

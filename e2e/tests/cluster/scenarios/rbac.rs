@@ -1,4 +1,4 @@
-//! What the installation may do, beside what it did: run after all others.
+//! Compares the permissions of the installation with what it used. These scenarios run last.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +11,21 @@ use super::shop::Shop;
 use super::upgrade::scale_operator;
 use super::{ELSEWHERE, SYSTEM};
 
-/// What no run needs for certain, as [`Grant::text`] says it, and why it is granted.
-const NEEDED_BY_CHANCE: &[(&str, &str)] = &[
+/// Grants that a run may not use, formatted like [`Grant::text`], and why they are needed.
+const MAY_BE_UNUSED: &[(&str, &str)] = &[
     (
         "pyramid-operator: update writers/finalizers.pyramid.dev",
-        "asked for by the admission of owners, where a cluster has it; that is no call",
+        "checked by owner reference admission where that is enabled, which is not an API call",
     ),
     (
         "pyramid-operator: patch events.events.k8s.io",
-        "counts an event that comes again within minutes",
+        "needed only when an event repeats within minutes",
     ),
 ];
 
-/// Rights that are as good as all rights.
-const NEVER_VERBS: [&str; 4] = ["*", "escalate", "bind", "impersonate"];
-const NEVER_RESOURCES: [&str; 7] = [
+/// The verbs and resources that allow privilege escalation.
+const FORBIDDEN_VERBS: [&str; 4] = ["*", "escalate", "bind", "impersonate"];
+const FORBIDDEN_RESOURCES: [&str; 7] = [
     "*",
     "pods/exec",
     "pods/attach",
@@ -34,19 +34,19 @@ const NEVER_RESOURCES: [&str; 7] = [
     "serviceaccounts/token",
     "nodes/proxy",
 ];
-/// What is granted where Writers may be, and nowhere else.
-const NARROW: [&str; 5] =
+/// The resources that may only be granted in Writer namespaces.
+const NAMESPACED_ONLY: [&str; 5] =
     ["secrets", "statefulsets", "services", "serviceaccounts", "persistentvolumeclaims"];
 
-/// All calls of a whole run against all that the chart grants: no call was beyond, and no right is
-/// left that nobody has used.
-pub(crate) async fn what_is_granted_is_what_was_asked_for(cluster: &Cluster) -> anyhow::Result<()> {
+/// No call of the whole run exceeded the chart's permissions, and no permission was unused.
+pub(crate) async fn grants_match_the_audit_log(cluster: &Cluster) -> anyhow::Result<()> {
     let grants = cluster.grants(SYSTEM).await?;
     let users: BTreeSet<&str> = grants.iter().map(|grant| grant.user.as_str()).collect();
-    ensure!(users.len() == 1, "rights are bound to {users:?}");
+    ensure!(users.len() == 1, "permissions are bound to {users:?}");
     let calls = cluster.calls()?;
-    ensure!(calls.iter().any(|call| users.contains(&*call.user)), "no call was written down");
-    // Between two installations the operator that ends has no rights: what it has now counts.
+    ensure!(calls.iter().any(|call| users.contains(&*call.user)), "the audit log has no calls");
+    // During an uninstall, a terminating operator loses its permissions. Ignore denied calls that
+    // the current grants cover.
     let beyond: Vec<_> = calls
         .iter()
         .filter(|call| users.contains(&*call.user) && call.is_forbidden)
@@ -59,26 +59,29 @@ pub(crate) async fn what_is_granted_is_what_was_asked_for(cluster: &Cluster) -> 
         .map(Grant::text)
         .collect();
     let granted: BTreeSet<String> = grants.iter().map(Grant::text).collect();
-    let by_chance: BTreeSet<String> =
-        NEEDED_BY_CHANCE.iter().map(|(text, _why)| (*text).to_owned()).collect();
-    let idle: Vec<_> = unused.difference(&by_chance).collect();
+    let exceptions: BTreeSet<String> =
+        MAY_BE_UNUSED.iter().map(|(text, _why)| (*text).to_owned()).collect();
+    let idle: Vec<_> = unused.difference(&exceptions).collect();
     ensure!(idle.is_empty(), "granted and never used: {idle:#?}");
-    let stale: Vec<_> = by_chance.difference(&granted).collect();
-    ensure!(stale.is_empty(), "an exception for what is not granted: {stale:#?}");
+    let stale: Vec<_> = exceptions.difference(&granted).collect();
+    ensure!(stale.is_empty(), "exceptions for permissions that are not granted: {stale:#?}");
     Ok(())
 }
 
-/// The rights of the installation are named one by one, and those over Secrets end where Writers do.
-pub(crate) async fn no_right_is_wider_than_its_layer(cluster: &Cluster) -> anyhow::Result<()> {
+/// No permission is a wildcard, and access to Secrets is limited to Writer namespaces.
+pub(crate) async fn permissions_are_minimal(cluster: &Cluster) -> anyhow::Result<()> {
     let grants = cluster.grants(SYSTEM).await?;
     for grant in &grants {
         let Grant { namespace, group, resource, verb, names, .. } = grant;
         let text = grant.text();
-        ensure!(!NEVER_VERBS.contains(&&**verb) && group != "*", "{text}");
-        ensure!(!NEVER_RESOURCES.contains(&&**resource), "{text}");
+        ensure!(!FORBIDDEN_VERBS.contains(&&**verb) && group != "*", "{text}");
+        ensure!(!FORBIDDEN_RESOURCES.contains(&&**resource), "{text}");
         ensure!(group != "rbac.authorization.k8s.io", "{text}");
-        ensure!(namespace.is_some() || !NARROW.contains(&&**resource), "{text} everywhere");
-        // A key that is lost cannot be made again.
+        ensure!(
+            namespace.is_some() || !NAMESPACED_ONLY.contains(&&**resource),
+            "{text} everywhere"
+        );
+        // A deleted key cannot be regenerated.
         let is_deletion = verb.starts_with("delete");
         ensure!(!is_deletion || (resource != "secrets" && namespace.is_some()), "{text}");
         let is_named = !names.is_empty() || namespace.is_some() || resource != "configmaps";
@@ -87,7 +90,7 @@ pub(crate) async fn no_right_is_wider_than_its_layer(cluster: &Cluster) -> anyho
     let namespaces: BTreeSet<&str> =
         grants.iter().filter_map(|grant| grant.namespace.as_deref()).collect();
     ensure!(namespaces == BTreeSet::from([ELSEWHERE, SYSTEM]), "{namespaces:?}");
-    // Where Writers may be, and the operator is not, there is that one layer.
+    // A Writer namespace without the operator has only the Writer role.
     let elsewhere: BTreeSet<&str> = grants
         .iter()
         .filter(|grant| grant.namespace.as_deref() == Some(ELSEWHERE))
@@ -97,8 +100,9 @@ pub(crate) async fn no_right_is_wider_than_its_layer(cluster: &Cluster) -> anyho
     Ok(())
 }
 
-/// The Pods of operator and Writer as they run, a Pod as it gets its pusher, and what protects them.
-pub(crate) async fn every_pod_of_ours_is_locked_up(cluster: &Cluster) -> anyhow::Result<()> {
+/// The operator, Writer and pusher containers are hardened, and their network policies and
+/// disruption budget exist.
+pub(crate) async fn pods_are_hardened(cluster: &Cluster) -> anyhow::Result<()> {
     let get = ["get", "--namespace", SYSTEM];
     let running = "--field-selector=status.phase=Running";
     let pods = cluster.kubectl_json(&[&get[..], &["pods", running]].concat()).await?;
@@ -106,9 +110,10 @@ pub(crate) async fn every_pod_of_ours_is_locked_up(cluster: &Cluster) -> anyhow:
     for pod in items(&pods)? {
         let name = text(pod, "/metadata/labels/app.kubernetes.io~1name");
         programs.insert(name.to_owned());
-        let spec = pod.get("spec").context("a Pod has a spec")?;
+        let spec = pod.get("spec").context("the Pod has no spec")?;
         for container in containers(spec) {
-            locked_up(spec, container).with_context(|| text(pod, "/metadata/name").to_owned())?;
+            check_hardened(spec, container)
+                .with_context(|| text(pod, "/metadata/name").to_owned())?;
         }
         ensure!(!shares_the_node(spec), "{spec}");
         if name == "pyramid-writer" {
@@ -119,11 +124,11 @@ pub(crate) async fn every_pod_of_ours_is_locked_up(cluster: &Cluster) -> anyhow:
     ensure!(programs.contains("pyramid-operator"), "{programs:?}");
     ensure!(programs.contains("pyramid-writer"), "{programs:?}");
     let run = ["run", "x", "--image=x", "--annotations=pyramid.dev/append=orders"];
-    let on_trial = ["--namespace=default", "--dry-run=server"];
-    let pod = cluster.kubectl_json(&[&run[..], &on_trial].concat()).await?;
-    let spec = pod.get("spec").context("a Pod has a spec")?;
+    let dry_run = ["--namespace=default", "--dry-run=server"];
+    let pod = cluster.kubectl_json(&[&run[..], &dry_run].concat()).await?;
+    let spec = pod.get("spec").context("the Pod has no spec")?;
     let pusher = containers(spec).find(|one| text(one, "/name") == "pyramid-pusher");
-    locked_up(spec, pusher.context("the Pod has a pusher")?)?;
+    check_hardened(spec, pusher.context("the Pod has no pusher")?)?;
     for (kind, name) in [
         ("networkpolicies", "pyramid-operator"),
         ("networkpolicies", "pyramid-writer"),
@@ -134,19 +139,16 @@ pub(crate) async fn every_pod_of_ours_is_locked_up(cluster: &Cluster) -> anyhow:
         let selected =
             text(&found, &format!("/spec/{selector}/matchLabels/app.kubernetes.io~1name"));
         ensure!(selected == name, "{found}");
-        // What is not allowed there is refused.
+        // The policy must deny all ingress that it does not allow.
         let types = found.pointer("/spec/policyTypes").map(Value::to_string).unwrap_or_default();
         ensure!(kind != "networkpolicies" || types.contains("Ingress"), "{found}");
     }
     Ok(())
 }
 
-/// Who empties a node takes one operator; the other stays until there are two again, and goes on
-/// adding pushers.
-pub(crate) async fn one_operator_is_evicted_and_not_the_other(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
-    let system = Shop { cluster, namespace: SYSTEM };
+/// A drain evicts only one operator. The other keeps injecting until there are two again.
+pub(crate) async fn only_one_operator_can_be_evicted(cluster: &Cluster) -> anyhow::Result<()> {
+    let system = Shop::system(cluster);
     let evict = async |pod: &str| {
         let path = format!("/api/v1/namespaces/{SYSTEM}/pods/{pod}/eviction");
         let eviction = json!({
@@ -158,30 +160,28 @@ pub(crate) async fn one_operator_is_evicted_and_not_the_other(
             .try_kubectl(&["create", "--raw", &path, "-f", "-"], Some(&eviction.to_string()))
             .await
     };
-    let may_go = async || {
-        let column = "jsonpath={.status.disruptionsAllowed}";
-        let budget = ["get", "poddisruptionbudget", "pyramid-operator", "-o", column];
-        Ok(system.kubectl(&budget).await? == "1")
-    };
-    let all_is_well = async || {
-        cluster.wait_for("one operator may go", DEADLINE, may_go).await?;
+    let budget = ["poddisruptionbudget", "pyramid-operator"];
+    let allows_eviction =
+        async || Ok(system.get(&budget, "{.status.disruptionsAllowed}").await? == "1");
+    let wait_healthy = async || {
+        cluster.wait_for("one eviction is allowed", DEADLINE, allows_eviction).await?;
         scale_operator(cluster, 2).await
     };
-    all_is_well().await?;
+    wait_healthy().await?;
     let label = "app.kubernetes.io/name=pyramid-operator";
     let names = "jsonpath={.items[*].metadata.name}";
     let mut pods = String::new();
-    // Those of an earlier scenario may still be ending.
+    // Operators of an earlier scenario may still be terminating.
     let are_two = async || {
         pods = system.kubectl(&["get", "pods", "--selector", label, "-o", names]).await?;
         Ok(pods.split_whitespace().count() == 2)
     };
     cluster.wait_for("there are two operators", DEADLINE, are_two).await?;
     let (first, second) = pods.split_once(' ').context("two operators")?;
-    // Nothing takes the place of the first one before the nodes take Pods again.
+    // Cordon all nodes, so that the first operator is not replaced.
     let all_nodes = "--selector=kubernetes.io/hostname";
     cluster.kubectl(&["cordon", all_nodes]).await?;
-    let one_alone = async {
+    let with_one_operator = async {
         let taken = evict(first).await?;
         ensure!(taken.success, "{taken:?}");
         let kept = evict(second).await?;
@@ -189,18 +189,18 @@ pub(crate) async fn one_operator_is_evicted_and_not_the_other(
         ensure!(!kept.success && kept.stderr.contains(text), "{kept:?}");
         let run = ["run", "x", "--image=x", "--annotations=pyramid.dev/append=orders"];
         let run = [&run[..], &["--namespace=default", "--dry-run=server"]].concat();
-        // The API server may ask the first one for a moment more.
-        let gets_through = async || cluster.kubectl(&run).await.map(|_| true);
-        cluster.wait_for("the other one adds a pusher", DEADLINE, gets_through).await
+        // The API server may still call the evicted operator briefly.
+        let is_admitted = async || cluster.kubectl(&run).await.map(|_| true);
+        cluster.wait_for("the remaining operator injects a pusher", DEADLINE, is_admitted).await
     };
-    let outcome = one_alone.await;
+    let outcome = with_one_operator.await;
     cluster.kubectl(&["uncordon", all_nodes]).await?;
     outcome?;
 
-    all_is_well().await?;
+    wait_healthy().await?;
     let taken = evict(second).await?;
     ensure!(taken.success, "{taken:?}");
-    all_is_well().await
+    wait_healthy().await
 }
 
 fn items(list: &Value) -> anyhow::Result<&Vec<Value>> {
@@ -223,10 +223,10 @@ fn shares_the_node(spec: &Value) -> bool {
     is_set("hostNetwork") || is_set("hostPID") || is_set("hostIPC") || of_the_node.next().is_some()
 }
 
-/// As the rules "restricted" want it, with a file system that is only read and a limit of memory.
-fn locked_up(spec: &Value, container: &Value) -> anyhow::Result<()> {
+/// Checks the restricted Pod Security Standard, a read-only root file system and a memory limit.
+fn check_hardened(spec: &Value, container: &Value) -> anyhow::Result<()> {
     let of = |place: &Value, path: &str| place.pointer(&format!("/securityContext{path}")).cloned();
-    // What the container does not say, its Pod does.
+    // A container inherits unset fields from its Pod.
     let either = |path: &str| of(container, path).or_else(|| of(spec, path));
     let is = |found: Option<Value>, wanted: Value| found == Some(wanted);
     for (rule, holds) in [

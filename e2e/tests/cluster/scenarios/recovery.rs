@@ -1,15 +1,15 @@
-//! A Writer comes back from its bucket, by the commands of `docs/disaster-recovery.md`.
+//! Recovers a Writer from its bucket with the commands of `docs/disaster-recovery.md`.
 //!
-//! It takes the whole installation away, so it has a cluster of its own.
+//! This test removes the whole installation, so it has its own cluster.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use pyramid_e2e::cluster::{Cluster, INSTALL, PREPARE};
-use pyramid_e2e::process::{DEADLINE, Folder, program};
+use pyramid_e2e::process::{DEADLINE, TestDir, program};
 use serde_json::{Value, json};
 
-use super::metrics::Numbers;
+use super::metrics::PodMetrics;
 use super::remote::bootstrap;
 use super::shop::{PROJECTOR, Shop, example};
 use crate::quickstart::steps;
@@ -19,7 +19,7 @@ const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");
 const WRITER: &str = "writers.pyramid.dev/default";
 const STREAM: &str = "streams.pyramid.dev/orders";
 
-/// Where the database of the application lies. Its volume outlives everything else.
+/// The claim for the application's database, whose volume survives the disaster.
 const DATABASE: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -27,23 +27,23 @@ metadata: {name: projector}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
 
-/// Nothing is left but the bucket, and volumes that have no claim.
+/// Removes everything except the bucket and the released volumes.
 const DISASTER: &str = "
 helm uninstall pyramid --namespace pyramid-system --wait
 kubectl delete crd writers.pyramid.dev streams.pyramid.dev subscriptions.pyramid.dev
 kubectl delete namespace pyramid-system shop --timeout=600s
 ";
 
-/// A person with a shell, and a folder outside of the cluster.
-struct Person<'a> {
+/// A user with a shell and a home directory outside the cluster.
+struct User<'a> {
     cluster: &'a Cluster,
     home: PathBuf,
 }
 
-impl Person<'_> {
+impl User<'_> {
     async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let pyramid = program("pyramid")?;
-        let programs = pyramid.parent().context("the folder of programs")?.display();
+        let programs = pyramid.parent().context("the binary has no parent directory")?.display();
         let home = self.home.display();
         let lines = format!(
             "export HOME={home} BACKUP={home}/backup PATH={programs}:$PATH\nmkdir -p $HOME\n{lines}"
@@ -51,11 +51,16 @@ impl Person<'_> {
         self.cluster.shell(&lines).await
     }
 
-    /// Appends an order, and waits until it is in the bucket and the application has so many.
-    async fn ships(&self, shop: &Shop<'_>, order: &str, count: u64) -> anyhow::Result<()> {
+    /// Appends an order and waits until it is shipped and the application has `count` orders.
+    async fn append_and_ship(
+        &self,
+        shop: &Shop<'_>,
+        order: &str,
+        count: u64,
+    ) -> anyhow::Result<()> {
         shop.patch(STREAM, r#"{"spec": {"managers": [{"serviceAccount": "default"}]}}"#).await?;
         self.shell(&format!("pyramid stream append orders {order} --namespace shop")).await?;
-        // The new right counts within a minute.
+        // The new permission takes effect within a minute.
         let is_shipped = async || {
             self.shell("pyramid stream seal orders --wait --namespace shop").await.map(|_| true)
         };
@@ -64,100 +69,99 @@ impl Person<'_> {
     }
 }
 
-/// The example's consumer, with a database that outlives its Pod.
-async fn starts_consumer(shop: &Shop<'_>) -> anyhow::Result<()> {
+/// Deploys the example consumer with a persistent database.
+async fn start_consumer(shop: &Shop<'_>) -> anyhow::Result<()> {
     let consumer = example("consumer")?;
     let lasting = consumer.replace("emptyDir: {}", "persistentVolumeClaim: {claimName: projector}");
     ensure!(lasting != consumer, "the example has changed: {consumer}");
     shop.apply(&lasting).await
 }
 
-/// An empty namespace `shop` with the claim of the database.
-async fn opens(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
+/// Creates the namespace `shop` with the database's claim.
+async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
     let shop = Shop::new(cluster, "shop").await?;
     shop.apply(DATABASE).await?;
     Ok(shop)
 }
 
-/// The namespaces, all objects and the volumes of the Writer are gone. It is founded again in another
-/// namespace, under another authority, and the application continues where it was.
-async fn loses_its_cluster(person: &Person<'_>) -> anyhow::Result<()> {
-    let cluster = person.cluster;
+/// The namespaces, all objects and the Writer's volumes are lost. The Writer is recovered in
+/// another namespace with a new CA, and the application resumes at its position.
+async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
+    let cluster = user.cluster;
     let blocks = steps(PAGE).into_iter().filter(|step| step.heading == "On Kubernetes");
     let blocks: Vec<String> = blocks.map(|step| step.lines).collect();
-    let [keep, install, declare] = &blocks[..] else { bail!("three blocks, not {blocks:?}") };
-    person.shell(&format!("{PREPARE}{INSTALL}")).await?;
-    let shop = opens(cluster).await?;
-    for file in ["stream", "subscription"] {
-        shop.apply_example(file).await?;
-    }
-    shop.wait(&["--for=condition=Ready", STREAM]).await?;
-    starts_consumer(&shop).await?;
-    person.ships(&shop, "tea", 1).await?;
-    person.ships(&shop, "coffee", 2).await?;
-    person.shell(keep).await?;
+    let [keep, install, declare] = &blocks[..] else {
+        bail!("expected three blocks, got {blocks:?}")
+    };
+    user.shell(&format!("{PREPARE}{INSTALL}")).await?;
+    let shop = create_shop(cluster).await?;
+    shop.apply_examples(&["stream", "subscription"]).await?;
+    shop.wait_ready(&[STREAM]).await?;
+    start_consumer(&shop).await?;
+    user.append_and_ship(&shop, "tea", 1).await?;
+    user.append_and_ship(&shop, "coffee", 2).await?;
+    user.shell(keep).await?;
     let (stream_id, before) = (shop.stream_id().await?, bootstrap(&shop).await?);
     let volume = ["get", "pvc", "projector", "-o", "jsonpath={.spec.volumeName}"];
     let volume = shop.kubectl(&volume).await?;
-    person.shell(DISASTER).await?;
+    user.shell(DISASTER).await?;
 
-    let is_for = json!([{"op": "replace", "path": "/spec/claimRef", "value": {
+    let claim_ref = json!([{"op": "replace", "path": "/spec/claimRef", "value": {
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": "projector", "namespace": "shop",
     }}]);
-    let patch = ["patch", "pv", &volume, "--type=json", "--patch", &is_for.to_string()];
+    let patch = ["patch", "pv", &volume, "--type=json", "--patch", &claim_ref.to_string()];
     cluster.kubectl(&patch).await?;
-    let shop = opens(cluster).await?;
-    person.shell(install).await?;
-    let said = person.shell(declare).await?;
-    let recovery: Value = serde_json::from_str(said.lines().last().unwrap_or_default())
-        .with_context(|| format!("no ranges in {said}"))?;
+    let shop = create_shop(cluster).await?;
+    user.shell(install).await?;
+    let output = user.shell(declare).await?;
+    let recovery: Value = serde_json::from_str(output.lines().last().unwrap_or_default())
+        .with_context(|| format!("no ranges in {output}"))?;
     let stream = &recovery["streams"][0];
     let is_whole = stream["name"] == "shop/orders" && stream["nextOffset"] == 2;
     ensure!(is_whole && stream["loss"].is_null(), "{recovery}");
-    ensure!(shop.stream_id().await? == stream_id, "another stream than {stream_id}");
+    ensure!(shop.stream_id().await? == stream_id, "the stream id is no longer {stream_id}");
     let now = bootstrap(&shop).await?;
-    ensure!(now["trustDomain"] != before["trustDomain"], "the same authority: {now}");
+    ensure!(now["trustDomain"] != before["trustDomain"], "the CA did not change: {now}");
 
-    starts_consumer(&shop).await?;
-    person.ships(&shop, "milk", 3).await?;
-    let pod = "jsonpath={.items[0].metadata.name}";
-    let pod = shop.kubectl(&["get", "pods", "-l", "app=orders-projector", "-o", pod]).await?;
-    let pusher = Numbers::of_pusher(cluster, shop.namespace, &pod);
+    start_consumer(&shop).await?;
+    user.append_and_ship(&shop, "milk", 3).await?;
+    let pod = shop.pod_name("orders-projector").await?;
+    let pusher = PodMetrics::of_pusher(cluster, shop.namespace, &pod);
     let pushed = pusher.sum("pyramid_pusher_pushed_records_total", &[]).await?;
-    ensure!(pushed == 1, "{pushed} records were pushed again or are new, and only one is new");
+    ensure!(pushed == 1, "{pushed} records were pushed, but only one is new");
     Ok(())
 }
 
-/// The Writer gets an empty volume, and the data of the bucket by the command that its condition names.
-async fn loses_its_volume(person: &Person<'_>) -> anyhow::Result<()> {
-    let system = Shop { cluster: person.cluster, namespace: "pyramid-2" };
+/// The Writer gets an empty volume and is recovered with the command that its condition suggests.
+async fn recover_from_lost_volume(user: &User<'_>) -> anyhow::Result<()> {
+    let system = Shop { cluster: user.cluster, namespace: "pyramid-2" };
     system.kubectl(&["delete", "pvc", "data-default-writer-0", "--wait=false"]).await?;
     system.kubectl(&["delete", "pod", "default-writer-0"]).await?;
-    system.says(WRITER, "Stalled", "True/VolumeLost", "pyramid.dev/recover=").await?;
+    system.wait_condition(WRITER, "Stalled", "True/VolumeLost", "pyramid.dev/recover=").await?;
     let message = "jsonpath={.status.conditions[?(@.type=='Stalled')].message}";
     let message = system.kubectl(&["get", WRITER, "-o", message]).await?;
-    let (_, command) = message.split_once(": kubectl ").context("a command in the message")?;
-    person.shell(&format!("kubectl {command}")).await?;
-    system.wait(&["--for=condition=Ready", WRITER]).await?;
+    let (_, command) = message.split_once(": kubectl ").context("the message has no command")?;
+    user.shell(&format!("kubectl {command}")).await?;
+    system.wait_ready(&[WRITER]).await?;
     let annotations = ["get", WRITER, "-o", "jsonpath={.metadata.annotations}"];
     let annotations = system.kubectl(&annotations).await?;
     ensure!(
         !annotations.contains("pyramid.dev/recover"),
-        "the approval is still there: {annotations}"
+        "the approval was not removed: {annotations}"
     );
-    // Rights come from the Stream, which the operator declares again after the Writer is ready.
+    // The operator redeclares the Stream's permissions only after the Writer is ready.
     let is_declared =
-        async || Ok(person.shell("pyramid stream info orders --namespace shop").await.is_ok());
-    person.cluster.wait_for("the stream has its rights back", DEADLINE, is_declared).await?;
-    let shop = Shop { cluster: person.cluster, namespace: "shop" };
-    person.ships(&shop, "bread", 4).await
+        async || Ok(user.shell("pyramid stream info orders --namespace shop").await.is_ok());
+    user.cluster.wait_for("the stream's permissions are restored", DEADLINE, is_declared).await?;
+    let shop = Shop { cluster: user.cluster, namespace: "shop" };
+    user.append_and_ship(&shop, "bread", 4).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_comes_back_from_its_bucket_and_consumers_continue() {
-    let folder = Folder::new().unwrap();
-    let cluster = Cluster::start(&folder.join("cluster")).await.unwrap();
-    let person = Person { cluster: &cluster, home: folder.join("home") };
-    loses_its_cluster(&person).await.unwrap();
-    loses_its_volume(&person).await.unwrap();
+async fn writer_is_recovered_from_its_bucket() {
+    let dir = TestDir::new().unwrap();
+    let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
+    let user = User { cluster: &cluster, home: dir.join("home") };
+    recover_from_lost_cluster(&user).await.unwrap();
+    recover_from_lost_volume(&user).await.unwrap();
 }

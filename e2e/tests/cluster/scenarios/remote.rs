@@ -1,4 +1,4 @@
-//! Writers outside of the namespace of the release, in [`ELSEWHERE`].
+//! Writers in [`ELSEWHERE`], outside the namespace of the release.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
@@ -11,22 +11,22 @@ use super::{ELSEWHERE, SYSTEM};
 const STREAM: &str = "streams.pyramid.dev/orders";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 
-/// The Writer that serves.
+/// The Writer that serves two namespaces.
 const FAR: &str = "writers.pyramid.dev/far";
 /// The Stream that cannot be erased.
 const HELD: &str = "streams.pyramid.dev/held";
 
-/// A Writer of [`ELSEWHERE`], for the Streams of that namespace, which goes with its volume.
+/// Returns a Writer that serves only its own namespace and is deleted with its volume.
 fn writer(name: &str) -> anyhow::Result<String> {
     let writer = own_writer(name)
         .replace("from: All", "from: Same")
         .replace("storage: {size: 1Gi}", "storage: {size: 1Gi, whenDeleted: Delete}");
-    let is_so = writer.contains("from: Same") && writer.contains("whenDeleted: Delete");
-    ensure!(is_so, "Writers of scenarios have changed: {writer}");
+    let is_changed = writer.contains("from: Same") && writer.contains("whenDeleted: Delete");
+    ensure!(is_changed, "the Writer template has changed: {writer}");
     Ok(writer)
 }
 
-/// The namespace, with what its Writers need to reach the bucket.
+/// Copies the bucket credentials into [`ELSEWHERE`] and returns that namespace.
 async fn elsewhere(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
     let get = ["get", "secret", "bucket", "--namespace", SYSTEM];
     let secret = json!({
@@ -39,7 +39,7 @@ async fn elsewhere(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
     Ok(Shop { cluster, namespace: ELSEWHERE })
 }
 
-/// What the pushers of a namespace are told.
+/// Returns the bootstrap configuration of a namespace's pushers.
 pub(super) async fn bootstrap(shop: &Shop<'_>) -> anyhow::Result<Value> {
     let get = ["get", "configmap", "pyramid-bootstrap", "--namespace", shop.namespace];
     let map = shop.cluster.kubectl_json(&get).await?;
@@ -47,85 +47,82 @@ pub(super) async fn bootstrap(shop: &Shop<'_>) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(text)?)
 }
 
-/// Runs the example's Job under this name, to its end: it appends two records.
-async fn appends_two(shop: &Shop<'_>, name: &str) -> anyhow::Result<()> {
+/// Runs the example Job, which appends two records, under this name until it completes.
+async fn append_two(shop: &Shop<'_>, name: &str) -> anyhow::Result<()> {
     shop.apply(&example("job")?.replace("orders-append", name)).await?;
     let job = format!("job/{name}");
     shop.wait(&["--for=condition=Complete", &job]).await?;
     shop.kubectl(&["delete", &job]).await.map(drop)
 }
 
-/// It says what it lacks, is founded, lets other namespaces in when it is told to, gets another Pod
-/// for another template, and goes with its volume: all of it by the rights of that namespace.
-/// The Subscription of another namespace gets nothing before the Stream lists that namespace, and
-/// all afterwards.
-pub(crate) async fn a_writer_elsewhere_serves_two_namespaces_is_replaced_and_goes_with_its_volume(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// The whole life cycle of a Writer works with the permissions of its own namespace: a missing
+/// input, bootstrap, admitting other namespaces, a rolling update, and deletion with its volume. A
+/// Subscription in another namespace receives records only after the Stream lists it.
+pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::Result<()> {
     let home = elsewhere(cluster).await?;
     home.apply(&format!("{}    caConfigMapRef: {{name: far-ca}}\n", writer("far")?)).await?;
     let missing = "ConfigMap elsewhere/far-ca with the key";
-    home.says(FAR, "Ready", "False/InputMissing", missing).await?;
+    home.wait_condition(FAR, "Ready", "False/InputMissing", missing).await?;
     home.patch(FAR, r#"{"spec": {"objectStorage": {"caConfigMapRef": null}}}"#).await?;
-    home.wait(&["--for=condition=Ready", FAR]).await?;
+    home.wait_ready(&[FAR]).await?;
     let uid = home.uid(FAR).await?;
-    home.told(&uid, "Bootstrapped", "has founded the cluster").await?;
-    home.told(&uid, "Ready", "takes appends").await?;
-    is_protected(cluster).await?;
+    home.wait_event(&uid, "Bootstrapped", "has founded the cluster").await?;
+    home.wait_event(&uid, "Ready", "takes appends").await?;
+    check_network_policy(cluster).await?;
     let bound = |more: &str| format!("spec: {{writerRef: {{name: far{more}}}}}\n");
     home.apply(&format!("{}{}", example("stream")?, bound(""))).await?;
-    home.wait(&["--for=condition=Ready", STREAM]).await?;
+    home.wait_ready(&[STREAM]).await?;
 
-    // A Stream of another namespace.
+    // Bind a Stream from another namespace.
     let shop = Shop::new(cluster, "from-afar").await?;
     let namespace = format!(", namespace: {ELSEWHERE}");
     shop.apply(&format!("{}{}", example("stream")?, bound(&namespace))).await?;
     let allow = "set its spec.allowedStreams.from to All";
-    shop.says(STREAM, "Accepted", "False/NotAllowedByWriter", allow).await?;
-    shop.says(STREAM, "Stalled", "True/NotAllowedByWriter", allow).await?;
+    shop.wait_condition(STREAM, "Accepted", "False/NotAllowedByWriter", allow).await?;
+    shop.wait_condition(STREAM, "Stalled", "True/NotAllowedByWriter", allow).await?;
     home.patch(FAR, r#"{"spec": {"allowedStreams": {"from": "All"}}}"#).await?;
-    shop.wait(&["--for=condition=Ready", STREAM]).await?;
+    shop.wait_ready(&[STREAM]).await?;
 
-    // A Subscription of another namespace's Stream.
+    // Subscribe to the Stream of another namespace.
     let own = "    - name: orders\n";
     let subscription = example("subscription")?;
     ensure!(subscription.contains(own), "the example has changed: {subscription}");
     let theirs = format!("{own}      namespace: {ELSEWHERE}\n");
     shop.apply(&subscription.replace(own, &theirs)).await?;
     let add = "elsewhere/orders; add them to subscribers of the Stream";
-    shop.says(SUBSCRIPTION, "ResolvedRefs", "False/RefNotPermitted", add).await?;
-    shop.says(SUBSCRIPTION, "Stalled", "True/RefNotPermitted", add).await?;
+    shop.wait_condition(SUBSCRIPTION, "ResolvedRefs", "False/RefNotPermitted", add).await?;
+    shop.wait_condition(SUBSCRIPTION, "Stalled", "True/RefNotPermitted", add).await?;
     let known = bootstrap(&shop).await?;
-    let stranger = known["subscriptions"]["orders-projector"].is_null()
+    let is_hidden = known["subscriptions"]["orders-projector"].is_null()
         && known["streams"]["elsewhere/*"].is_null();
-    ensure!(stranger, "pushers are told of what is not permitted: {known}");
+    ensure!(is_hidden, "the bootstrap configuration lists a forbidden stream: {known}");
     let lists =
         json!({"spec": {"subscribers": [{"namespace": shop.namespace, "serviceAccount": "*"}]}});
     home.patch(STREAM, &lists.to_string()).await?;
-    shop.wait(&["--for=condition=Ready", SUBSCRIPTION]).await?;
+    shop.wait_ready(&[SUBSCRIPTION]).await?;
     let known = bootstrap(&shop).await?;
     let far = &known["writers"]["elsewhere/far"];
-    let right = known["subscriptions"]["orders-projector"]["writer"] == "elsewhere/far"
+    let is_correct = known["subscriptions"]["orders-projector"]["writer"] == "elsewhere/far"
         && known["streams"]["elsewhere/*"] == "elsewhere/far"
         && far["replicas"]
             == json!(["far-writer-0.far-writer-peers.elsewhere.svc.cluster.local:7400"]);
-    ensure!(right, "pushers are told otherwise: {known}");
-    shop.apply_example("consumer").await?;
-    appends_two(&home, "orders-append").await?;
-    shop.received(2).await?;
+    ensure!(is_correct, "unexpected bootstrap configuration: {known}");
+    shop.apply_examples(&["consumer"]).await?;
+    append_two(&home, "orders-append").await?;
+    shop.wait_orders(2).await?;
 
-    gets_another_pod(&home).await?;
-    appends_two(&home, "later").await?;
-    shop.received(4).await?;
+    replace_pod(&home).await?;
+    append_two(&home, "later").await?;
+    shop.wait_orders(4).await?;
     ensure!(shop.orders().await? == 4, "{} orders of two Jobs", shop.orders().await?);
 
     cluster.kubectl(&["delete", "namespace", shop.namespace, TIMEOUT]).await?;
     home.kubectl(&["delete", STREAM, TIMEOUT]).await?;
-    goes_with_its_volume(&home, "far").await
+    delete_with_volume(&home, "far").await
 }
 
-/// The Writer `far` gets another template, and so another Pod, on the same volume.
-async fn gets_another_pod(home: &Shop<'_>) -> anyhow::Result<()> {
+/// Changes the Pod template of the Writer `far`, which replaces its Pod on the same volume.
+async fn replace_pod(home: &Shop<'_>) -> anyhow::Result<()> {
     let pod = async || {
         let get = ["get", "pod", "far-writer-0", "--namespace", ELSEWHERE];
         home.cluster.kubectl_json(&get).await
@@ -139,14 +136,14 @@ async fn gets_another_pod(home: &Shop<'_>) -> anyhow::Result<()> {
         let cpu = &pod["spec"]["containers"][0]["resources"]["requests"]["cpu"];
         Ok(pod["metadata"]["uid"] != before && cpu == "20m")
     };
-    home.cluster.wait_for("the Writer has another Pod", DEADLINE, replaced).await?;
-    home.told(&home.uid(FAR).await?, "PodEvicted", "replaced by one of the newest template")
+    home.cluster.wait_for("the Writer's Pod is replaced", DEADLINE, replaced).await?;
+    home.wait_event(&home.uid(FAR).await?, "PodEvicted", "replaced by one of the newest template")
         .await?;
-    home.says(FAR, "Progressing", "False/Stable", "").await
+    home.wait_condition(FAR, "Progressing", "False/Stable", "").await
 }
 
-/// The Writers of both namespaces are protected in the same way.
-async fn is_protected(cluster: &Cluster) -> anyhow::Result<()> {
+/// Checks that the same network policy protects the Writers of both namespaces.
+async fn check_network_policy(cluster: &Cluster) -> anyhow::Result<()> {
     let get = ["get", "networkpolicy", "pyramid-writer", "--namespace"];
     let here = cluster.kubectl_json(&[&get[..], &[SYSTEM]].concat()).await?["spec"].clone();
     let elsewhere = cluster.kubectl_json(&[&get[..], &[ELSEWHERE]].concat()).await?["spec"].clone();
@@ -155,56 +152,53 @@ async fn is_protected(cluster: &Cluster) -> anyhow::Result<()> {
     let pod = ["get", "pod", "far-writer-0", "--namespace", ELSEWHERE, "-o", label];
     let label = cluster.kubectl(&pod).await?;
     let selected = &here["podSelector"]["matchLabels"]["app.kubernetes.io/name"];
-    ensure!(*selected == *label, "the Pod has {label:?}, selected is {selected}");
+    ensure!(*selected == *label, "the Pod has {label:?}, but the policy selects {selected}");
     Ok(())
 }
 
-/// Waits until the Writer has gone, which is or gets deleted. Its volume is gone then, too, and its
-/// key is kept.
-async fn goes_with_its_volume(home: &Shop<'_>, name: &str) -> anyhow::Result<()> {
+/// Deletes the Writer if it still exists, and checks that its volume is gone and its key is kept.
+async fn delete_with_volume(home: &Shop<'_>, name: &str) -> anyhow::Result<()> {
     let writer = format!("writers.pyramid.dev/{name}");
     home.kubectl(&["delete", &writer, "--ignore-not-found", TIMEOUT]).await?;
     let claim = format!("data-{name}-writer-0");
     let left = home.kubectl(&["get", "pvc", "-o", "name"]).await?;
     ensure!(!left.contains(&claim), "{left} is left");
-    // Only a person may delete it.
+    // The operator never deletes a key, so this fails if the key is gone.
     home.kubectl(&["delete", "secret", &format!("{name}-writer-kek")]).await.map(drop)
 }
 
-/// The Writer's Pod is gone for good, so nothing can be erased: the Writer, which is deleted with
-/// its volume, waits for its Stream, and the Stream for its Writer, until somebody says to let go.
-pub(crate) async fn a_stream_that_cannot_be_erased_holds_its_writer_until_it_is_let_go(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
+/// Without its Pod, the Writer cannot erase anything. The deleted Writer then waits for its Stream
+/// and the Stream for its Writer, until the deletion is forced.
+pub(crate) async fn force_delete_unblocks_a_dead_writer(cluster: &Cluster) -> anyhow::Result<()> {
     let home = elsewhere(cluster).await?;
     home.apply(&writer("gone")?).await?;
-    home.wait(&["--for=condition=Ready", "writers.pyramid.dev/gone"]).await?;
+    home.wait_ready(&["writers.pyramid.dev/gone"]).await?;
     let spec = "spec: {deletionPolicy: Delete, writerRef: {name: gone}}\n";
     let stream = example("stream")?.replace("name: orders", "name: held");
     home.apply(&format!("{stream}{spec}")).await?;
-    home.wait(&["--for=condition=Ready", HELD]).await?;
+    home.wait_ready(&[HELD]).await?;
     home.kubectl(&["create", "quota", "no-pods", "--hard=pods=0"]).await?;
-    let outcome = is_let_go(&home).await;
+    let outcome = force_delete(&home).await;
     home.kubectl(&["delete", "quota", "no-pods"]).await?;
     outcome
 }
 
-/// The Writer `gone` loses its Pod, and gets no other.
-async fn is_let_go(home: &Shop<'_>) -> anyhow::Result<()> {
+/// Removes the Pod of the Writer `gone`, which the quota keeps from being replaced.
+async fn force_delete(home: &Shop<'_>) -> anyhow::Result<()> {
     const GONE: &str = "writers.pyramid.dev/gone";
     home.wait(&["--for=jsonpath={.status.hard.pods}=0", "quota/no-pods"]).await?;
     home.kubectl(&["delete", "pod", "gone-writer-0", TIMEOUT]).await?;
-    home.says(GONE, "Ready", "False/NoLeader", "no replica leads").await?;
+    home.wait_condition(GONE, "Ready", "False/NoLeader", "no replica leads").await?;
     home.kubectl(&["delete", GONE, "--wait=false"]).await?;
     let bound = "1 Streams are bound to this Writer and would lose their records";
-    home.says(GONE, "Deleting", "False/StreamsBound", bound).await?;
-    home.says(HELD, "Programmed", "False/WriterNotReady", "is being deleted").await?;
+    home.wait_condition(GONE, "Deleting", "False/StreamsBound", bound).await?;
+    home.wait_condition(HELD, "Programmed", "False/WriterNotReady", "is being deleted").await?;
     home.kubectl(&["delete", HELD, "--wait=false"]).await?;
-    home.says(HELD, "Deleting", "True/WriterUnreachable", "no answer from").await?;
+    home.wait_condition(HELD, "Deleting", "True/WriterUnreachable", "no answer from").await?;
     let volumes = home.kubectl(&["get", "pvc", "-o", "name"]).await?;
-    ensure!(volumes.contains("data-gone-writer-0"), "its volume is gone: {volumes}");
+    ensure!(volumes.contains("data-gone-writer-0"), "the volume was deleted: {volumes}");
 
     home.kubectl(&["annotate", HELD, "pyramid.dev/force-delete=true"]).await?;
     home.wait(&["--for=delete", HELD]).await?;
-    goes_with_its_volume(home, "gone").await
+    delete_with_volume(home, "gone").await
 }

@@ -1,40 +1,38 @@
-//! [`Shop`]: a namespace with a stream, a producer that numbers its orders, and consumers with a
-//! table each.
-//!
-//! What users are told of an object: by its conditions, and by the events under it.
+//! [`Shop`] is the fixture of most scenarios: a namespace with a stream, a producer that numbers
+//! its orders, and consumers that each store them in a table.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::{BUCKET, Cluster, ENDPOINT};
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::process::{CommandOutput, DEADLINE};
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::SYSTEM;
-use super::metrics::Numbers;
+use super::metrics::PodMetrics;
 
-/// Where the application runs.
+/// The Deployment of the consumer.
 pub(crate) const PROJECTOR: &str = "deployment/orders-projector";
 
-/// How long `kubectl` waits: as [`DEADLINE`], it only ends a wait without hope.
+/// The timeout flag for `kubectl`, equal to [`DEADLINE`].
 pub(crate) const TIMEOUT: &str = "--timeout=600s";
 
-/// Orders per second of a producer [under load](Shop::open_under_load). The Writer allows 16 of them
-/// on their way at once, and while it is away there are as many.
+/// The orders per second of a producer [under load](Shop::open_under_load). The Writer allows 16
+/// appends in flight, and that many are pending while it is down.
 pub(crate) const LOAD: u64 = 200;
 
-/// What a producer of an example runs.
+/// The arguments of the example producer.
 const PRODUCES: &str =
     r#"args: ["produce", "--stream", "orders", "--producer", "orders-producer", "--rate", "10"]"#;
 
 pub(crate) const PRODUCER: &str = "deployment/orders-producer";
 
-/// One namespace of its own.
+/// The namespace of a scenario.
 pub(crate) struct Shop<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) namespace: &'static str,
 }
 
-/// A Writer of a scenario's own, for the Streams of every namespace, with a part of the bucket.
+/// Returns a dedicated Writer that accepts Streams of all namespaces and has its own bucket prefix.
 pub(crate) fn own_writer(name: &str) -> String {
     format!(
         "apiVersion: pyramid.dev/v1alpha1\n\
@@ -47,13 +45,18 @@ pub(crate) fn own_writer(name: &str) -> String {
 }
 
 impl<'a> Shop<'a> {
-    /// An empty one.
+    /// Returns the namespace of the Helm release.
+    pub(crate) fn system(cluster: &'a Cluster) -> Self {
+        Self { cluster, namespace: SYSTEM }
+    }
+
+    /// Creates an empty namespace.
     pub(crate) async fn new(cluster: &'a Cluster, namespace: &'static str) -> anyhow::Result<Self> {
         cluster.kubectl(&["create", "namespace", namespace]).await?;
         Ok(Self { cluster, namespace })
     }
 
-    /// Opens it: the stream `orders`, its Subscription, one consumer, and a producer.
+    /// Creates a namespace with the stream `orders`, its Subscription, a consumer and a producer.
     pub(crate) async fn open(
         cluster: &'a Cluster,
         namespace: &'static str,
@@ -61,7 +64,7 @@ impl<'a> Shop<'a> {
         Self::open_with(cluster, namespace, &example("producer")?).await
     }
 
-    /// The same with a producer of [`LOAD`].
+    /// Works like [`Self::open`], with a producer that sends [`LOAD`] orders per second.
     pub(crate) async fn open_under_load(
         cluster: &'a Cluster,
         namespace: &'static str,
@@ -76,47 +79,83 @@ impl<'a> Shop<'a> {
         producer: &str,
     ) -> anyhow::Result<Self> {
         let shop = Self::new(cluster, namespace).await?;
-        for file in ["stream", "subscription"] {
-            shop.apply_example(file).await?;
-        }
-        let kinds = ["streams.pyramid.dev/orders", "subscriptions.pyramid.dev/orders-projector"];
-        shop.wait(&["--for=condition=Ready", kinds[0], kinds[1]]).await?;
-        shop.apply_example("consumer").await?;
+        shop.apply_examples(&["stream", "subscription"]).await?;
+        shop.wait_subscribed().await?;
+        shop.apply_examples(&["consumer"]).await?;
         shop.apply(producer).await?;
-        shop.received(20).await?;
-        // Records arrive before the kubelet says that the producer runs, and shows what it says.
+        shop.wait_orders(20).await?;
+        // Records can arrive before the kubelet reports the producer as running and serves its log.
         shop.kubectl(&["rollout", "status", PRODUCER, TIMEOUT]).await?;
         Ok(shop)
     }
 
-    /// `kubectl` in this namespace.
+    /// Runs `kubectl` in this namespace.
     pub(crate) async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
         self.cluster.kubectl(&[&["--namespace", self.namespace], arguments].concat()).await
+    }
+
+    /// Returns the result of a JSONPath template on the selected objects.
+    pub(crate) async fn get(&self, objects: &[&str], jsonpath: &str) -> anyhow::Result<String> {
+        self.kubectl(&[&["get"], objects, &["-o", &format!("jsonpath={jsonpath}")]].concat()).await
+    }
+
+    /// Returns the name of the first Pod with this `app` label.
+    pub(crate) async fn pod_name(&self, app: &str) -> anyhow::Result<String> {
+        self.get(&["pods", &format!("--selector=app={app}")], "{.items[0].metadata.name}").await
+    }
+
+    /// Creates a minimal Pod with these extra flags in a server-side dry run.
+    pub(crate) async fn dry_run_pod(&self, flags: &[&str]) -> anyhow::Result<CommandOutput> {
+        let run = ["--namespace", self.namespace, "run", "x", "--image=x", "--dry-run=server"];
+        self.cluster.try_kubectl(&[&run[..], flags].concat(), None).await
+    }
+
+    pub(crate) async fn wait_ready(&self, objects: &[&str]) -> anyhow::Result<()> {
+        self.wait(&[&["--for=condition=Ready"], objects].concat()).await.map(drop)
+    }
+
+    /// Waits until the example Stream and Subscription are ready.
+    pub(crate) async fn wait_subscribed(&self) -> anyhow::Result<()> {
+        self.wait_ready(&[
+            "streams.pyramid.dev/orders",
+            "subscriptions.pyramid.dev/orders-projector",
+        ])
+        .await
+    }
+
+    /// Checks that a new Stream becomes ready, which requires a working operator and Writer.
+    pub(crate) async fn check_new_stream(&self) -> anyhow::Result<()> {
+        let stream = "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {name: another}\n";
+        self.apply(stream).await?;
+        self.wait_ready(&["streams.pyramid.dev/another"]).await
     }
 
     pub(crate) async fn wait(&self, arguments: &[&str]) -> anyhow::Result<String> {
         self.kubectl(&[&["wait", TIMEOUT], arguments].concat()).await
     }
 
-    pub(crate) async fn apply_example(&self, file: &str) -> anyhow::Result<()> {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/kubernetes");
-        self.kubectl(&["apply", "-f", &format!("{folder}/{file}.yaml")]).await.map(|_| ())
-    }
-
-    /// `kubectl apply` of these documents in this namespace.
-    pub(crate) async fn apply(&self, yaml: &str) -> anyhow::Result<()> {
-        let apply = ["--namespace", self.namespace, "apply", "-f", "-"];
-        let ended = self.cluster.try_kubectl(&apply, Some(yaml)).await?;
-        ensure!(ended.success, "{} of {yaml}", ended.stderr);
+    /// Applies these files of `docs/examples/kubernetes` in order.
+    pub(crate) async fn apply_examples(&self, files: &[&str]) -> anyhow::Result<()> {
+        for file in files {
+            self.apply(&example(file)?).await?;
+        }
         Ok(())
     }
 
-    /// What the application says of its own table.
+    /// Applies these YAML documents in this namespace.
+    pub(crate) async fn apply(&self, yaml: &str) -> anyhow::Result<()> {
+        let apply = ["--namespace", self.namespace, "apply", "-f", "-"];
+        let result = self.cluster.try_kubectl(&apply, Some(yaml)).await?;
+        ensure!(result.success, "{} of {yaml}", result.stderr);
+        Ok(())
+    }
+
+    /// Returns the application's report on its own table.
     pub(crate) async fn check(&self, pod: &str) -> anyhow::Result<Value> {
         self.check_in(pod, "orders").await
     }
 
-    /// What the application in this container says of its own table.
+    /// Returns the table report of the application in this container.
     pub(crate) async fn check_in(&self, pod: &str, container: &str) -> anyhow::Result<Value> {
         let check = ["--", "/orders", "check", "--database", "/data/orders.db"];
         let exec = ["exec", pod, "--container", container];
@@ -124,50 +163,50 @@ impl<'a> Shop<'a> {
         serde_json::from_str(&text).with_context(|| format!("the application printed {text:?}"))
     }
 
-    /// Orders in the table of the consumer.
+    /// Returns the number of orders in the consumer's table.
     pub(crate) async fn orders(&self) -> anyhow::Result<u64> {
         orders(&self.check(PROJECTOR).await?)
     }
 
-    /// Waits until the consumer has so many orders.
-    pub(crate) async fn received(&self, count: u64) -> anyhow::Result<()> {
+    /// Waits until the consumer has at least `count` orders.
+    pub(crate) async fn wait_orders(&self, count: u64) -> anyhow::Result<()> {
         let what = format!("{count} orders in {}", self.namespace);
-        let come = async || Ok(self.orders().await? >= count);
-        self.cluster.wait_for(&what, DEADLINE, come).await
+        let has_arrived = async || Ok(self.orders().await? >= count);
+        self.cluster.wait_for(&what, DEADLINE, has_arrived).await
     }
 
-    /// Waits until `more` orders than now have come.
-    pub(crate) async fn goes_on(&self, more: u64) -> anyhow::Result<()> {
+    /// Waits until the consumer has received `more` additional orders.
+    pub(crate) async fn wait_more_orders(&self, more: u64) -> anyhow::Result<()> {
         let mut enough = None;
-        let come = async || {
+        let has_arrived = async || {
             let now = self.orders().await?;
             Ok(now >= *enough.get_or_insert(now + more))
         };
         let what = format!("{more} more orders in {}", self.namespace);
-        self.cluster.wait_for(&what, DEADLINE, come).await
+        self.cluster.wait_for(&what, DEADLINE, has_arrived).await
     }
 
-    /// How many records the default Writer says the stream `orders` has.
+    /// Returns the next offset of the stream `orders` on the default Writer.
     pub(crate) async fn appended(&self) -> anyhow::Result<u64> {
-        self.appended_in(Numbers::of_default_writer(self.cluster)).await
+        self.appended_in(PodMetrics::of_default_writer(self.cluster)).await
     }
 
-    /// How many records this Writer says the stream `orders` has.
-    pub(crate) async fn appended_in(&self, writer: Numbers<'_>) -> anyhow::Result<u64> {
+    /// Returns the next offset of the stream `orders` on this Writer.
+    pub(crate) async fn appended_in(&self, writer: PodMetrics<'_>) -> anyhow::Result<u64> {
         let stream = format!("stream=\"{}/orders\"", self.namespace);
         writer.sum("pyramid_writer_stream_next_offset", &[&stream]).await
     }
 
-    /// Ends the producer. What it says it was answered for is what the default Writer has; how many
-    /// orders these are.
-    pub(crate) async fn ends_producing(&self) -> anyhow::Result<u64> {
-        self.ends_producing_in(Numbers::of_default_writer(self.cluster), 0).await
+    /// Stops the producer, checks that the default Writer has exactly its acknowledged orders, and
+    /// returns their number.
+    pub(crate) async fn stop_producer(&self) -> anyhow::Result<u64> {
+        self.stop_producer_in(PodMetrics::of_default_writer(self.cluster), 0).await
     }
 
-    /// The same in this Writer, where others have appended so many orders; how many there are in
-    /// all. The producer's own count is the truth: a Writer that has lost the end has fewer.
-    async fn ends_producing_in(&self, writer: Numbers<'_>, others: u64) -> anyhow::Result<u64> {
-        // Its log goes with the Pod: somebody must have begun to read it.
+    /// Stops the producer and returns the total, including `others` orders from other producers.
+    /// The producer's count is the reference, because a Writer that lost its tail reports fewer.
+    async fn stop_producer_in(&self, writer: PodMetrics<'_>, others: u64) -> anyhow::Result<u64> {
+        // The log disappears with the Pod, so start following it before scaling down.
         let lines = format!(
             "kubectl --namespace {0} logs --follow {PRODUCER} --container producer | {{
                  read -r first
@@ -176,40 +215,41 @@ impl<'a> Shop<'a> {
              }}",
             self.namespace
         );
-        let said = self.cluster.shell(&lines).await?;
-        let end = said.lines().rfind(|line| line.starts_with('{'));
-        let end = end.with_context(|| format!("the producer told no end: {said:?}"))?;
-        let answered = orders(&serde_json::from_str(end)?)?;
+        let output = self.cluster.shell(&lines).await?;
+        let end = output.lines().rfind(|line| line.starts_with('{'));
+        let end = end.with_context(|| format!("the producer printed no summary: {output:?}"))?;
+        let acknowledged = orders(&serde_json::from_str(end)?)?;
         let appended = self.appended_in(writer).await?;
         ensure!(
-            answered + others == appended,
-            "{appended} records, {others} of others, beside {end}"
+            acknowledged + others == appended,
+            "the Writer has {appended} records, expected {others} plus those of {end}"
         );
         Ok(appended)
     }
 
-    /// Ends the producer and waits until the consumer has all, once, in order; how many.
-    pub(crate) async fn ends_complete(&self) -> anyhow::Result<u64> {
-        self.ends_complete_beside(0).await
+    /// Stops the producer and waits until the consumer has every order once and in order. Returns
+    /// the number of orders.
+    pub(crate) async fn finish(&self) -> anyhow::Result<u64> {
+        self.finish_with_others(0).await
     }
 
-    /// The same, where others have appended so many orders.
-    pub(crate) async fn ends_complete_beside(&self, others: u64) -> anyhow::Result<u64> {
-        self.ends_complete_in(Numbers::of_default_writer(self.cluster), others).await
+    /// Works like [`Self::finish`] when other producers have appended `others` orders.
+    pub(crate) async fn finish_with_others(&self, others: u64) -> anyhow::Result<u64> {
+        self.finish_in(PodMetrics::of_default_writer(self.cluster), others).await
     }
 
-    /// The same with a stream of this Writer.
-    pub(crate) async fn ends_complete_in(
+    /// Works like [`Self::finish_with_others`] for a stream on this Writer.
+    pub(crate) async fn finish_in(
         &self,
-        writer: Numbers<'_>,
+        writer: PodMetrics<'_>,
         others: u64,
     ) -> anyhow::Result<u64> {
-        let count = self.ends_producing_in(writer, others).await?;
+        let count = self.stop_producer_in(writer, others).await?;
         self.wait_complete(PROJECTOR, "orders", count).await?;
         Ok(count)
     }
 
-    /// Waits until the table of this container has so many orders and nothing wrong.
+    /// Waits until the table of this container has exactly `count` orders and no anomalies.
     pub(crate) async fn wait_complete(
         &self,
         pod: &str,
@@ -224,29 +264,27 @@ impl<'a> Shop<'a> {
         self.cluster.wait_for(&what, DEADLINE, all).await
     }
 
-    /// Ends the producer, waits for the rest, and looks whether all is there, once, in order; then
-    /// the namespace goes.
-    pub(crate) async fn close(self) -> anyhow::Result<()> {
-        self.ends_complete().await?;
-        self.leave().await
+    /// Stops the producer, verifies the consumer's table and deletes the namespace.
+    pub(crate) async fn finish_and_delete(self) -> anyhow::Result<()> {
+        self.finish().await?;
+        self.delete().await
     }
 
-    /// Appends so many orders that the stream has two chunks in the bucket, beside others in the
-    /// Writer; how many.
-    pub(crate) async fn fills_two_chunks(&self) -> anyhow::Result<u64> {
-        let count = self.appends_two_chunks().await?;
-        self.has_two_chunks().await?;
+    /// Appends enough orders for two chunks, waits until these are shipped, and returns the count.
+    pub(crate) async fn ship_two_chunks(&self) -> anyhow::Result<u64> {
+        let count = self.append_two_chunks().await?;
+        self.wait_two_chunks().await?;
         Ok(count)
     }
 
     /// Waits until two chunks are in the bucket.
-    pub(crate) async fn has_two_chunks(&self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_two_chunks(&self) -> anyhow::Result<()> {
         let shipped = async || Ok(self.objects(".pyc").await?.len() >= 2);
         self.cluster.wait_for("two chunks are in the bucket", DEADLINE, shipped).await
     }
 
-    /// Appends as many orders as two chunks hold, and some more; how many.
-    pub(crate) async fn appends_two_chunks(&self) -> anyhow::Result<u64> {
+    /// Appends slightly more orders than two chunks hold and returns their number.
+    pub(crate) async fn append_two_chunks(&self) -> anyhow::Result<u64> {
         const COUNT: u64 = 280;
         let arguments = format!(
             r#"args: ["produce", "--producer", "filler", "--rate", "1000", "--note-bytes", "65536", "--count", "{COUNT}"]"#
@@ -267,124 +305,36 @@ impl<'a> Shop<'a> {
         Ok(COUNT)
     }
 
-    /// The keys of the bucket that are of the stream `orders` and end so.
+    /// Returns the object keys of the stream `orders` that have this suffix.
     pub(crate) async fn objects(&self, ending: &str) -> anyhow::Result<Vec<String>> {
         objects(self.cluster, self.stream_id().await?, ending).await
     }
 
-    /// The id that the Stream `orders` shows.
+    /// Returns the stream id in the status of the Stream `orders`.
     pub(crate) async fn stream_id(&self) -> anyhow::Result<u64> {
-        let column = ["-o", "jsonpath={.status.streamID}"];
-        let get = ["get", "streams.pyramid.dev", "orders"];
-        let id = self.kubectl(&[&get[..], &column].concat()).await?;
-        id.parse().with_context(|| format!("the Stream shows the id {id:?}"))
+        let id = self.get(&["streams.pyramid.dev/orders"], "{.status.streamID}").await?;
+        id.parse().with_context(|| format!("invalid stream id {id:?}"))
     }
 
-    /// The namespace goes, and with it a Writer of [`own_writer`] and its volume.
-    pub(crate) async fn leave_with_writer(self, name: &str) -> anyhow::Result<()> {
+    /// Deletes the namespace, and a Writer from [`own_writer`] with its volume.
+    pub(crate) async fn delete_with_writer(self, name: &str) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        self.leave().await?;
+        self.delete().await?;
         let (writer, claim) =
             (format!("writers.pyramid.dev/{name}"), format!("pvc/data-{name}-writer-0"));
         let delete = ["delete", "--namespace", SYSTEM, &writer, &claim, "--wait=false"];
         cluster.kubectl(&delete).await.map(drop)
     }
 
-    /// The namespace goes.
-    pub(crate) async fn leave(self) -> anyhow::Result<()> {
+    /// Deletes the namespace without waiting.
+    pub(crate) async fn delete(self) -> anyhow::Result<()> {
         self.cluster.kubectl(&["delete", "namespace", self.namespace, "--wait=false"]).await?;
         Ok(())
     }
-}
 
-/// The text of an example, for what differs from it.
-pub(crate) fn example(file: &str) -> anyhow::Result<String> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/kubernetes");
-    Ok(std::fs::read_to_string(format!("{folder}/{file}.yaml"))?)
-}
-
-/// The example of a producer with these arguments in the place of its own.
-fn producer_with(arguments: &str) -> anyhow::Result<String> {
-    let producer = example("producer")?;
-    ensure!(producer.contains(PRODUCES), "the producer has other arguments: {producer}");
-    Ok(producer.replace(PRODUCES, arguments))
-}
-
-/// The keys of the bucket that are of the stream of this id and end so.
-pub(crate) async fn objects(
-    cluster: &Cluster,
-    stream: u64,
-    ending: &str,
-) -> anyhow::Result<Vec<String>> {
-    let (chunks, keys) = (format!("/{stream:016}/"), format!("/k/{stream:016}-"));
-    let all = cluster.s3().list("").await?;
-    let of_stream = |key: &&str| key.contains(&chunks) || key.contains(&keys);
-    let all = all.iter().map(|key| key.as_str()).filter(of_stream);
-    Ok(all.filter(|key| key.ends_with(ending)).map(str::to_owned).collect())
-}
-
-/// How many orders a program says there are.
-pub(crate) fn orders(said: &Value) -> anyhow::Result<u64> {
-    said["orders"].as_u64().with_context(|| format!("a count of orders in {said}"))
-}
-
-/// Whether so many orders are there; an error if one is missing among them, there twice, or not in
-/// the order in which its producer numbered it.
-pub(crate) fn is_complete(checked: &Value, count: u64) -> anyhow::Result<bool> {
-    let streams = checked["streams"].as_array().context("streams")?;
-    let right = checked["gapless"] == true
-        && checked["in_sequence"] == true
-        && checked["distinct"] == checked["orders"]
-        && streams.iter().all(|stream| stream["first_offset"] == 0 || stream["orders"] == 0);
-    let orders = orders(checked)?;
-    ensure!(right && orders <= count, "lost, doubled, reordered or invented");
-    Ok(orders == count)
-}
-
-/// The database goes with its pod; the next one is filled from the first record on: what is in
-/// chunks by itself from the bucket, and only what is in no chunk from the Writer.
-pub(crate) async fn a_lost_database_is_filled_again_from_the_bucket(
-    cluster: &Cluster,
-) -> anyhow::Result<()> {
-    let shop = Shop::new(cluster, "lost-database").await?;
-    for file in ["stream", "subscription"] {
-        shop.apply_example(file).await?;
-    }
-    let kinds = ["streams.pyramid.dev/orders", "subscriptions.pyramid.dev/orders-projector"];
-    shop.wait(&["--for=condition=Ready", kinds[0], kinds[1]]).await?;
-    let count = shop.fills_two_chunks().await?;
-    shop.apply_example("consumer").await?;
-    for _ in 0..2 {
-        shop.wait_complete(PROJECTOR, "orders", count).await?;
-        let pod = shop.kubectl(&["get", "pods", "-l", "app=orders-projector", "-o", POD]).await?;
-        let pusher = Numbers::of_pusher(cluster, shop.namespace, &pod);
-        let read = "pyramid_pusher_read_bytes_total";
-        let from_chunks = pusher.sum(read, &[r#"source="chunk""#]).await?;
-        let from_writer = pusher.sum(read, &[r#"source="writer""#]).await?;
-        // Two chunks, each by less than one record smaller; the rest is smaller than a chunk.
-        ensure!(
-            from_chunks > 2 * (CHUNK_BYTES - RECORD_BYTES_MAX) && from_writer < CHUNK_BYTES,
-            "{from_chunks} bytes from chunks, {from_writer} from the Writer"
-        );
-        let writer = Numbers::of_default_writer(cluster);
-        let sent = writer.sum("pyramid_writer_sent_bytes_total", &[r#"from="chunk""#]).await?;
-        ensure!(sent == 0, "the Writer itself sent {sent} bytes of chunks");
-        shop.kubectl(&["delete", "pod", &pod]).await?;
-    }
-    shop.leave().await
-}
-
-/// Size at which a Writer seals a chunk.
-const CHUNK_BYTES: u64 = 8 << 20;
-/// More than each order of [`Shop::fills_two_chunks`] has.
-const RECORD_BYTES_MAX: u64 = 66_000;
-/// The one Pod's name.
-const POD: &str = "jsonpath={.items[0].metadata.name}";
-
-impl Shop<'_> {
-    /// Waits until a condition of this object, `kind/name`, is so, as `status/reason`, and its
-    /// message has these words.
-    pub(crate) async fn says(
+    /// Waits until a condition of `object` (`kind/name`) is in `state` (`status/reason`) and its
+    /// message contains `words`.
+    pub(crate) async fn wait_condition(
         &self,
         object: &str,
         condition: &str,
@@ -394,7 +344,7 @@ impl Shop<'_> {
         self.condition_after(async || anyhow::Ok(()), object, condition, state, words).await
     }
 
-    /// The same of a state that may pass soon: `change` begins once the object is watched.
+    /// Waits for a condition that may be short-lived. `change` runs once the watch is established.
     pub(crate) async fn condition_after(
         &self,
         change: impl AsyncFnOnce() -> anyhow::Result<()>,
@@ -411,41 +361,129 @@ impl Shop<'_> {
         let get = ["--namespace", self.namespace, kind, &selector, "-o", &column];
 
         let watched = Notify::new();
-        let is_so = |line: &str| {
+        let is_match = |line: &str| {
             watched.notify_one();
             let (is, message) = line.split_once(' ').unwrap_or((line, ""));
             is == state && message.contains(words)
         };
-        let what = format!("{object} says {condition}={state}, {words:?}");
-        let says = self.cluster.wait_for_line(&what, DEADLINE, &get, is_so);
+        let what = format!("{object} reports {condition}={state}, {words:?}");
+        let wait_condition = self.cluster.wait_for_line(&what, DEADLINE, &get, is_match);
         let changes = async {
             watched.notified().await;
             change().await
         };
-        tokio::try_join!(says, changes).map(drop)
+        tokio::try_join!(wait_condition, changes).map(drop)
     }
 
-    /// Waits until an event of this reason, about the object with this uid, has these words.
-    pub(crate) async fn told(&self, uid: &str, reason: &str, words: &str) -> anyhow::Result<()> {
+    /// Waits for an event about the object with this uid that has this reason and contains `words`.
+    pub(crate) async fn wait_event(
+        &self,
+        uid: &str,
+        reason: &str,
+        words: &str,
+    ) -> anyhow::Result<()> {
         let about = format!("--field-selector=involvedObject.uid={uid}");
         let column = "jsonpath={.reason}: {.message}{'\\n'}";
         let get = ["--namespace", self.namespace, "events", &about, "-o", column];
-        let begin = format!("{reason}: ");
-        let is_told =
-            |line: &str| line.strip_prefix(&begin).is_some_and(|note| note.contains(words));
+        let start = format!("{reason}: ");
+        let is_match =
+            |line: &str| line.strip_prefix(&start).is_some_and(|note| note.contains(words));
         let what = format!("the event {reason}, {words:?}");
-        self.cluster.wait_for_line(&what, DEADLINE, &get, is_told).await
+        self.cluster.wait_for_line(&what, DEADLINE, &get, is_match).await
     }
 
-    /// The uid of an object, by which its events are found also when it is gone.
+    /// Returns the uid of an object, which finds its events even after it is deleted.
     pub(crate) async fn uid(&self, object: &str) -> anyhow::Result<String> {
         let uid = self.kubectl(&["get", object, "-o", "jsonpath={.metadata.uid}"]).await?;
         ensure!(!uid.is_empty(), "{object} has no uid");
         Ok(uid)
     }
 
-    /// `kubectl patch` of an object: what this JSON has, and nothing else, becomes so.
+    /// Merges these fields into the spec of an object.
+    pub(crate) async fn patch_spec(&self, object: &str, spec: Value) -> anyhow::Result<()> {
+        self.patch(object, &serde_json::json!({ "spec": spec }).to_string()).await
+    }
+
+    /// Applies a JSON merge patch to an object.
     pub(crate) async fn patch(&self, object: &str, patch: &str) -> anyhow::Result<()> {
         self.kubectl(&["patch", object, "--type=merge", "--patch", patch]).await.map(drop)
     }
 }
+
+/// Reads a manifest from `docs/examples/kubernetes`.
+pub(crate) fn example(file: &str) -> anyhow::Result<String> {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/kubernetes");
+    Ok(std::fs::read_to_string(format!("{dir}/{file}.yaml"))?)
+}
+
+/// Returns the example producer with different arguments.
+fn producer_with(arguments: &str) -> anyhow::Result<String> {
+    let producer = example("producer")?;
+    ensure!(producer.contains(PRODUCES), "the example has changed: {producer}");
+    Ok(producer.replace(PRODUCES, arguments))
+}
+
+/// Returns the object keys of the stream with this id that have this suffix.
+pub(crate) async fn objects(
+    cluster: &Cluster,
+    stream: u64,
+    ending: &str,
+) -> anyhow::Result<Vec<String>> {
+    let (chunks, keys) = (format!("/{stream:016}/"), format!("/k/{stream:016}-"));
+    let all = cluster.s3().list("").await?;
+    let of_stream = |key: &&str| key.contains(&chunks) || key.contains(&keys);
+    let all = all.iter().map(|key| key.as_str()).filter(of_stream);
+    Ok(all.filter(|key| key.ends_with(ending)).map(str::to_owned).collect())
+}
+
+/// Extracts the order count from a report of the sample application.
+pub(crate) fn orders(output: &Value) -> anyhow::Result<u64> {
+    output["orders"].as_u64().with_context(|| format!("no order count in {output}"))
+}
+
+/// Returns whether the table has `count` orders. Fails if an order is missing, duplicated or out of
+/// its producer's sequence.
+pub(crate) fn is_complete(checked: &Value, count: u64) -> anyhow::Result<bool> {
+    let streams = checked["streams"].as_array().context("streams")?;
+    let is_correct = checked["gapless"] == true
+        && checked["in_sequence"] == true
+        && checked["distinct"] == checked["orders"]
+        && streams.iter().all(|stream| stream["first_offset"] == 0 || stream["orders"] == 0);
+    let orders = orders(checked)?;
+    ensure!(is_correct && orders <= count, "orders are lost, duplicated, reordered or unexpected");
+    Ok(orders == count)
+}
+
+/// A Pod that lost its database replays the stream from offset 0. It fetches chunks from the bucket
+/// and only unshipped records from the Writer.
+pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> anyhow::Result<()> {
+    let shop = Shop::new(cluster, "lost-database").await?;
+    shop.apply_examples(&["stream", "subscription"]).await?;
+    shop.wait_subscribed().await?;
+    let count = shop.ship_two_chunks().await?;
+    shop.apply_examples(&["consumer"]).await?;
+    for _ in 0..2 {
+        shop.wait_complete(PROJECTOR, "orders", count).await?;
+        let pod = shop.pod_name("orders-projector").await?;
+        let pusher = PodMetrics::of_pusher(cluster, shop.namespace, &pod);
+        let read = "pyramid_pusher_read_bytes_total";
+        let from_chunks = pusher.sum(read, &[r#"source="chunk""#]).await?;
+        let from_writer = pusher.sum(read, &[r#"source="writer""#]).await?;
+        // Each of the two chunks is less than a record short of full, and the rest is less than a
+        // chunk.
+        ensure!(
+            from_chunks > 2 * (CHUNK_BYTES - RECORD_BYTES_MAX) && from_writer < CHUNK_BYTES,
+            "{from_chunks} bytes from chunks, {from_writer} from the Writer"
+        );
+        let writer = PodMetrics::of_default_writer(cluster);
+        let sent = writer.sum("pyramid_writer_sent_bytes_total", &[r#"from="chunk""#]).await?;
+        ensure!(sent == 0, "the Writer itself sent {sent} bytes of chunks");
+        shop.kubectl(&["delete", "pod", &pod]).await?;
+    }
+    shop.delete().await
+}
+
+/// The size at which a Writer seals a chunk.
+const CHUNK_BYTES: u64 = 8 << 20;
+/// An upper bound on the size of the orders of [`Shop::ship_two_chunks`].
+const RECORD_BYTES_MAX: u64 = 66_000;

@@ -1,4 +1,4 @@
-//! The calls that an operator and a judge make.
+//! The calls that the operator and the final checks make to the Writer.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -26,28 +26,31 @@ pub(super) const CLUSTER: [u8; 16] = *b"simulated system";
 
 /// A stream with appenders of all kinds.
 pub(super) const ORDERS: &str = "orders";
-/// Another one.
+/// A second stream for appenders.
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const STREAMS: [&str; 2] = [ORDERS, LEDGER];
 
-/// A stream that keeps its records for [`VISITS_MAX_AGE`]. No application subscribes to it.
+/// A stream that retains its records for [`VISITS_MAX_AGE`] and has no subscriber.
 pub(super) const VISITS: &str = "visits";
 pub(super) const VISITS_MAX_AGE: Duration = Duration::from_secs(5);
 
-/// Between two looks at what should come.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The interval at which conditions are polled.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Founds the cluster, with its streams and a subscription. Asks until all is there.
-pub(super) async fn found(network: &Network, mode: DeliveryMode) -> anyhow::Result<()> {
+/// Bootstraps the cluster and declares its streams and subscription, retrying until all exist.
+pub(super) async fn bootstrap(network: &Network, mode: DeliveryMode) -> anyhow::Result<()> {
     let mut admin = admin(network)?;
-    while !is_founded(&mut admin, mode).await? {
-        sleep(LOOK_EVERY).await;
+    while !try_bootstrap(&mut admin, mode).await? {
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// `false`: the Writer did not answer, or is not elected yet.
-async fn is_founded(admin: &mut AdminClient<Channel>, mode: DeliveryMode) -> anyhow::Result<bool> {
+/// Makes one bootstrap attempt. Returns `false` if the Writer is unavailable or not yet elected.
+async fn try_bootstrap(
+    admin: &mut AdminClient<Channel>,
+    mode: DeliveryMode,
+) -> anyhow::Result<bool> {
     let cluster_id = CLUSTER.to_vec();
     let object = |name: &str| {
         Some(ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() })
@@ -83,12 +86,12 @@ async fn is_founded(admin: &mut AdminClient<Channel>, mode: DeliveryMode) -> any
     };
     let subscriptions = vec![subscription];
     let request = PutSubscriptionsRequest { cluster_id: cluster_id.into(), subscriptions };
-    let Ok(answer) = admin.put_subscriptions(request).await else { return Ok(false) };
-    let answer = answer.into_inner();
+    let Ok(response) = admin.put_subscriptions(request).await else { return Ok(false) };
+    let response = response.into_inner();
     let refused: Vec<_> =
-        answer.results.iter().filter_map(|result| result.refused.as_ref()).collect();
+        response.results.iter().filter_map(|result| result.refused.as_ref()).collect();
     let may_retry = refused.iter().all(|refusal| refusal.retry);
-    ensure!(may_retry, "the subscription was refused: {answer:?}");
+    ensure!(may_retry, "the subscription was refused: {response:?}");
     Ok(refused.is_empty())
 }
 
@@ -97,15 +100,15 @@ pub(super) fn admin(network: &Network) -> anyhow::Result<AdminClient<Channel>> {
     Ok(AdminClient::new(pyramid_protocol::net::channel(connect, ADMIN)?))
 }
 
-/// What the Writer says of itself.
+/// Returns the Writer's status.
 pub(super) async fn info_of_writer(network: &Network) -> anyhow::Result<GetInfoResponse> {
     Ok(admin(network)?.get_info(GetInfoRequest {}).await?.into_inner())
 }
 
-/// Waits until the Writer wraps with this key, and nothing needs an older one.
-pub(super) async fn rotated(network: &Network, kek_id: &str) -> anyhow::Result<()> {
+/// Waits until the Writer wraps with this key and no longer needs an older one.
+pub(super) async fn wait_rotated(network: &Network, kek_id: &str) -> anyhow::Result<()> {
     loop {
-        // It may be starting.
+        // The call fails while the Writer is starting.
         let keks = info_of_writer(network).await.map(|info| info.keks).unwrap_or_default();
         if let Some((newest, older)) = keks.split_last()
             && newest.id == kek_id
@@ -113,15 +116,12 @@ pub(super) async fn rotated(network: &Network, kek_id: &str) -> anyhow::Result<(
         {
             return Ok(());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Appends the records of these numbers at once, and once. Returns the offset after them.
-///
-/// # Errors
-///
-/// Something is broken. They may have been written.
+/// Sends the numbered records as one append without retries and returns the next offset. After an
+/// error, the records may still have been written.
 pub(super) async fn append(
     network: &Network,
     stream: &str,
@@ -132,10 +132,12 @@ pub(super) async fn append(
         |number| Record { value: record_body(number, value_bytes).into(), headers: vec![] };
     let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?.bytes().clone();
     let request = AppendRequest { stream: stream.to_owned(), records, ..AppendRequest::default() };
-    let answers = writer(network)?.append(tokio_stream::iter([request])).await?;
-    match answers.into_inner().message().await?.context("an append has no answer")?.answer {
-        Some(Answer::Appended(appended)) => appended.next_offset.context("an append has no end"),
-        answer => bail!("an append was not done: {answer:?}"),
+    let responses = writer(network)?.append(tokio_stream::iter([request])).await?;
+    match responses.into_inner().message().await?.context("append has no response")?.answer {
+        Some(Answer::Appended(appended)) => {
+            appended.next_offset.context("response has no next offset")
+        }
+        response => bail!("append failed: {response:?}"),
     }
 }
 
@@ -149,18 +151,18 @@ async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<Stream
     writer.get_stream(request).await.ok().map(tonic::Response::into_inner)
 }
 
-/// What the Writer says of a stream, as soon as it serves.
+/// Returns the state of a stream as soon as the Writer is available.
 pub(super) async fn info_of_stream(network: &Network, stream: &str) -> anyhow::Result<StreamInfo> {
     let mut writer = writer(network)?;
     loop {
         match info(&mut writer, stream).await {
             Some(info) => return Ok(info),
-            None => sleep(LOOK_EVERY).await,
+            None => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// Seals what the stream holds and waits until all of it is in the object store.
+/// Seals the stream and waits until all of it is in the object store.
 pub(super) async fn ship(
     network: &Network,
     stream: &str,
@@ -169,16 +171,16 @@ pub(super) async fn ship(
     let mut writer = writer(network)?;
     let seal = SealRequest { stream: stream.to_owned(), stream_id: None };
     while writer.seal(seal.clone()).await.is_err() {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let op = recorder.invoke("judge", Call::Chunks { stream: stream.to_owned() });
+    let op = recorder.invoke("checker", Call::Chunks { stream: stream.to_owned() });
     loop {
         if let Some(info) = info(&mut writer, stream).await
             && info.shipped_offset == info.next_offset
         {
-            recorder.ok("judge", op, Outcome::Chunks { count: info.chunk_count });
+            recorder.ok("checker", op, Outcome::Chunks { count: info.chunk_count });
             return Ok(());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,17 +1,16 @@
-//! The application: a table and its positions in a database with transactions, in memory.
+//! The simulated application: tables and positions in a transactional in-memory database.
 //!
-//! A push is one transaction. Between its begin and its commit, and between the commit and the
-//! answer, time passes, so that the application can die in both places.
+//! A push is one transaction. Time passes before the commit and between the commit and the
+//! response, so the application can die at either point.
 //!
-//! It may run in several pods, which use one database and die together.
-//!
-//! Who pushes what, as the application sees it.
+//! The application may run in several pods, which share one database and die together.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use parking_lot::Mutex;
 use pyramid_e2e::history::{Call, Outcome, Recorder};
 use pyramid_e2e::readers::piece;
 use pyramid_protocol::Batch;
@@ -32,31 +31,31 @@ use tonic::{Request, Response, Status};
 use super::network::{Host, Network};
 use super::pusher::PODS_MAX;
 
-/// Where it serves in a pod.
+/// Returns the application's address in a pod.
 pub(super) fn address(pod: usize) -> String {
     format!("application-{pod}:50051")
 }
 
-/// Its name in the history.
+/// The application's name in the history.
 const NAME: &str = "application";
 
-/// Of so many pushes, one is accepted in part and one is put off.
-const ODDITY: u32 = 20;
+/// One in this many pushes is accepted partially, and one is deferred.
+const UNUSUAL_ONE_IN: u32 = 20;
 
-/// How long it asks for. Unit: milliseconds.
-const PUT_OFF_MS: u32 = 5;
+/// The retry delay that a deferred push requests.
+const RETRY_AFTER_MS: u32 = 5;
 
-/// A step of a transaction takes up to this long. Unit: milliseconds.
+/// The maximum duration of one step of a transaction.
 const STEP_MS_MAX: u64 = 3;
 
-/// What the application cannot do. A new process has the same defect.
+/// A defect of the application, which persists across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Defect {
     #[default]
     None,
-    /// It needs this long for each record, and rolls back when the pusher gives up.
+    /// Each record takes this long, and the transaction is rolled back if the pusher times out.
     Slow(Duration),
-    /// It fails at the record with this offset, in each stream.
+    /// Processing fails at this offset in every stream.
     PoisonRecord(u64),
 }
 
@@ -77,10 +76,10 @@ impl Defect {
     }
 }
 
-/// What a stream left in the database.
+/// The stored state of one stream.
 #[derive(Clone, Debug, Default)]
 struct Table {
-    /// Numbers of the records by their offsets.
+    /// The record numbers by offset.
     rows: BTreeMap<u64, u64>,
     position: Option<Position>,
 }
@@ -93,43 +92,44 @@ pub(super) struct Application {
     recorder: Arc<Recorder>,
     network: Network,
     rng: StdRng,
-    /// The processes.
+    /// The server tasks of all pods.
     running: JoinSet<()>,
     life: CancellationToken,
 }
 
-/// Clones are the same database.
+/// A shared handle to the database.
 #[derive(Clone, Default)]
-pub(super) struct Database(Arc<Mutex<Inner>>);
+pub(super) struct Database(Arc<Mutex<DatabaseState>>);
 
 #[derive(Default)]
-struct Inner {
+struct DatabaseState {
     tables: BTreeMap<String, Table>,
-    /// A push made no sense; it fails the run.
-    wrong: Option<String>,
+    /// The error from an invalid push, which fails the run.
+    error: Option<String>,
 }
 
 impl Database {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn table(&self, stream: &str) -> anyhow::Result<Table> {
-        let inner = self.inner();
-        ensure!(inner.wrong.is_none(), "the application was pushed nonsense: {:?}", inner.wrong);
+        let inner = self.0.lock();
+        ensure!(
+            inner.error.is_none(),
+            "the application received an invalid push: {:?}",
+            inner.error
+        );
         Ok(inner.tables.get(stream).cloned().unwrap_or_default())
     }
 
-    /// Undoes all from this offset on, as a person does when records are gone that it has applied.
-    pub(super) fn set_back(&self, stream: &str, offset: u64) {
-        if let Some(Table { rows, position: Some(position) }) = self.inner().tables.get_mut(stream)
+    /// Rolls the table back to this offset, as an administrator would after applied records are
+    /// lost.
+    pub(super) fn roll_back(&self, stream: &str, offset: u64) {
+        if let Some(Table { rows, position: Some(position) }) = self.0.lock().tables.get_mut(stream)
         {
             rows.retain(|row, _| *row < offset);
             position.offset = position.offset.min(offset);
         }
     }
 
-    /// Where the application is in a stream.
+    /// Returns the stored offset of a stream.
     pub(super) fn position(&self, stream: &str) -> anyhow::Result<Option<u64>> {
         Ok(self.table(stream)?.position.map(|position| position.offset))
     }
@@ -164,7 +164,7 @@ impl Application {
             let accept = self.network.listen(Host::Application, &address(pod));
             self.running.spawn(async move {
                 let serving = server().add_service(ConsumerServer::new(service));
-                // It ends when it is killed.
+                // The server runs until the application is killed.
                 drop(serving.serve_with_incoming(incoming(accept)).await);
             });
         }
@@ -174,7 +174,7 @@ impl Application {
         self.defect.send_replace(defect);
     }
 
-    /// How far the application can come in a stream that ends at `end`.
+    /// Returns the offset that the application can reach in a stream that ends at `end`.
     pub(super) fn processable(&self, end: u64) -> u64 {
         match *self.defect.borrow() {
             Defect::PoisonRecord(offset) => end.min(offset),
@@ -182,14 +182,14 @@ impl Application {
         }
     }
 
-    /// Ends the processes. What they had not committed is rolled back.
+    /// Kills the processes, which rolls back their open transactions.
     pub(super) fn kill(&mut self) {
         self.life.cancel();
         self.running.abort_all();
         self.network.cut_off(Host::Application);
     }
 
-    /// Loses all that it has ever stored. It must be down.
+    /// Discards all stored data. The application must be down.
     pub(super) fn lose_database(&mut self) {
         self.database = Database::default();
     }
@@ -205,11 +205,11 @@ impl Application {
     pub(super) fn record_effects(&self, stream: &str, complete: bool) -> anyhow::Result<()> {
         let application = NAME.to_owned();
         let call = Call::Effects { application, stream: stream.to_owned(), complete };
-        let op = self.recorder.invoke("judge", call);
+        let op = self.recorder.invoke("checker", call);
         let Table { rows, position } = self.database.table(stream)?;
         let position = position.map(|position| position.offset);
         let rows = rows.into_iter().collect();
-        self.recorder.ok("judge", op, Outcome::Effects { rows, position });
+        self.recorder.ok("checker", op, Outcome::Effects { rows, position });
         Ok(())
     }
 }
@@ -217,7 +217,7 @@ impl Application {
 /// The process of one pod.
 struct Service {
     pod: usize,
-    /// A call of a dead process must not go on, wherever its task is.
+    /// Cancelled when the process dies, which aborts its calls on whichever task they run.
     life: CancellationToken,
     defect: watch::Receiver<Defect>,
     database: Database,
@@ -226,16 +226,20 @@ struct Service {
     rng: Mutex<StdRng>,
 }
 
-/// What is decided about a push before its transaction begins.
-enum Mood {
-    Accepts,
-    AcceptsAPart,
-    IsBusy,
+/// How the application handles a push, drawn before its transaction starts.
+enum PushHandling {
+    Accept,
+    AcceptPart,
+    Defer,
 }
 
 impl Service {
-    async fn answer(&self, push: PushRequest, under_way: UnderWay) -> anyhow::Result<Answer> {
-        let next = push.next.context("the push does not say where it ends")?;
+    async fn handle_push(
+        &self,
+        push: PushRequest,
+        in_flight: InFlightPush,
+    ) -> anyhow::Result<Answer> {
+        let next = push.next.context("push has no next position")?;
         let base = push.base.map(|base| base.offset);
         let mut records = Vec::new();
         for batch in push.batches {
@@ -252,10 +256,10 @@ impl Service {
                 records: records.clone(),
             },
         );
-        let (mood, left, before, after) = self.draw(records.len());
-        if let Mood::IsBusy = mood {
+        let (handling, left, before, after) = self.draw(records.len());
+        if let PushHandling::Defer = handling {
             self.recorder.fail(NAME, op, "not ready");
-            return Ok(Answer::NotReady(NotReady { retry_after_ms: PUT_OFF_MS }));
+            return Ok(Answer::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
         }
         let work = self.defect.borrow().time_for(records.len());
         sleep(before + work).await;
@@ -263,7 +267,7 @@ impl Service {
         let stored = self.commit(&stream, push.base, accepted, &records);
         match stored {
             Ok(()) => {
-                under_way.is_accepted();
+                in_flight.record_accepted();
                 self.recorder.ok(NAME, op, Outcome::Accepted { next: accepted.offset });
                 sleep(after).await;
                 Ok(Answer::Accepted(Accepted { next: Some(accepted) }))
@@ -275,11 +279,8 @@ impl Service {
         }
     }
 
-    /// One conditional update, with its effects.
-    ///
-    /// # Errors
-    ///
-    /// Where the application is instead.
+    /// Stores the records and the position if the stored position equals `base`. Otherwise returns
+    /// the stored position as the error.
     fn commit(
         &self,
         stream: &str,
@@ -287,33 +288,33 @@ impl Service {
         accepted: Position,
         records: &[u64],
     ) -> Result<(), Option<Position>> {
-        let mut inner = self.database.inner();
+        let mut inner = self.database.0.lock();
         let table = inner.tables.entry(stream.to_owned()).or_default();
         if table.position != base {
             return Err(table.position);
         }
-        let begin = base.map_or(accepted.offset, |base| base.offset);
-        let rows = (begin..accepted.offset).zip(records.iter().copied());
+        let start = base.map_or(accepted.offset, |base| base.offset);
+        let rows = (start..accepted.offset).zip(records.iter().copied());
         table.rows.extend(rows);
         table.position = Some(accepted);
         Ok(())
     }
 
-    /// How a push goes: how many of its records are left out, and how long both steps take.
-    fn draw(&self, records: usize) -> (Mood, u64, Duration, Duration) {
-        let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Draws how a push is handled, how many records are left out, and the duration of both steps.
+    fn draw(&self, records: usize) -> (PushHandling, u64, Duration, Duration) {
+        let mut rng = self.rng.lock();
         let mut step = || Duration::from_millis(rng.random_range(0..=STEP_MS_MAX));
         let (before, after) = (step(), step());
-        let mood = match rng.random_range(0..ODDITY) {
-            0 => Mood::IsBusy,
-            1 if records > 0 => Mood::AcceptsAPart,
-            _ => Mood::Accepts,
+        let handling = match rng.random_range(0..UNUSUAL_ONE_IN) {
+            0 => PushHandling::Defer,
+            1 if records > 0 => PushHandling::AcceptPart,
+            _ => PushHandling::Accept,
         };
-        let left = match mood {
-            Mood::AcceptsAPart => rng.random_range(0..records as u64),
-            Mood::Accepts | Mood::IsBusy => 0,
+        let left = match handling {
+            PushHandling::AcceptPart => rng.random_range(0..records as u64),
+            PushHandling::Accept | PushHandling::Defer => 0,
         };
-        (mood, left, before, after)
+        (handling, left, before, after)
     }
 }
 
@@ -324,99 +325,95 @@ impl Consumer for Service {
         if self.defect.borrow().fails_at(&push) {
             return Err(Status::unknown("a record cannot be processed"));
         }
-        let under_way = self.pushes.begin(&push.stream, self.pod);
-        let answer = tokio::select! {
+        let in_flight = self.pushes.start(&push.stream, self.pod);
+        let response = tokio::select! {
             biased;
             () = self.life.cancelled() => return Err(Status::unavailable("the process is dead")),
-            answer = self.answer(push, under_way) => answer,
+            response = self.handle_push(push, in_flight) => response,
         };
-        match answer {
-            Ok(answer) => Ok(Response::new(PushResponse { answer: Some(answer) })),
+        match response {
+            Ok(response) => Ok(Response::new(PushResponse { answer: Some(response) })),
             Err(error) => {
                 let text = format!("{error:#}");
-                self.database.inner().wrong = Some(text.clone());
+                self.database.0.lock().error = Some(text.clone());
                 Err(Status::internal(text))
             }
         }
     }
 }
 
-/// The pushes to an application, by streams and pods. Clones are the same.
+/// A shared record of which pod pushes which stream.
 #[derive(Clone, Default)]
 pub(super) struct Pushes(Arc<Mutex<PushesState>>);
 
 #[derive(Default)]
 struct PushesState {
-    /// The pods of those that are on their way.
-    under_way: BTreeMap<String, Vec<usize>>,
-    /// How many were accepted.
+    /// The pods with a push in flight, per stream.
+    in_flight: BTreeMap<String, Vec<usize>>,
+    /// The number of accepted pushes per stream and pod.
     accepted: BTreeMap<(String, usize), u64>,
-    /// The pod of the last one that was accepted.
+    /// The pod of the last accepted push, per stream.
     last: BTreeMap<String, usize>,
     takeovers: u64,
-    disputed: Option<String>,
+    contended: Option<String>,
 }
 
-/// A push that is on its way until this is dropped.
-pub(super) struct UnderWay {
+/// Marks a push as in flight until it is dropped.
+pub(super) struct InFlightPush {
     pushes: Pushes,
     stream: String,
     pod: usize,
 }
 
 impl Pushes {
-    pub(super) fn begin(&self, stream: &str, pod: usize) -> UnderWay {
-        let mut inner = self.inner();
-        let pods = inner.under_way.entry(stream.to_owned()).or_default();
-        let is_disputed = pods.iter().any(|other| *other != pod);
+    pub(super) fn start(&self, stream: &str, pod: usize) -> InFlightPush {
+        let mut inner = self.0.lock();
+        let pods = inner.in_flight.entry(stream.to_owned()).or_default();
+        let is_contended = pods.iter().any(|other| *other != pod);
         pods.push(pod);
-        if is_disputed {
-            inner.disputed = Some(stream.to_owned());
+        if is_contended {
+            inner.contended = Some(stream.to_owned());
         }
-        UnderWay { pushes: self.clone(), stream: stream.to_owned(), pod }
+        InFlightPush { pushes: self.clone(), stream: stream.to_owned(), pod }
     }
 
-    /// A stream that several pods have pushed at the same time.
-    pub(super) fn disputed(&self) -> Option<String> {
-        self.inner().disputed.clone()
+    /// Returns a stream that several pods pushed concurrently, if there was one.
+    pub(super) fn contended(&self) -> Option<String> {
+        self.0.lock().contended.clone()
     }
 
-    /// How many pushes of a stream were accepted from a pod.
+    /// Returns the number of pushes of a stream that were accepted from a pod.
     pub(super) fn accepted(&self, stream: &str, pod: usize) -> u64 {
-        self.inner().accepted.get(&(stream.to_owned(), pod)).copied().unwrap_or(0)
+        self.0.lock().accepted.get(&(stream.to_owned(), pod)).copied().unwrap_or(0)
     }
 
-    /// Whose push of a stream was accepted last.
+    /// Returns the pod whose push of a stream was accepted last.
     pub(super) fn last(&self, stream: &str) -> Option<usize> {
-        self.inner().last.get(stream).copied()
+        self.0.lock().last.get(stream).copied()
     }
 
-    /// How often a push was accepted of another pod than the one before.
+    /// Returns how often consecutive accepted pushes came from different pods.
     pub(super) fn takeovers(&self) -> u64 {
-        self.inner().takeovers
-    }
-
-    fn inner(&self) -> MutexGuard<'_, PushesState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().takeovers
     }
 }
 
-impl UnderWay {
-    pub(super) fn is_accepted(&self) {
+impl InFlightPush {
+    pub(super) fn record_accepted(&self) {
         let (stream, pod) = (self.stream.clone(), self.pod);
-        let mut inner = self.pushes.inner();
+        let mut inner = self.pushes.0.lock();
         let before = inner.last.insert(stream.clone(), pod);
         inner.takeovers += u64::from(before.is_some_and(|before| before != pod));
         *inner.accepted.entry((stream, pod)).or_default() += 1;
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightPush {
     fn drop(&mut self) {
-        let mut inner = self.pushes.inner();
-        let pods = inner.under_way.entry(self.stream.clone()).or_default();
-        if let Some(place) = pods.iter().position(|pod| *pod == self.pod) {
-            pods.remove(place);
+        let mut inner = self.pushes.0.lock();
+        let pods = inner.in_flight.entry(self.stream.clone()).or_default();
+        if let Some(index) = pods.iter().position(|pod| *pod == self.pod) {
+            pods.remove(index);
         }
     }
 }

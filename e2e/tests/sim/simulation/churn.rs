@@ -1,5 +1,5 @@
-//! Hours in which streams come, are trimmed and go, and keys are rotated, while the Writer crashes and
-//! the object store fails. Afterwards the store has what the log refers to, and nothing else.
+//! Simulates hours of stream creation, trimming, deletion and key rotation, with Writer crashes and
+//! store faults. Afterwards, the store must contain exactly the objects that the log references.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,32 +20,32 @@ use super::admin::{self, CLUSTER};
 use super::idle;
 use super::machine::{Crash, Machine};
 use super::network::Network;
-use super::objects::{self, referred};
+use super::objects::{self, referenced};
 use super::plan::Plan;
 
-/// What is done to streams, one thing after the other.
+/// The number of random actions.
 const STEPS: u32 = 200;
 
-/// Between two of them, at most.
+/// The maximum pause between two actions.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// A call is given up after this time; whether it was done is no matter.
+/// The timeout of a call. Whether the call took effect does not matter.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the Writer has for what is left to do.
+/// The time that the Writer gets to finish its background work.
 const SETTLED_WITHIN: Duration = Duration::from_secs(1_200);
 
-/// How many streams there are at most.
+/// The maximum number of streams.
 const NAMES: u32 = 6;
 
-/// What a run has seen.
+/// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Churned {
-    /// Objects that were there at some time and are not at the end.
+pub(crate) struct ChurnStats {
+    /// The number of objects that existed at some point and were deleted.
     pub(crate) gone: usize,
-    /// Objects at the end.
+    /// The number of objects at the end.
     pub(crate) left: usize,
-    /// Crashes of the Writer.
+    /// The number of Writer crashes.
     pub(crate) crashes: u32,
 }
 
@@ -53,18 +53,14 @@ struct Churn {
     network: Network,
     machine: Machine,
     rng: StdRng,
-    /// Of what is declared next.
+    /// The generation of the most recent stream declaration.
     generation: u64,
     crashes: u32,
     seen: BTreeSet<ObjectKey>,
 }
 
-/// Runs the hours of this seed.
-///
-/// # Errors
-///
-/// What should have been deleted, or should not.
-pub(crate) async fn churn(seed: u64) -> anyhow::Result<Churned> {
+/// Runs the simulation for this seed. Fails if an object was wrongly kept or deleted.
+pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = Plan::draw(&mut rng);
     let network = Network::new(rng.random(), plan.latency_max);
@@ -73,18 +69,18 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<Churned> {
     let (generation, crashes) = (1, 0);
     let mut churn = Churn { network, machine, rng, generation, crashes, seen: BTreeSet::new() };
     churn.machine.start();
-    admin::found(&churn.network, DeliveryMode::Broadcast).await?;
+    admin::bootstrap(&churn.network, DeliveryMode::Broadcast).await?;
     for _ in 0..STEPS {
         churn.step().await?;
     }
     churn.machine.store.clear_faults();
-    churn.pass(SETTLED_WITHIN).await?;
-    idle::idle(&mut churn.machine).await.context("after streams came and went")?;
+    churn.advance(SETTLED_WITHIN).await?;
+    idle::idle(&mut churn.machine).await.context("after the churn")?;
     churn.forget_old_keks().await?;
     churn.machine.stop();
-    churn.machine.ended().await??;
+    churn.machine.wait_for_exit().await??;
     objects::verify(&churn.machine).await?;
-    churn.judge()
+    churn.verify()
 }
 
 impl Churn {
@@ -119,25 +115,25 @@ impl Churn {
             _ => self.machine.store.clear_faults(),
         }
         let pause = self.pause();
-        self.pass(pause).await
+        self.advance(pause).await
     }
 
     fn pause(&mut self) -> Duration {
         PAUSE_MAX.mul_f64(self.rng.random_range(0.0..1.0))
     }
 
-    async fn pass(&mut self, time: Duration) -> anyhow::Result<()> {
+    async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
         self.seen.extend(self.machine.store.objects().into_iter().map(|(key, _)| key));
         tokio::select! {
-            ended = self.machine.ended() => match ended? {
+            ended = self.machine.wait_for_exit() => match ended? {
                 Ok(()) => bail!("the Writer stopped"),
-                Err(error) => Err(error).context("the Writer stopped by itself"),
+                Err(error) => Err(error).context("the Writer stopped unexpectedly"),
             },
             () = sleep(time) => Ok(()),
         }
     }
 
-    /// Makes a stream, or changes how long it keeps its records.
+    /// Creates a stream or changes its retention.
     async fn put(&mut self, name: String) -> anyhow::Result<()> {
         self.generation += 1;
         let settings = StreamSettings {
@@ -158,18 +154,18 @@ impl Churn {
         };
         let request = PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
         let mut admin = admin::admin(&self.network)?;
-        tried(admin.put_streams(request)).await;
+        try_call(admin.put_streams(request)).await;
         Ok(())
     }
 
     async fn append(&mut self, stream: String) {
         let (count, value_bytes) = (self.rng.random_range(1..20), self.rng.random_range(10..400));
-        tried(admin::append(&self.network, &stream, 0..count, value_bytes)).await;
+        try_call(admin::append(&self.network, &stream, 0..count, value_bytes)).await;
     }
 
     async fn seal(&self, stream: String) -> anyhow::Result<()> {
         let mut writer = admin::writer(&self.network)?;
-        tried(writer.seal(SealRequest { stream, stream_id: None })).await;
+        try_call(writer.seal(SealRequest { stream, stream_id: None })).await;
         Ok(())
     }
 
@@ -178,7 +174,7 @@ impl Churn {
         let first_offset = self.rng.random_range(0..=info.next_offset);
         let request = TrimRequest { stream: name, stream_id: Some(info.stream_id), first_offset };
         let mut writer = admin::writer(&self.network)?;
-        tried(writer.trim(request)).await;
+        try_call(writer.trim(request)).await;
         Ok(())
     }
 
@@ -187,47 +183,47 @@ impl Churn {
         let cluster_id = CLUSTER.to_vec().into();
         let request = DeleteStreamRequest { cluster_id, name, stream_id: info.stream_id };
         let mut admin = admin::admin(&self.network)?;
-        tried(admin.delete_stream(request)).await;
+        try_call(admin.delete_stream(request)).await;
         Ok(())
     }
 
     async fn info(&self, name: &str) -> anyhow::Result<Option<StreamInfo>> {
         let request = GetStreamRequest { stream: name.to_owned(), min_next_offset: None };
         let mut writer = admin::writer(&self.network)?;
-        Ok(tried(writer.get_stream(request)).await.map(tonic::Response::into_inner))
+        Ok(try_call(writer.get_stream(request)).await.map(tonic::Response::into_inner))
     }
 
-    /// Nothing needs them any more.
+    /// Removes the older KEKs once the Writer no longer needs them.
     async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
         let keks = self.machine.key_file.keks()?;
-        let rotated = admin::rotated(&self.network, keks.newest_id());
-        timeout(CALL_TIMEOUT, rotated).await.context("something needs an older key")??;
+        let rotated = admin::wait_rotated(&self.network, keks.newest_id());
+        timeout(CALL_TIMEOUT, rotated).await.context("an older key is still in use")??;
         self.machine.key_file.forget_old()
     }
 
-    /// Compares what lies in the store with what the log refers to.
-    fn judge(&self) -> anyhow::Result<Churned> {
+    /// Compares the objects in the store with those that the log references.
+    fn verify(&self) -> anyhow::Result<ChurnStats> {
         let found = checkpoint::find(&self.machine.disk, &CLUSTER)?;
-        let state = found.newest.context("a clean stop leaves a checkpoint")?.image.state;
+        let state = found.newest.context("no checkpoint after a clean stop")?.image.state;
         ensure!(state.all_deleting().count() == 0, "a deleted stream still has objects");
         let names = objects::names()?;
         let objects = self.machine.store.objects().into_iter().map(|(key, _)| key);
         let (snapshots, others): (BTreeSet<_>, BTreeSet<_>) =
             objects.partition(|key| names.parse_snapshot(key).is_some());
-        let expected = referred(&state, &names);
+        let expected = referenced(&state, &names);
         let lost: Vec<_> = expected.difference(&others).collect();
         let left: Vec<_> = others.difference(&expected).collect();
-        ensure!(lost.is_empty(), "the log refers to what is gone: {lost:?}");
-        ensure!(left.is_empty(), "nobody needs what is left: {left:?}");
-        let newest = state.snapshot().context("snapshots were published")?;
+        ensure!(lost.is_empty(), "referenced objects are missing: {lost:?}");
+        ensure!(left.is_empty(), "orphaned objects remain: {left:?}");
+        let newest = state.snapshot().context("no snapshot was published")?;
         let newest = names.snapshot(newest.epoch, newest.index, newest.term, newest.r);
         ensure!(snapshots.contains(&newest) && snapshots.len() <= 3, "{newest}, {snapshots:?}");
         let left = others.len() + snapshots.len();
-        Ok(Churned { gone: self.seen.len().saturating_sub(left), left, crashes: self.crashes })
+        Ok(ChurnStats { gone: self.seen.len().saturating_sub(left), left, crashes: self.crashes })
     }
 }
 
-/// What became of a call, if it was answered in time. Whether it was done is no matter.
-async fn tried<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
+/// Returns the response if the call succeeded in time. Failures are expected and ignored.
+async fn try_call<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
     timeout(CALL_TIMEOUT, call).await.ok()?.ok()
 }

@@ -1,5 +1,5 @@
-//! What a Writer does by itself while nothing breaks: next to nothing when it is idle, and snapshots in
-//! time, however long a stream keeps its only record in the log.
+//! The background work of a healthy Writer: almost none when it is idle, and timely snapshots even
+//! if a cold stream keeps a record in the WAL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
-use super::admin::{self, LEDGER, LOOK_EVERY, ORDERS, STREAMS};
+use super::admin::{self, LEDGER, ORDERS, POLL_INTERVAL, STREAMS};
 use super::application::Application;
 use super::machine::Machine;
 use super::network::Network;
@@ -21,35 +21,33 @@ use super::objects;
 use super::plan::{Plan, Sizes};
 use super::pusher::Pusher;
 
-/// After the last append, all that comes of it is done within this time: chunks, checkpoints,
-/// snapshots.
+/// The time after the last append within which chunks, checkpoints and snapshots are complete.
 const QUIET_AFTER: Duration = Duration::from_secs(600);
 
-/// How long an idle Writer is watched. It appends an entry with the time an hour after the last one, and
-/// checks that every ten minutes.
+/// How long an idle Writer is observed. It appends a time entry an hour after the last entry, and
+/// checks for that every ten minutes.
 const WATCHED: Duration = Duration::from_secs(72 * 60);
 
-/// A chunk is sealed at this age if nobody says otherwise.
+/// The default age at which a chunk is sealed.
 const CHUNK_AGE: Duration = Duration::from_secs(600);
 
-/// Records of one append.
+/// The number of records per append.
 const RECORDS: u64 = 16;
 
-/// Watches a Writer that gets no calls. Returns how often it has called the object store.
+/// Observes a Writer that receives no calls and returns its number of object store requests.
 ///
 /// # Errors
-///
-/// It has appended more than one entry, has written more than one checkpoint, or has changed objects.
+/// Fails unless it appends exactly one entry, writes at most one checkpoint and changes no object.
 pub(super) async fn idle(machine: &mut Machine) -> anyhow::Result<u64> {
     let (operations, store) = (machine.disk.operations(), Arc::clone(&machine.store));
     let (changes, calls, last) = (store.changes(), store.calls(), last_entry(machine)?);
     tokio::select! {
-        ended = machine.ended() => bail!("the Writer ended: {:?}", ended?),
+        ended = machine.wait_for_exit() => bail!("the Writer exited: {:?}", ended?),
         () = sleep(WATCHED) => {}
     }
     let entries = last_entry(machine)? - last;
     ensure!(entries == 1, "an idle Writer appended {entries} entries");
-    // Its log is so short that one entry may make a checkpoint due.
+    // The log is so short that a single entry can trigger a checkpoint.
     let written = machine.disk.trace().into_iter().skip(operations);
     let checkpoints = written
         .filter(|one| one.kind == OperationKind::Rename && one.path.ends_with(".ckpt"))
@@ -59,34 +57,30 @@ pub(super) async fn idle(machine: &mut Machine) -> anyhow::Result<u64> {
     Ok(store.calls() - calls)
 }
 
-/// Index of the last entry in the Writer's log.
+/// Returns the index of the last entry in the Writer's log.
 fn last_entry(machine: &Machine) -> anyhow::Result<u64> {
-    let state = objects::known(machine)?.context("the Writer has no log")?;
+    let state = objects::recovered_state(machine)?.context("the Writer has no log")?;
     Ok(state.applied().map_or(0, |applied| applied.index))
 }
 
-/// A system in which all is done. See [`idle`].
-///
-/// # Errors
-///
-/// Those of [`idle`].
+/// Delivers a few records, lets the system settle, and then runs [`idle`].
 pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = Plan::draw(&mut rng);
     let network = Network::new(rng.random(), plan.latency_max);
     let mut machine = Machine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
-    let recorder = Arc::new(Recorder::begin());
+    let recorder = Arc::new(Recorder::start());
     let mut application = Application::new(&recorder, &network, rng.random());
     let mut pusher = Pusher::new(0, &network, &machine.store, rng.random());
     machine.start();
-    admin::found(&network, DeliveryMode::Exclusive).await?;
+    admin::bootstrap(&network, DeliveryMode::Exclusive).await?;
     application.start();
     pusher.start()?;
     for stream in STREAMS {
         admin::append(&network, stream, 0..RECORDS, 100).await?;
-        // Its pusher stays, and goes on to report.
+        // The pusher stays attached and keeps reporting its position.
         while application.database().position(stream)? != Some(RECORDS) {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     sleep(QUIET_AFTER).await;
@@ -94,12 +88,11 @@ pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     idle(&mut machine).await
 }
 
-/// Appends to one stream until a snapshot is published, while the only record of another one is too
-/// young to be sealed. Returns how much of its budget the log has used at most. Unit: percent.
+/// Appends to one stream until a snapshot is published, while the only record of another stream is
+/// too young to be sealed. Returns the peak usage of the WAL budget in percent.
 ///
 /// # Errors
-///
-/// The record has become old enough.
+/// Fails if no snapshot is published before that record reaches the chunk age.
 pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
     let segment_bytes = 64 << 10;
     let sizes = Sizes {
@@ -113,16 +106,16 @@ pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
     let network = Network::new(seed, Duration::from_millis(1));
     let mut machine = Machine::new(&sizes, &network, seed)?;
     machine.start();
-    admin::found(&network, DeliveryMode::Broadcast).await?;
+    admin::bootstrap(&network, DeliveryMode::Broadcast).await?;
     admin::append(&network, LEDGER, 0..1, 100).await?;
-    let (began, mut next, mut used_max) = (Instant::now(), 1, 0);
+    let (started, mut next, mut used_max) = (Instant::now(), 1, 0);
     while !has_snapshot(&machine.store) {
         admin::append(&network, ORDERS, next..next + RECORDS, 1_000).await?;
         next += RECORDS;
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         let info = admin::info_of_writer(&network).await?;
         used_max = used_max.max(100 * info.wal_bytes / info.wal_bytes_max);
-        ensure!(began.elapsed() < CHUNK_AGE, "no snapshot was published in time");
+        ensure!(started.elapsed() < CHUNK_AGE, "no snapshot was published in time");
     }
     Ok(used_max)
 }

@@ -1,6 +1,4 @@
-//! The machine of the Writer: its disk, its clock, and the real replica on them.
-//!
-//! The key file of the Writer. It is a real one: the Writer reads it by itself, again and again.
+//! The Writer's simulated machine: its disk, clock and key file, and the real replica.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,40 +30,40 @@ use super::network::{Host, Network};
 use super::objects;
 use super::plan::Sizes;
 
-/// Where the Writer serves, and where its Admin service is.
+/// The addresses of the Writer's stream API and Admin service.
 pub(super) const WRITER: &str = "writer:7400";
 pub(super) const ADMIN: &str = "writer:7402";
 
-/// The wall clock when a run begins. Unit: milliseconds since 1970.
-const BEGAN_MS: u64 = 1_800_000_000_000;
+/// The wall clock at the start of a run, in Unix milliseconds.
+const START_MS: u64 = 1_800_000_000_000;
 
-/// What a crash leaves on the disk.
+/// The kind of crash, which determines what survives on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Crash {
-    /// Only the process dies: the cache of the operating system stays.
+    /// Only the process dies, and the page cache survives.
     Kill,
-    /// Of what was not synced, any part may be there.
+    /// Any subset of the unsynced data may survive.
     PowerCut,
-    /// Nothing is there that was not synced.
+    /// No unsynced data survives.
     LostCache,
 }
 
-/// What makes a Writer, and the one that runs.
+/// A Writer's environment and its current process.
 pub(super) struct Machine {
     pub(super) disk: SimDisk,
     pub(super) store: Arc<MemoryStore>,
     pub(super) key_file: KeyFile,
     pub(super) clock: Arc<WallClock>,
-    /// The sizes of its log.
+    /// The configuration of the WAL.
     pub(super) wal: wal::Config,
     config: Config,
     network: Network,
     rng: StdRng,
     running: JoinSet<Result<(), replica::Error>>,
     shutdown: CancellationToken,
-    /// When each process started, and when it ended.
+    /// The start and end time of each process.
     runs: Vec<(Instant, Option<Instant>)>,
-    /// What every process did to the disk.
+    /// The disk operations of all earlier processes.
     operations: Vec<Operation>,
 }
 
@@ -77,7 +75,7 @@ impl Machine {
             disk,
             store: Arc::new(MemoryStore::new()),
             key_file: KeyFile::new(seed)?,
-            clock: Arc::new(WallClock { began: Instant::now(), ahead_ms: AtomicI64::new(0) }),
+            clock: Arc::new(WallClock { started: Instant::now(), ahead_ms: AtomicI64::new(0) }),
             config,
             network: network.clone(),
             rng: StdRng::seed_from_u64(seed),
@@ -88,8 +86,8 @@ impl Machine {
         })
     }
 
-    /// A second machine with this disk, and with the object store, the keys and the wall clock of the
-    /// first one. Its network is another one, so nothing calls its Writer.
+    /// Creates a second machine with this disk that shares the object store, keys and wall clock.
+    /// It has a separate network, so no client calls its Writer.
     pub(super) fn second(&mut self, disk: SimDisk) -> anyhow::Result<Self> {
         let seed = self.rng.random();
         Ok(Self {
@@ -108,7 +106,8 @@ impl Machine {
         })
     }
 
-    /// Loses the disk, and builds a new one from the object store and the key file. The Writer must be down.
+    /// Discards the disk and rebuilds it from the object store and the key file. The Writer must be
+    /// down.
     pub(super) fn recover(
         &mut self,
     ) -> anyhow::Result<impl Future<Output = anyhow::Result<recover::Report>> + use<>> {
@@ -128,13 +127,14 @@ impl Machine {
         })
     }
 
-    /// The Writer looks for orphaned and lost objects every second, and deletes orphans after ten.
+    /// Makes the Writer scan for orphaned and lost objects every second and delete orphans after
+    /// ten.
     pub(super) fn with_small_orphan_age(mut self) -> Self {
         self.config.chunks.orphan_age = Duration::from_secs(10);
         self
     }
 
-    /// Objects that nobody needs go within minutes.
+    /// Makes the Writer delete unreferenced objects within minutes.
     pub(super) fn with_short_waits(mut self) -> Self {
         self.config.url_life = Duration::from_secs(5);
         self.config.chunks.delete_wait = Duration::from_secs(10);
@@ -142,7 +142,7 @@ impl Machine {
         self
     }
 
-    /// For simulations of hours, most of which would be heartbeats.
+    /// Slows down heartbeats, which would otherwise dominate simulations of hours.
     pub(super) fn with_rare_heartbeats(mut self) -> Self {
         self.config.timing = Timing {
             heartbeat: Duration::from_secs(1),
@@ -152,14 +152,14 @@ impl Machine {
         self
     }
 
-    /// Starts the Writer on what the disk holds.
+    /// Starts the Writer on the current disk contents.
     pub(super) fn start(&mut self) {
         self.runs.push((Instant::now(), None));
         self.shutdown = CancellationToken::new();
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::clone(&self.store) as _,
-            keks: SharedKeks::load(&self.key_file.path()).expect("there is a key file"),
+            keks: SharedKeks::load(&self.key_file.path()).expect("the key file is valid"),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             threads: Threads::One,
@@ -172,18 +172,18 @@ impl Machine {
         self.running.spawn(Box::pin(running));
     }
 
-    /// Waits until the Writer ends: by itself with an error, or because it was told to.
-    pub(super) async fn ended(&mut self) -> anyhow::Result<Result<(), replica::Error>> {
+    /// Waits until the Writer exits, either with an error or because it was stopped.
+    pub(super) async fn wait_for_exit(&mut self) -> anyhow::Result<Result<(), replica::Error>> {
         let Some(ended) = self.running.join_next().await else {
             return std::future::pending().await;
         };
         let ended = ended.context("the Writer panicked")?;
-        let is_told = self.shutdown.is_cancelled();
-        ensure!(is_told || ended.is_err(), "the Writer stopped for no reason");
+        let is_requested = self.shutdown.is_cancelled();
+        ensure!(is_requested || ended.is_err(), "the Writer stopped for no reason");
         Ok(ended)
     }
 
-    /// Ends the Writer at once, and leaves its disk as the crash does.
+    /// Kills the Writer and leaves its disk in the state that this kind of crash produces.
     pub(super) fn crash(&mut self, crash: Crash) {
         self.running.abort_all();
         self.running = JoinSet::new();
@@ -196,26 +196,26 @@ impl Machine {
             Crash::Kill => self.disk.after_kill(),
             Crash::LostCache => self.disk.after_power_cut(|_| false),
             Crash::PowerCut => {
-                // Now and then nearly all or nearly nothing survives.
+                // Vary the survival rate, so that sometimes almost all or almost nothing survives.
                 let survives = self.rng.random_range(0..=10_u32);
                 self.disk.after_power_cut(|_| self.rng.random_range(0..10) < survives)
             }
         };
-        // What is left of the old process must not reach the disk of the new one.
+        // Remaining tasks of the old process must not write to the disk.
         self.disk.crash_at(self.disk.operations());
         self.disk = left;
     }
 
-    /// Lets the Writer end in its own time, as SIGTERM does.
+    /// Requests a graceful shutdown, like SIGTERM.
     pub(super) fn stop(&self) {
         self.shutdown.cancel();
     }
 
-    /// For how long a Writer has run since then, by a clock that does not jump.
+    /// Returns how long Writers have been running since `since`, by the monotonic clock.
     pub(super) fn ran_since(&self, since: Instant) -> Duration {
-        let runs = self.runs.iter().map(|(began, ended)| {
+        let runs = self.runs.iter().map(|(started, ended)| {
             let ended = ended.unwrap_or_else(Instant::now);
-            ended.saturating_duration_since(since.max(*began))
+            ended.saturating_duration_since(since.max(*started))
         });
         runs.sum()
     }
@@ -223,23 +223,23 @@ impl Machine {
     /// Whether a Writer has run for long enough to delete trimmed or orphaned chunks.
     pub(super) fn may_delete_chunks(&self) -> bool {
         let wait = self.config.chunks.delete_wait.min(self.config.chunks.orphan_age);
-        self.runs.first().is_some_and(|(began, _)| self.ran_since(*began) >= wait)
+        self.runs.first().is_some_and(|(started, _)| self.ran_since(*started) >= wait)
     }
 
-    /// What all Writers so far did to the disk.
+    /// Returns the disk operations of all processes so far.
     pub(super) fn operations(&self) -> Vec<Operation> {
         let mut operations = self.operations.clone();
         operations.extend(self.disk.trace());
         operations
     }
 
-    /// Lets one of the next operations of the disk fail.
+    /// Makes one of the next disk operations fail.
     pub(super) fn fail_soon(&mut self) {
         let operation = self.soon();
         self.disk.fail_at(operation, io::ErrorKind::Other);
     }
 
-    /// Lets all operations of the disk fail from one of the next ones on, as a crash does.
+    /// Makes all disk operations fail, starting with one of the next, as in a crash.
     pub(super) fn crash_soon(&mut self) {
         let operation = self.soon();
         self.disk.crash_at(operation);
@@ -268,9 +268,9 @@ fn config(sizes: &Sizes) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-/// Goes with the clock of the runtime, and jumps.
+/// A wall clock that follows the runtime's clock and can jump.
 pub(super) struct WallClock {
-    began: Instant,
+    started: Instant,
     ahead_ms: AtomicI64,
 }
 
@@ -282,37 +282,38 @@ impl WallClock {
 
 impl Clock for WallClock {
     fn wall_ms(&self) -> u64 {
-        let elapsed = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let now = BEGAN_MS.saturating_add(elapsed);
+        let elapsed = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now = START_MS.saturating_add(elapsed);
         now.saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
     }
 }
 
+/// The Writer's key file. It is a real file, because the Writer reloads it periodically.
 pub(super) struct KeyFile {
-    folder: TempDir,
-    /// Each a key file of its own, the newest last.
+    dir: TempDir,
+    /// The text of each key, oldest first.
     keys: Vec<String>,
-    /// Keys that there ever were.
+    /// The number of keys that were ever generated.
     count: u32,
 }
 
 impl KeyFile {
-    /// A file with one key.
+    /// Creates a file with one key.
     pub(super) fn new(seed: u64) -> anyhow::Result<Self> {
-        let mut file = Self { folder: tempfile::tempdir()?, keys: Vec::new(), count: 0 };
+        let mut file = Self { dir: tempfile::tempdir()?, keys: Vec::new(), count: 0 };
         file.rotate(seed)?;
         Ok(file)
     }
 
-    /// Another file with the same keys.
+    /// Creates another file with the same keys.
     pub(super) fn copy(&self) -> anyhow::Result<Self> {
         let (keys, count) = (self.keys.clone(), self.count);
-        let copy = Self { folder: tempfile::tempdir()?, keys, count };
+        let copy = Self { dir: tempfile::tempdir()?, keys, count };
         copy.write()?;
         Ok(copy)
     }
 
-    /// Adds a key behind the others, as `pyramid keys rotate` does.
+    /// Appends a new key, like `pyramid keys rotate`.
     pub(super) fn rotate(&mut self, seed: u64) -> anyhow::Result<()> {
         self.count += 1;
         let key = Keks::generate(&format!("kek-{}", self.count), &SeededEntropy::new(seed));
@@ -320,14 +321,14 @@ impl KeyFile {
         self.write()
     }
 
-    /// Takes out all keys but the newest.
+    /// Removes all keys except the newest.
     pub(super) fn forget_old(&mut self) -> anyhow::Result<()> {
         self.keys.drain(..self.keys.len() - 1);
         self.write()
     }
 
     pub(super) fn path(&self) -> PathBuf {
-        self.folder.path().join("kek")
+        self.dir.path().join("kek")
     }
 
     pub(super) fn keks(&self) -> anyhow::Result<Keks> {

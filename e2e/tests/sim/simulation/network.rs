@@ -1,12 +1,13 @@
-//! Connections in memory. Bytes take their time, connections break, and all that a process had open
-//! ends with it.
+//! An in-memory network with latency and broken connections. The connections of a process are
+//! closed when it dies.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pyramid_protocol::net::{Accept, Accepted, BoxIo, Connect, Peer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -15,40 +16,40 @@ use tokio::sync::{self, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// Bytes that one end of a connection may be ahead of the other.
+/// The buffer size of a connection.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Connections that wait to be taken.
+/// The maximum number of connections that wait to be accepted.
 const BACKLOG: usize = 64;
 
-/// Who is at an end of a connection.
+/// The owner of one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Host {
     Writer,
-    /// That of this pod.
+    /// The pusher of this pod.
     Pusher(usize),
     Application,
-    /// Appenders, readers and the judge.
+    /// The appenders, readers and final checks.
     Clients,
 }
 
-/// The only network that the parts of a run have.
+/// The network that connects all components of a run.
 #[derive(Clone)]
 pub(super) struct Network(Arc<Mutex<Inner>>);
 
 struct Inner {
     listeners: BTreeMap<String, (Host, mpsc::Sender<DuplexStream>)>,
     open: Vec<Connection>,
-    /// They carry the bytes.
+    /// The tasks that relay bytes between the two ends of each connection.
     relays: JoinSet<()>,
-    /// Connections that were ever opened.
+    /// The number of connections that were ever opened.
     opened: u64,
     rng: StdRng,
     seed: u64,
-    began: Instant,
-    /// Bytes take from nothing to this long.
+    started: Instant,
+    /// The maximum latency. The minimum is zero.
     latency_max: Duration,
-    /// Nothing is carried before.
+    /// No bytes are delivered before this time.
     held_until: Instant,
 }
 
@@ -66,27 +67,28 @@ impl Network {
             opened: 0,
             rng: StdRng::seed_from_u64(seed),
             seed,
-            began: Instant::now(),
+            started: Instant::now(),
             latency_max,
             held_until: Instant::now(),
         })))
     }
 
-    /// Opens connections for `host`.
+    /// Returns a connector for `host`.
     pub(super) fn from(&self, host: Host) -> Arc<dyn Connect> {
         Arc::new(Caller { host, network: self.clone() })
     }
 
-    /// Takes connections at `address`, in the place of whoever did before.
+    /// Listens on `address`, replacing any previous listener.
     pub(super) fn listen(&self, host: Host, address: &str) -> Box<dyn Accept> {
         let (sender, receiver) = mpsc::channel(BACKLOG);
-        self.inner().listeners.insert(address.to_owned(), (host, sender));
+        self.0.lock().listeners.insert(address.to_owned(), (host, sender));
         Box::new(Listener(sync::Mutex::new(receiver)))
     }
 
-    /// Ends all that a host has open, as its death does. What is on its way is lost.
+    /// Closes all listeners and connections of a host, as its death would. Bytes in flight are
+    /// lost.
     pub(super) fn cut_off(&self, host: Host) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.listeners.retain(|_, (at, _)| *at != host);
         inner.open.retain(|connection| {
             let is_cut = connection.ends.contains(&host);
@@ -97,9 +99,9 @@ impl Network {
         });
     }
 
-    /// Breaks one connection; `false` if there is none.
+    /// Breaks a random connection. Returns `false` if there is none.
     pub(super) fn cut_one(&self) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.open.retain(|connection| !connection.relay.is_finished());
         if inner.open.is_empty() {
             return false;
@@ -110,30 +112,26 @@ impl Network {
         true
     }
 
-    /// Carries nothing for a time. Nothing is lost, unless somebody gives up.
+    /// Delays all traffic for a while. Nothing is lost unless a peer times out.
     pub(super) fn hold(&self, time: Duration) {
-        self.inner().held_until = Instant::now() + time;
+        self.0.lock().held_until = Instant::now() + time;
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// When bytes that were sent now arrive.
+    /// Returns the arrival time of bytes that are sent now.
     ///
-    /// The latency follows from the seed, the direction and the time alone. h2 forgets a call that was
-    /// given up after a second of real time, and then answers late frames: on a slow machine there are
-    /// more transfers, which must not change the latency of others.
+    /// The latency depends only on the seed, the direction and the time. h2 forgets an abandoned
+    /// call after one second of real time and then responds to late frames, so a slow machine has
+    /// more transfers. These must not change the latency of others.
     fn arrival(&self, direction: (u64, bool)) -> Instant {
-        let (inner, now) = (self.inner(), Instant::now());
+        let (inner, now) = (self.0.lock(), Instant::now());
         let mut hasher = DefaultHasher::new();
-        (inner.seed, direction, now.duration_since(inner.began)).hash(&mut hasher);
+        (inner.seed, direction, now.duration_since(inner.started)).hash(&mut hasher);
         let latency_us = u64::try_from(inner.latency_max.as_micros()).unwrap_or(u64::MAX);
         let latency = Duration::from_micros(hasher.finish() % latency_us.saturating_add(1));
         (now + latency).max(inner.held_until)
     }
 
-    async fn carry(
+    async fn relay(
         &self,
         direction: (u64, bool),
         mut from: impl AsyncRead + Unpin,
@@ -164,28 +162,28 @@ struct Caller {
 impl Connect for Caller {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-        let (at, door) = {
-            let inner = self.network.inner();
+        let (at, listener) = {
+            let inner = self.network.0.lock();
             inner.listeners.get(address).cloned().ok_or_else(refused)?
         };
         let (here, near) = duplex(PIPE_BYTES);
         let (far, there) = duplex(PIPE_BYTES);
         {
             let network = self.network.clone();
-            let mut inner = self.network.inner();
+            let mut inner = self.network.0.lock();
             while inner.relays.try_join_next().is_some() {}
             inner.opened += 1;
             let number = inner.opened;
             let relay = inner.relays.spawn(async move {
                 let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
                 tokio::join!(
-                    network.carry((number, true), near_read, far_write),
-                    network.carry((number, false), far_read, near_write)
+                    network.relay((number, true), near_read, far_write),
+                    network.relay((number, false), far_read, near_write)
                 );
             });
             inner.open.push(Connection { ends: [self.host, at], relay });
         }
-        door.send(there).await.map_err(|_| refused())?;
+        listener.send(there).await.map_err(|_| refused())?;
         Ok(Box::new(here))
     }
 }
@@ -200,7 +198,7 @@ impl Accept for Listener {
                 let peer = Peer { address: "in memory".to_owned(), ..Peer::default() };
                 Ok(Accepted::new(Box::new(io), peer))
             }
-            // Somebody else listens there now.
+            // Another listener has replaced this one.
             None => std::future::pending().await,
         }
     }

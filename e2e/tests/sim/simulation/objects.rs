@@ -1,4 +1,4 @@
-//! What must be in the object store.
+//! Determines which objects must be in the object store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ pub(super) fn names() -> anyhow::Result<ObjectNames> {
     Ok(ObjectNames::new("", ClusterId::new(CLUSTER))?)
 }
 
-/// All objects but snapshots that a State refers to.
-pub(super) fn referred(state: &State, names: &ObjectNames) -> BTreeSet<ObjectKey> {
+/// Returns all objects that a state references, except snapshots.
+pub(super) fn referenced(state: &State, names: &ObjectNames) -> BTreeSet<ObjectKey> {
     let mut keys = BTreeSet::from([names.cluster_file()]);
     for stream in state.streams() {
         keys.extend(stream.key_object_r.map(|r| names.key_object(stream.id, r)));
@@ -29,14 +29,10 @@ pub(super) fn referred(state: &State, names: &ObjectNames) -> BTreeSet<ObjectKey
     keys
 }
 
-/// What the next start would know: the newest checkpoint and the log behind it. `None`: the disk is
-/// nobody's yet.
-///
-/// # Errors
-///
-/// A start would fail.
-pub(super) fn known(machine: &Machine) -> anyhow::Result<Option<State>> {
-    // A copy: the disk itself counts what is done to it, and may just fail.
+/// Returns the state that the next start would recover from the newest checkpoint and the log after
+/// it, or `None` if the disk is not bootstrapped. Fails if that start would fail.
+pub(super) fn recovered_state(machine: &Machine) -> anyhow::Result<Option<State>> {
+    // Work on a copy, because the real disk counts operations and may have a fault pending.
     let disk = machine.disk.after_kill();
     disk.set_capacity(None);
     let directory = DataDir::open(Arc::new(disk))?;
@@ -53,10 +49,10 @@ pub(super) fn known(machine: &Machine) -> anyhow::Result<Option<State>> {
     Ok(Some(state))
 }
 
-/// The objects that a State refers to and that are not in the object store.
+/// Returns the objects that a state references but the object store lacks.
 pub(super) fn missing(state: &State, store: &MemoryStore) -> anyhow::Result<BTreeSet<ObjectKey>> {
     let names = names()?;
-    let mut missing = referred(state, &names);
+    let mut missing = referenced(state, &names);
     if !state.has_objects() {
         missing.remove(&names.cluster_file());
     }
@@ -68,11 +64,7 @@ pub(super) fn missing(state: &State, store: &MemoryStore) -> anyhow::Result<BTre
     Ok(missing)
 }
 
-/// Reads all objects with the keys of now, as `pyramid verify` does.
-///
-/// # Errors
-///
-/// One is damaged, or a key that it needs is missing.
+/// Verifies all objects with the current keys, like `pyramid verify`.
 pub(super) async fn verify(machine: &Machine) -> anyhow::Result<()> {
     let store: Arc<dyn ObjectStore> = Arc::clone(&machine.store) as _;
     let (names, keks) = (names()?, machine.key_file.keks()?);

@@ -1,7 +1,7 @@
-//! What a seed makes of a run: which faults may come, and how small everything is.
+//! Derives the faults and sizes of a run from its seed.
 //!
-//! Each kind of fault is on or off for a whole run. With all of them on all the time, some would
-//! hide what others show.
+//! Each kind of fault is enabled or disabled for a whole run. If all were always enabled, some
+//! would mask the bugs that others expose.
 
 use std::time::Duration;
 
@@ -10,39 +10,39 @@ use rand::rngs::StdRng;
 
 use super::pusher::PODS_MAX;
 
-/// What is broken on purpose.
+/// A fault that the simulation injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
-    /// The Writer is told to stop, and is started again.
+    /// The Writer is stopped gracefully and restarted.
     StopWriter,
     /// The Writer's process dies.
     KillWriter,
-    /// The Writer's machine loses power, and any part of what was not synced.
+    /// The Writer's machine loses power, and with it any part of the unsynced data.
     PowerCut,
     /// One operation of the Writer's disk fails.
     FailingDisk,
-    /// The Writer's disk has no room for a while.
+    /// The Writer's disk is full for a while.
     FullDisk,
     /// The Writer's wall clock jumps by minutes or hours, forward or back.
     ClockJump,
-    /// Calls of the object store fail before or after they have an effect, or take their time.
+    /// Object store calls are delayed, or fail before or after taking effect.
     Store,
-    /// A connection breaks, with what is on its way.
+    /// A connection breaks, and its bytes in flight are lost.
     CutConnection,
-    /// Nothing is carried for a while.
+    /// The network delivers nothing for a while.
     HeldNetwork,
-    /// A pusher dies, or is told to stop.
+    /// A pusher is killed or stopped gracefully.
     KillPusher,
     /// The application dies in the middle of a transaction.
     KillApplication,
     /// The application dies, and its database is lost.
     LostDatabase,
-    /// Nothing breaks, but another key-encryption key is put into use.
+    /// The key-encryption key is rotated, which is not a failure.
     NewKek,
 }
 
 impl Fault {
-    /// Every kind.
+    /// Every fault.
     pub(crate) const ALL: [Self; 13] = [
         Self::StopWriter,
         Self::KillWriter,
@@ -60,22 +60,23 @@ impl Fault {
     ];
 }
 
-/// What a run tries besides its faults. A run has one scenario, because each takes time.
+/// The special situation that a run tests in addition to its faults. Each run has only one, because
+/// each takes time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scenario {
-    /// A stream keeps its records for seconds, and the Writer is often stopped and started again
-    /// with another wall clock.
+    /// A stream retains its records for seconds, and the Writer is often restarted with a different
+    /// wall clock.
     MaxAge,
     /// A second Writer starts on a copy of the volume, with the same object store.
     CopiedVolume,
-    /// The object store loses key objects, some of them as soon as it has answered their PUT.
+    /// The object store loses key objects, some of them right after acknowledging their PUT.
     LostKeyObjects,
     /// The application needs more time for a large push than the pusher allows.
     SlowApplication,
     /// The application fails at one record of each stream, every time.
     PoisonRecord,
-    /// The volume of the Writer is lost, and the Writer is recovered from the object store. Only in runs of
-    /// its own.
+    /// The Writer's volume is lost and recovered from the object store. Seeds never draw this
+    /// scenario, which has its own test.
     LostVolume,
 }
 
@@ -100,33 +101,33 @@ impl Scenario {
     }
 }
 
-/// Sizes of the Writer, small enough that borders are crossed often. All that appenders have on
-/// their way at once still fits in one entry, half a segment. Unit: bytes.
+/// The Writer's sizes, small enough that boundaries are crossed often. All appends in flight still
+/// fit in one entry of half a segment.
 #[derive(Clone, Debug)]
 pub(super) struct Sizes {
     pub(super) segment_bytes: u64,
     pub(super) wal_bytes: u64,
-    /// Log between two checkpoints.
+    /// The amount of log between two checkpoints.
     pub(super) checkpoint_bytes: u64,
     pub(super) cache_bytes: u64,
     pub(super) chunk_bytes: u64,
     pub(super) chunk_age: Duration,
 }
 
-/// A run, as its seed has it.
+/// The parameters of a run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) faults: Vec<Fault>,
-    /// How many faults come.
+    /// The number of steps, each of which injects one fault.
     pub(super) steps: u32,
-    /// Between two of them, at most.
+    /// The maximum pause between two steps.
     pub(super) pause_max: Duration,
-    /// Records that may be sent between two of them.
+    /// The number of records that may be sent per step.
     pub(super) records_per_step: usize,
     pub(super) latency_max: Duration,
-    /// Pods with a pusher and the application.
+    /// The number of pods, each with a pusher and the application.
     pub(super) pods: usize,
-    /// Whether only one of them pushes a stream at a time.
+    /// Whether only one pod at a time pushes a stream.
     pub(super) is_exclusive: bool,
     pub(super) sizes: Sizes,
     pub(super) scenario: Scenario,

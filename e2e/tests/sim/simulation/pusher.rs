@@ -20,18 +20,18 @@ use super::application::address;
 use super::machine::WRITER;
 use super::network::{Host, Network};
 
-/// Pods with a pusher and the application, at most.
+/// The maximum number of pods.
 pub(super) const PODS_MAX: usize = 2;
 
-/// Where it serves the application of a pod. All pods are on one network here.
+/// Returns the address of a pod's local service. All pods share one network, so the ports differ.
 pub(super) fn local(pod: usize) -> String {
     format!("127.0.0.1:{}", 7410 + pod)
 }
 
-/// What it pushes.
+/// The subscription that the pushers deliver.
 pub(super) const SUBSCRIPTION: &str = "till";
 
-/// What makes a pusher, and the one that runs.
+/// A pusher's environment and its current process.
 pub(super) struct Pusher {
     pod: usize,
     network: Network,
@@ -53,7 +53,7 @@ impl Pusher {
         }
     }
 
-    /// Starts it. If it still stops, it is killed before, as a pod that has no time left.
+    /// Starts the pusher. One that is still shutting down is killed first, as after a grace period.
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         self.kill();
         let (host, application) = (Host::Pusher(self.pod), address(self.pod));
@@ -85,7 +85,7 @@ impl Pusher {
         };
         let local = local(self.pod);
         let local = Some((local.parse()?, self.network.listen(host, &local)));
-        let (ready, _nobody_waits) = oneshot::channel();
+        let (ready, _receiver) = oneshot::channel();
         let ports = Ports { local, ops: None };
         self.shutdown = CancellationToken::new();
         let running = run_with(config, environment, ports, ready, self.shutdown.clone());
@@ -93,12 +93,12 @@ impl Pusher {
         Ok(())
     }
 
-    /// Lets it end in its own time, as SIGTERM does.
+    /// Requests a graceful shutdown, like SIGTERM.
     pub(super) fn stop(&self) {
         self.shutdown.cancel();
     }
 
-    /// Ends the process at once.
+    /// Kills the process.
     pub(super) fn kill(&mut self) {
         self.running.abort_all();
         self.running = JoinSet::new();
@@ -106,21 +106,17 @@ impl Pusher {
     }
 }
 
-/// Waits until one of them ends.
-///
-/// # Errors
-///
-/// It was not told to, or did not end cleanly.
-pub(super) async fn ended(pushers: &mut [Pusher]) -> anyhow::Result<()> {
+/// Waits until a pusher exits. Fails unless it was stopped and exited cleanly.
+pub(super) async fn wait_for_exit(pushers: &mut [Pusher]) -> anyhow::Result<()> {
     poll_fn(|context| {
         for pusher in pushers.iter_mut() {
             if let Poll::Ready(Some(ended)) = pusher.running.poll_join_next(context) {
                 pusher.network.cut_off(Host::Pusher(pusher.pod));
-                let is_told = pusher.shutdown.is_cancelled() && matches!(ended, Ok(Ok(())));
-                let told = is_told.then_some(()).ok_or_else(|| {
+                let is_requested = pusher.shutdown.is_cancelled() && matches!(ended, Ok(Ok(())));
+                let result = is_requested.then_some(()).ok_or_else(|| {
                     anyhow::anyhow!("the pusher of pod {} stopped: {ended:?}", pusher.pod)
                 });
-                return Poll::Ready(told);
+                return Poll::Ready(result);
             }
         }
         Poll::Pending
@@ -128,7 +124,7 @@ pub(super) async fn ended(pushers: &mut [Pusher]) -> anyhow::Result<()> {
     .await
 }
 
-/// Opens what the Writer names.
+/// Returns a fetcher for the in-memory object store.
 pub(super) fn fetcher(store: &Arc<MemoryStore>) -> Fetcher {
     Fetcher::new().with_memory(Arc::clone(store) as _).with_threads(Threads::One)
 }

@@ -1,13 +1,5 @@
-//! One run: all parts on one runtime, what breaks them, and what must hold.
-//!
-//! What breaks, and when it is mended.
-//!
-//! What a run tries besides its faults: how each [`Scenario`] starts, what it does between two
-//! faults, and what must hold at its end.
-//!
-//! The volume of the Writer is lost under load. The object store and the key file bring back what was shipped.
-//!
-//! What must be done in time once all is well, and the verdict.
+//! One simulated run: it starts all components, injects faults, plays a [`Scenario`], heals the
+//! faults, and checks safety and liveness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use pyramid_e2e::check::{Least, Loss, Report, check};
+use pyramid_e2e::check::{Loss, MinActivity, Report, check};
 use pyramid_e2e::history::{ReadPath, Recorder};
-use pyramid_e2e::load::{Appender, Door, Kind, Load, Service, Sizes};
-use pyramid_e2e::readers::{Source, Ways};
+use pyramid_e2e::load::{Appender, AppenderKind, Endpoint, Load, Service, Sizes};
+use pyramid_e2e::readers::{ReaderConfig, Source};
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::ObjectKey;
@@ -36,54 +28,96 @@ use super::machine::{Crash, Machine, WRITER};
 use super::network::{Host, Network};
 use super::plan::{Fault, Plan, Scenario};
 use super::pusher::{self, Pusher, fetcher, local};
-use super::retention::Visits;
+use super::retention::RetentionTracker;
 use super::{Trace, objects};
 
-/// A cluster is founded in this time, also if the Writer crashes meanwhile.
-const FOUNDED_WITHIN: Duration = Duration::from_secs(60);
+/// The time limit for the bootstrap, including Writer crashes during it.
+const BOOTSTRAPPED_WITHIN: Duration = Duration::from_secs(60);
 
-/// What is down comes back after at most so long.
+/// The maximum downtime of a crashed process.
 const DOWN_MAX: Duration = Duration::from_millis(1_500);
 
-/// The network stands still for at most so long.
+/// The maximum duration of a network stall.
 const HELD_MAX: Duration = Duration::from_secs(7);
 
-/// What comes at a time that was drawn before.
+/// The maximum downtime of a pusher, which exceeds its leases.
+const POD_DOWN_MAX: Duration = Duration::from_secs(5);
+
+/// The suffix of key objects.
+const KEY_OBJECT: &str = ".pyk";
+
+/// The maximum time for which the store keeps losing puts.
+const LOSSES_END_WITHIN: Duration = Duration::from_secs(5);
+
+/// The time that a slow application needs per record. The push timeout allows for 100 records.
+const TIME_PER_RECORD: Duration = Duration::from_millis(20);
+
+/// The poison record is one of the first records of a stream.
+const POISON_OFFSET_MAX: u64 = 60;
+
+/// The time limit for a slow or failing application to accept everything that it can.
+const PROCESSED_WITHIN: Duration = Duration::from_secs(600);
+
+/// The time limit for the Writer of a copied volume to refuse to start.
+const REFUSED_WITHIN: Duration = Duration::from_secs(120);
+
+/// The time within which a running Writer responds to the claim of a copy.
+const RESPONDS_WITHIN: Duration = Duration::from_secs(6);
+
+/// An outage that lasts longer than a Writer waits for that response.
+const OUTAGE: Duration = Duration::from_secs(21);
+
+/// The maximum time until the volume is lost.
+const LOST_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long to watch for pushes that a halted pusher must not send.
+const HALTED_FOR: Duration = Duration::from_secs(3);
+
+/// The time limit for a recovery, which first waits for a response from the lost Writer.
+const RECOVERED_WITHIN: Duration = Duration::from_secs(600);
+
+/// The time limit for any request once all faults are healed.
+const HEALED_WITHIN: Duration = Duration::from_secs(60);
+
+/// The time limit for shipping, which allows for the five-minute timeout of a hanging upload.
+const SHIPPED_WITHIN: Duration = Duration::from_secs(400);
+
+/// An action that is scheduled for a random time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
-    /// A crash that waits for an operation of the disk waits no longer.
+enum Action {
+    /// Forces a crash that was waiting for a disk operation.
     Crash(Crash),
     StartWriter,
-    /// That of this pod.
+    /// Starts the pusher of this pod.
     StartPusher(usize),
     StartApplication,
-    RoomOnDisk,
-    StoreIsWell,
+    FreeDisk,
+    HealStore,
 }
 
 pub(super) struct World {
     plan: Plan,
     network: Network,
     machine: Machine,
-    /// One for each pod.
+    /// The pusher of each pod.
     pushers: Vec<Pusher>,
     application: Application,
-    /// Records of the scenario [`Scenario::MaxAge`].
-    visits: Visits,
+    /// The records of [`Scenario::MaxAge`].
+    visits: RetentionTracker,
     recorder: Arc<Recorder>,
     load: Arc<Load>,
-    /// They end when they are told to.
+    /// The appenders, which exit when the load is stopped.
     appenders: JoinSet<anyhow::Result<()>>,
-    /// They end with the run.
+    /// The readers, which run until the world is dropped.
     readers: JoinSet<anyhow::Result<()>>,
     rng: StdRng,
-    due: Vec<(Instant, Next)>,
-    /// What the disk leaves when the Writer ends because of it.
+    due: Vec<(Instant, Action)>,
+    /// The kind of crash to apply when the Writer exits because of a disk failure.
     crash: Crash,
     faults: BTreeMap<Fault, u64>,
-    /// The chunks that were in the object store at the last look.
+    /// The chunks that were in the object store at the last check.
     chunks: BTreeMap<ObjectKey, Bytes>,
-    /// What a recovery was allowed to lose.
+    /// The records that a recovery was allowed to lose.
     loss: Loss,
 }
 
@@ -92,9 +126,9 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
         plan.scenario = scenario.unwrap_or(plan.scenario);
-        tracing::info!(?plan, "begins");
+        tracing::info!(?plan, "run starts");
         let network = Network::new(rng.random(), plan.latency_max);
-        let recorder = Arc::new(Recorder::begin());
+        let recorder = Arc::new(Recorder::start());
         let mut machine = Machine::new(&plan.sizes, &network, rng.random())?;
         if matches!(plan.scenario, Scenario::CopiedVolume | Scenario::LostKeyObjects) {
             machine = machine.with_small_orphan_age();
@@ -109,7 +143,7 @@ impl World {
             machine,
             pushers,
             application,
-            visits: Visits::default(),
+            visits: RetentionTracker::default(),
             recorder,
             load,
             appenders: JoinSet::new(),
@@ -123,16 +157,12 @@ impl World {
         })
     }
 
-    /// The whole run.
-    ///
-    /// # Errors
-    ///
-    /// A promise that was not kept.
-    pub(super) async fn through(&mut self) -> anyhow::Result<Report> {
-        self.begin_scenario();
+    /// Executes the whole run. An error describes the violated guarantee.
+    pub(super) async fn run(&mut self) -> anyhow::Result<Report> {
+        self.start_scenario();
         self.machine.start();
-        self.break_start();
-        self.found().await?;
+        self.maybe_crash_at_start();
+        self.bootstrap().await?;
         self.application.start();
         self.pushers.iter_mut().try_for_each(Pusher::start)?;
         self.start_appenders();
@@ -140,47 +170,47 @@ impl World {
         for _ in 0..self.plan.steps {
             self.load.allowance.add_permits(self.plan.records_per_step);
             let pause = self.up_to(self.plan.pause_max);
-            self.pass(pause).await?;
-            self.break_something()?;
+            self.advance(pause).await?;
+            self.inject_fault()?;
             self.continue_scenario();
-            self.keeps_objects()?;
-            self.keeps_leases()?;
+            self.check_objects()?;
+            self.check_leases()?;
         }
-        self.mend().await?;
-        self.keeps_objects()?;
+        self.heal().await?;
+        self.check_objects()?;
         let scenario = self.plan.scenario;
-        self.end_scenario().await.with_context(|| format!("scenario {scenario:?}"))?;
-        self.judge().await.context("after everything was mended")
+        self.finish_scenario().await.with_context(|| format!("scenario {scenario:?}"))?;
+        self.verify().await.context("after all faults were healed")
     }
 
-    /// Founds the cluster and declares streams and the subscription, if they are not there yet.
-    async fn found(&mut self) -> anyhow::Result<()> {
+    /// Bootstraps the cluster and declares the streams and the subscription, if they do not exist.
+    async fn bootstrap(&mut self) -> anyhow::Result<()> {
         let (network, is_exclusive) = (self.network.clone(), self.plan.is_exclusive);
         let mode = if is_exclusive { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
-        let founding = admin::found(&network, mode);
-        self.meanwhile(FOUNDED_WITHIN, "the cluster is founded", founding).await
+        let bootstrapping = admin::bootstrap(&network, mode);
+        self.run_until(BOOTSTRAPPED_WITHIN, "the cluster is bootstrapped", bootstrapping).await
     }
 
     fn start_appenders(&mut self) {
-        let connect = self.network.from(Host::Clients);
-        let door = |service, address: &str| Door {
-            service,
-            connect: Arc::clone(&connect),
-            address: address.to_owned(),
-        };
-        let writer = door(Service::Writer, WRITER);
-        let [first, last] = [0, self.plan.pods - 1].map(|pod| door(Service::Local, &local(pod)));
+        let writer = self.endpoint(Service::Writer, WRITER);
+        let [first, last] =
+            [0, self.plan.pods - 1].map(|pod| self.endpoint(Service::Local, &local(pod)));
         let appenders = [
-            ("producer", ORDERS, &writer, Kind::Producer { sessions_per_epoch: 4 }),
-            ("local-producer", ORDERS, &first, Kind::Producer { sessions_per_epoch: u32::MAX }),
-            ("plain", ORDERS, &writer, Kind::Plain),
-            ("conditional", ORDERS, &writer, Kind::Conditional),
-            ("ledger-conditional", LEDGER, &last, Kind::Conditional),
-            ("ledger-producer", LEDGER, &writer, Kind::Producer { sessions_per_epoch: 9 }),
+            ("producer", ORDERS, &writer, AppenderKind::Producer { sessions_per_epoch: 4 }),
+            (
+                "local-producer",
+                ORDERS,
+                &first,
+                AppenderKind::Producer { sessions_per_epoch: u32::MAX },
+            ),
+            ("plain", ORDERS, &writer, AppenderKind::Plain),
+            ("conditional", ORDERS, &writer, AppenderKind::Conditional),
+            ("ledger-conditional", LEDGER, &last, AppenderKind::Conditional),
+            ("ledger-producer", LEDGER, &writer, AppenderKind::Producer { sessions_per_epoch: 9 }),
         ];
-        for (name, stream, door, kind) in appenders {
+        for (name, stream, endpoint, kind) in appenders {
             let (load, seed) = (&self.load, self.rng.random());
-            let appender = Appender::new(name, stream, door.clone(), kind, load, seed);
+            let appender = Appender::new(name, stream, endpoint.clone(), kind, load, seed);
             self.appenders.spawn(appender.run());
         }
     }
@@ -193,92 +223,91 @@ impl World {
         }
     }
 
+    fn endpoint(&self, service: Service, address: &str) -> Endpoint {
+        Endpoint { service, connect: self.network.from(Host::Clients), address: address.to_owned() }
+    }
+
     fn source(&mut self, stream: &str) -> Source {
-        let door = |service, address: &str| Door {
-            service,
-            connect: self.network.from(Host::Clients),
-            address: address.to_owned(),
-        };
-        let ways = Ways {
-            writer: door(Service::Writer, WRITER),
-            local: door(Service::Local, &local(0)),
+        let reader_config = ReaderConfig {
+            writer: self.endpoint(Service::Writer, WRITER),
+            local: self.endpoint(Service::Local, &local(0)),
             fetcher: fetcher(&self.machine.store),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
-            store_lies: self.plan.faults.contains(&Fault::Store),
+            store_is_faulty: self.plan.faults.contains(&Fault::Store),
         };
-        Source::new(stream, ways, &self.recorder)
+        Source::new(stream, reader_config, &self.recorder)
     }
 
     fn up_to(&mut self, time: Duration) -> Duration {
         time.mul_f64(self.rng.random_range(0.0..1.0))
     }
 
-    /// Lets time pass, and does what is due meanwhile.
-    async fn pass(&mut self, time: Duration) -> anyhow::Result<()> {
+    /// Advances the clock and runs the scheduled actions that become due.
+    async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         loop {
             let next = self.due.iter().map(|(at, _)| *at).min().filter(|at| *at <= end);
             let ended = tokio::select! {
                 biased;
-                ended = self.machine.ended() => Some(ended?),
-                ended = pusher::ended(&mut self.pushers) => {
+                ended = self.machine.wait_for_exit() => Some(ended?),
+                ended = pusher::wait_for_exit(&mut self.pushers) => {
                     ended?;
                     continue;
                 }
                 Some(ended) = self.appenders.join_next() => {
                     ended??;
-                    ensure!(self.load.stop.is_cancelled(), "an appender ended too early");
+                    ensure!(self.load.stop.is_cancelled(), "an appender exited before it was stopped");
                     continue;
                 }
                 Some(ended) = self.readers.join_next() => {
                     ended??;
-                    bail!("a reader ended before it was told to");
+                    bail!("a reader exited before it was stopped");
                 }
                 () = sleep_until(next.unwrap_or(end)) => None,
             };
             if let Some(ended) = ended {
                 self.writer_ended(ended)?;
             } else if let Some(at) = next {
-                self.do_due(at)?;
+                self.run_due(at)?;
             } else {
                 return Ok(());
             }
         }
     }
 
-    fn do_due(&mut self, now: Instant) -> anyhow::Result<()> {
+    fn run_due(&mut self, now: Instant) -> anyhow::Result<()> {
         let due = self.due.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
         due.into_iter().try_for_each(|(_, next)| self.next(next))
     }
 
-    fn next(&mut self, next: Next) -> anyhow::Result<()> {
-        tracing::info!(?next, "comes");
+    fn next(&mut self, next: Action) -> anyhow::Result<()> {
+        tracing::info!(?next, "running scheduled action");
         match next {
-            Next::Crash(crash) => self.crash_writer(crash),
-            Next::StartWriter => {
+            Action::Crash(crash) => self.crash_writer(crash),
+            Action::StartWriter => {
                 self.machine.start();
-                self.break_start();
+                self.maybe_crash_at_start();
             }
-            Next::StartPusher(pod) => {
+            Action::StartPusher(pod) => {
                 self.pushers.get_mut(pod).map_or(Ok(()), Pusher::start)?;
             }
-            Next::StartApplication => self.application.start(),
-            Next::RoomOnDisk => self.machine.disk.set_capacity(None),
-            Next::StoreIsWell => self.machine.store.clear_faults(),
+            Action::StartApplication => self.application.start(),
+            Action::FreeDisk => self.machine.disk.set_capacity(None),
+            Action::HealStore => self.machine.store.clear_faults(),
         }
         Ok(())
     }
 
-    fn is_due(&self, next: Next) -> bool {
+    fn is_due(&self, next: Action) -> bool {
         self.due.iter().any(|(_, due)| *due == next)
     }
 
-    fn later(&mut self, time_max: Duration, next: Next) {
+    fn schedule(&mut self, time_max: Duration, next: Action) {
         let at = Instant::now() + self.up_to(time_max);
         self.due.push((at, next));
     }
 
-    /// The Writer may end by itself only when its disk fails.
+    /// Handles the exit of the Writer, which may stop on its own only when its disk fails.
     fn writer_ended(&mut self, ended: Result<(), replica::Error>) -> anyhow::Result<()> {
         let Err(error) = ended else {
             self.crash_writer(Crash::Kill);
@@ -286,38 +315,38 @@ impl World {
         };
         let disk = &self.machine.disk;
         let is_due_to_disk = disk.crashed() || disk.failures_hit() > 0;
-        // The disk does not lie: a log that seems damaged was written or read wrongly.
+        // The disk never corrupts data, so a damaged log means a bug in writing or reading it.
         if !is_due_to_disk || !matches!(error.exit_code(), 70 | 74) {
-            return Err(anyhow::Error::new(error).context("the Writer stopped by itself"));
+            return Err(anyhow::Error::new(error).context("the Writer stopped unexpectedly"));
         }
-        tracing::info!(%error, "the Writer ended with its disk");
+        tracing::info!(%error, "the Writer exited after a disk failure");
         self.crash_writer(self.crash);
         Ok(())
     }
 
     fn crash_writer(&mut self, crash: Crash) {
         self.machine.crash(crash);
-        self.due.retain(|(_, next)| !matches!(next, Next::Crash(_) | Next::StartWriter));
-        self.later(DOWN_MAX, Next::StartWriter);
+        self.due.retain(|(_, next)| !matches!(next, Action::Crash(_) | Action::StartWriter));
+        self.schedule(DOWN_MAX, Action::StartWriter);
     }
 
-    /// Everything that is broken is well from now on.
-    async fn mend(&mut self) -> anyhow::Result<()> {
+    /// Heals all faults.
+    async fn heal(&mut self) -> anyhow::Result<()> {
         let due = std::mem::take(&mut self.due);
         for (_, next) in due {
-            if !matches!(next, Next::Crash(_)) {
+            if !matches!(next, Action::Crash(_)) {
                 self.next(next)?;
             }
         }
         self.machine.disk.mend();
         self.network.hold(Duration::ZERO);
-        // What was hit just now still ends and comes back, and what was held still arrives.
-        self.pass(2 * DOWN_MAX + HELD_MAX).await
+        // Let components that were just hit exit and restart, and let held traffic arrive.
+        self.advance(2 * DOWN_MAX + HELD_MAX).await
     }
 
-    /// What the log refers to is in the object store. No chunk changes, and one is only deleted after
-    /// the waits for trimmed and orphaned ones. No record is gone that is too young.
-    fn keeps_objects(&mut self) -> anyhow::Result<()> {
+    /// Checks that every referenced object exists, that no chunk changes or is deleted before the
+    /// waits for trimmed and orphaned chunks, and that no record is trimmed too early.
+    fn check_objects(&mut self) -> anyhow::Result<()> {
         let now = self.machine.store.objects().into_iter();
         let now = now.filter(|(key, _)| key.as_str().ends_with(".pyc")).collect();
         let before = std::mem::replace(&mut self.chunks, now);
@@ -326,30 +355,30 @@ impl World {
             let is_kept = self.chunks.get(&key).map_or(may_delete, |now| *now == bytes);
             ensure!(is_kept, "{key} was changed or deleted");
         }
-        let Some(state) = objects::known(&self.machine)? else { return Ok(()) };
+        let Some(state) = objects::recovered_state(&self.machine)? else { return Ok(()) };
         self.visits.check_age(&state, &self.machine)?;
         let mut missing = objects::missing(&state, &self.machine.store)?;
         if self.plan.scenario == Scenario::LostKeyObjects {
             missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT));
         }
-        ensure!(missing.is_empty(), "the log refers to what is not there: {missing:?}");
+        ensure!(missing.is_empty(), "referenced objects are missing: {missing:?}");
         Ok(())
     }
 
-    /// Only one pod at a time pushes a stream of an Exclusive subscription. Where messages are late,
-    /// another one may believe that it has the lease, and a push to a slow application may outlast its
-    /// lease. Then the application decides.
-    fn keeps_leases(&self) -> anyhow::Result<()> {
+    /// Checks that only one pod at a time pushes a stream of an Exclusive subscription. With
+    /// delayed messages a second pod may assume that it holds the lease, and a push to a slow
+    /// application may outlast its lease. In those cases the application's position check decides.
+    fn check_leases(&self) -> anyhow::Result<()> {
         let is_late = self.plan.faults.contains(&Fault::HeldNetwork)
             || self.plan.scenario == Scenario::SlowApplication;
         let is_strict = self.plan.is_exclusive && !is_late;
-        let disputed = self.application.pushes().disputed().filter(|_| is_strict);
-        ensure!(disputed.is_none(), "two pods have pushed {disputed:?} at the same time");
+        let contended = self.application.pushes().contended().filter(|_| is_strict);
+        ensure!(contended.is_none(), "two pods pushed {contended:?} concurrently");
         Ok(())
     }
 
-    /// Waits for what somebody does, while the world goes on.
-    async fn meanwhile<T>(
+    /// Keeps the simulation running until `work` completes or the time limit expires.
+    async fn run_until<T>(
         &mut self,
         within: Duration,
         what: &str,
@@ -361,13 +390,13 @@ impl World {
             tokio::select! {
                 biased;
                 done = &mut work => return done,
-                passed = self.pass(admin::LOOK_EVERY) => passed?,
+                passed = self.advance(admin::POLL_INTERVAL) => passed?,
             }
         }
-        bail!("{within:?} are over before {what}")
+        bail!("{what}: not within {within:?}")
     }
 
-    /// Everything that happened, to be compared with that of another run.
+    /// Returns the trace of the run, for comparison with another run.
     pub(super) fn trace(&self) -> Trace {
         Trace {
             history: self.recorder.lines(),
@@ -376,7 +405,7 @@ impl World {
         }
     }
 
-    /// How often another pod has gone on with an Exclusive stream.
+    /// Returns how often another pod took over an Exclusive stream.
     pub(super) fn takeovers(&self) -> u64 {
         if self.plan.is_exclusive { self.application.pushes().takeovers() } else { 0 }
     }
@@ -388,29 +417,24 @@ impl World {
     pub(super) fn faults(&self) -> &BTreeMap<Fault, u64> {
         &self.faults
     }
-}
 
-/// A pusher comes back after at most so long: longer than its leases last.
-const POD_DOWN_MAX: Duration = Duration::from_secs(5);
-
-impl World {
-    /// Breaks one thing, of those that this run breaks.
-    fn break_something(&mut self) -> anyhow::Result<()> {
+    /// Injects one of the faults that the plan enables.
+    fn inject_fault(&mut self) -> anyhow::Result<()> {
         if self.plan.faults.is_empty() {
             return Ok(());
         }
         let chosen = self.rng.random_range(0..self.plan.faults.len());
         let Some(fault) = self.plan.faults.get(chosen).copied() else { return Ok(()) };
-        tracing::info!(?fault, "breaks");
-        if self.does_break(fault)? {
+        tracing::info!(?fault, "injecting fault");
+        if self.inject(fault)? {
             *self.faults.entry(fault).or_default() += 1;
         }
         Ok(())
     }
 
-    /// `false` if there is nothing to break: it is down already.
-    fn does_break(&mut self, fault: Fault) -> anyhow::Result<bool> {
-        let is_writer_down = self.is_due(Next::StartWriter);
+    /// Injects a fault. Returns `false` if its target is already down.
+    fn inject(&mut self, fault: Fault) -> anyhow::Result<bool> {
+        let is_writer_down = self.is_due(Action::StartWriter);
         match fault {
             Fault::StopWriter | Fault::KillWriter | Fault::PowerCut | Fault::FailingDisk
                 if is_writer_down =>
@@ -425,12 +449,12 @@ impl World {
                 self.machine.fail_soon();
             }
             Fault::FullDisk => {
-                // It has just crashed.
+                // The query fails if the disk has just crashed.
                 let Ok(volume) = self.machine.disk.volume() else { return Ok(false) };
                 let used = volume.total_bytes - volume.free_bytes;
                 let left = self.rng.random_range(0..2 * self.plan.sizes.segment_bytes);
                 self.machine.disk.set_capacity(Some(used + left));
-                self.later(Duration::from_secs(5), Next::RoomOnDisk);
+                self.schedule(Duration::from_secs(5), Action::FreeDisk);
             }
             Fault::ClockJump => self.jump_clock(),
             Fault::Store => {
@@ -447,7 +471,7 @@ impl World {
                 if self.rng.random_range(0..4) == 0 {
                     self.machine.store.fail_next(Call::Put, StoreFault::Hang);
                 }
-                self.later(Duration::from_secs(5), Next::StoreIsWell);
+                self.schedule(Duration::from_secs(5), Action::HealStore);
             }
             Fault::CutConnection => return Ok(self.network.cut_one()),
             Fault::HeldNetwork => {
@@ -456,13 +480,15 @@ impl World {
             }
             Fault::KillPusher => {
                 let pod = self.rng.random_range(0..self.plan.pods);
-                if self.is_due(Next::StartPusher(pod)) {
+                if self.is_due(Action::StartPusher(pod)) {
                     return Ok(false);
                 }
-                self.end_pusher(pod);
-                self.later(POD_DOWN_MAX, Next::StartPusher(pod));
+                self.stop_pusher(pod);
+                self.schedule(POD_DOWN_MAX, Action::StartPusher(pod));
             }
-            Fault::KillApplication | Fault::LostDatabase if self.is_due(Next::StartApplication) => {
+            Fault::KillApplication | Fault::LostDatabase
+                if self.is_due(Action::StartApplication) =>
+            {
                 return Ok(false);
             }
             Fault::KillApplication => self.kill_application()?,
@@ -481,32 +507,32 @@ impl World {
         self.machine.clock.jump(self.rng.random_range(-25 * unit_ms..=25 * unit_ms));
     }
 
-    /// A Writer that has just been started may crash again, before it has read all of its disk.
-    fn break_start(&mut self) {
+    /// May crash a Writer that has just started, before it has read its whole disk.
+    fn maybe_crash_at_start(&mut self) {
         let crashes = [(Fault::KillWriter, Crash::Kill), (Fault::PowerCut, Crash::PowerCut)];
         for (fault, crash) in crashes {
             if self.plan.faults.contains(&fault) && self.rng.random_range(0..4) == 0 {
                 self.crash = crash;
                 self.machine.crash_soon();
-                self.later(Duration::from_millis(200), Next::Crash(crash));
+                self.schedule(Duration::from_millis(200), Action::Crash(crash));
                 return;
             }
         }
     }
 
-    /// Now, or at one of the next operations of the disk.
+    /// Crashes the Writer either immediately or at one of the next disk operations.
     fn crash_soon(&mut self, crash: Crash) {
         if self.rng.random() {
             self.crash_writer(crash);
         } else {
             self.crash = crash;
             self.machine.crash_soon();
-            self.later(Duration::from_millis(200), Next::Crash(crash));
+            self.schedule(Duration::from_millis(200), Action::Crash(crash));
         }
     }
 
-    /// At once, or in its own time.
-    fn end_pusher(&mut self, pod: usize) {
+    /// Either kills a pusher or stops it gracefully.
+    fn stop_pusher(&mut self, pod: usize) {
         let is_killed = self.rng.random();
         if let Some(pusher) = self.pushers.get_mut(pod) {
             if is_killed { pusher.kill() } else { pusher.stop() }
@@ -518,42 +544,16 @@ impl World {
         for stream in STREAMS {
             self.application.record_effects(stream, false)?;
         }
-        self.later(DOWN_MAX, Next::StartApplication);
+        self.schedule(DOWN_MAX, Action::StartApplication);
         Ok(())
     }
-}
 
-/// What the keys of key objects end with.
-const KEY_OBJECT: &str = ".pyk";
-
-/// The store loses nothing any more after at most so long.
-const LOSSES_END_WITHIN: Duration = Duration::from_secs(5);
-
-/// A slow application needs this long for a record. The pusher waits for 100 of them.
-const RECORD_TAKES: Duration = Duration::from_millis(20);
-
-/// The record that an application cannot process is one of the first ones of a stream.
-const POISON_OFFSET_MAX: u64 = 60;
-
-/// An application that is slow or fails at a record has accepted what it can within this time.
-const PROCESSED_WITHIN: Duration = Duration::from_secs(600);
-
-/// The Writer of a copied volume has refused to start within this time.
-const REFUSED_WITHIN: Duration = Duration::from_secs(120);
-
-/// A running Writer answers that of a copied volume within this time.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(6);
-
-/// Longer than a Writer waits for an answer.
-const OUTAGE: Duration = Duration::from_secs(21);
-
-impl World {
-    /// Starts the scenario, before the cluster is founded.
-    fn begin_scenario(&mut self) {
+    /// Starts the scenario before the cluster is bootstrapped.
+    fn start_scenario(&mut self) {
         match self.plan.scenario {
-            // Objects that are stored for the first time may be lost, too.
+            // Even the first upload of an object may be lost.
             Scenario::LostKeyObjects => self.lose_key_objects(),
-            Scenario::SlowApplication => self.application.set_defect(Defect::Slow(RECORD_TAKES)),
+            Scenario::SlowApplication => self.application.set_defect(Defect::Slow(TIME_PER_RECORD)),
             Scenario::PoisonRecord => {
                 let offset = self.rng.random_range(0..POISON_OFFSET_MAX);
                 self.application.set_defect(Defect::PoisonRecord(offset));
@@ -570,8 +570,8 @@ impl World {
     fn continue_scenario(&mut self) {
         match self.plan.scenario {
             Scenario::MaxAge => {
-                // The next start finds another time of day.
-                if self.rng.random_range(0..3) == 0 && !self.is_due(Next::StartWriter) {
+                // The next start sees a different wall clock.
+                if self.rng.random_range(0..3) == 0 && !self.is_due(Action::StartWriter) {
                     self.jump_clock();
                     self.machine.stop();
                 }
@@ -584,13 +584,13 @@ impl World {
         }
     }
 
-    /// Judges the scenario, and ends it. No fault is left.
-    async fn end_scenario(&mut self) -> anyhow::Result<()> {
+    /// Verifies and ends the scenario after all faults have been healed.
+    async fn finish_scenario(&mut self) -> anyhow::Result<()> {
         match self.plan.scenario {
             Scenario::MaxAge => {
                 let (visits, network) = (self.visits.clone(), self.network.clone());
                 let expired = visits.expire(&network);
-                self.meanwhile(SHIPPED_WITHIN, "records that are too old are gone", expired).await
+                self.run_until(SHIPPED_WITHIN, "expired records are trimmed", expired).await
             }
             Scenario::CopiedVolume => self.copy_volume().await,
             Scenario::LostVolume => self.lose_volume().await,
@@ -615,7 +615,7 @@ impl World {
         }
         if self.rng.random() {
             store.lose_puts(KEY_OBJECT);
-            self.later(LOSSES_END_WITHIN, Next::StoreIsWell);
+            self.schedule(LOSSES_END_WITHIN, Action::HealStore);
         }
     }
 
@@ -623,53 +623,55 @@ impl World {
     async fn restore_key_objects(&mut self) -> anyhow::Result<()> {
         let end = Instant::now() + SHIPPED_WITHIN;
         loop {
-            let state = objects::known(&self.machine)?.context("the Writer has no log")?;
+            let state =
+                objects::recovered_state(&self.machine)?.context("the Writer has no log")?;
             let missing = objects::missing(&state, &self.machine.store)?;
             if missing.is_empty() {
                 return Ok(());
             }
             ensure!(Instant::now() < end, "lost and not stored again: {missing:?}");
-            self.pass(Duration::from_secs(1)).await?;
+            self.advance(Duration::from_secs(1)).await?;
         }
     }
 
-    /// Starts a second Writer with a copy of the volume, twice: during an outage of the object store,
-    /// and while the first Writer does not run. The first one keeps the objects.
+    /// Starts a second Writer on a copy of the volume, once during an object store outage and once
+    /// while the first Writer is down. The first Writer must keep the objects.
     async fn copy_volume(&mut self) -> anyhow::Result<()> {
         self.end_of(ORDERS).await?;
         let disk = self.machine.disk.copy(1);
         let mut copy = self.machine.second(disk)?;
         copy.start();
-        // The outage starts before or after the first Writer has answered.
-        let time = self.up_to(ANSWERED_WITHIN);
-        self.pass(time).await?;
+        // The outage starts either before or after the first Writer has responded.
+        let time = self.up_to(RESPONDS_WITHIN);
+        self.advance(time).await?;
         let store = Arc::clone(&self.machine.store);
         store.fail_at_random(
             FaultRates { fail_before: 1_000, ..FaultRates::default() },
             self.rng.random(),
         );
-        self.pass(OUTAGE).await?;
+        self.advance(OUTAGE).await?;
         store.clear_faults();
-        self.refuses(&mut copy).await?;
+        self.expect_refusal(&mut copy).await?;
 
         if self.rng.random() {
             self.machine.stop();
-            self.machine.ended().await?.context("stop the Writer")?;
+            self.machine.wait_for_exit().await?.context("stop the Writer")?;
         }
         self.machine.crash(Crash::Kill);
         copy.crash(Crash::Kill);
         copy.start();
-        self.refuses(&mut copy).await?;
+        self.expect_refusal(&mut copy).await?;
         self.machine.start();
         self.end_of(ORDERS).await?;
-        self.keeps_objects()
+        self.check_objects()
     }
 
     /// Waits until the Writer of a copied volume has refused to start.
-    async fn refuses(&mut self, copy: &mut Machine) -> anyhow::Result<()> {
-        let ended = self.meanwhile(REFUSED_WITHIN, "the copy is refused", copy.ended()).await?;
+    async fn expect_refusal(&mut self, copy: &mut Machine) -> anyhow::Result<()> {
+        let ended =
+            self.run_until(REFUSED_WITHIN, "the copy is refused", copy.wait_for_exit()).await?;
         let is_refused = matches!(ended, Err(replica::Error::Bucket(_)));
-        ensure!(is_refused, "the Writer of the copy ended for another reason: {ended:?}");
+        ensure!(is_refused, "the Writer of the copy exited for another reason: {ended:?}");
         Ok(())
     }
 
@@ -680,38 +682,27 @@ impl World {
         let database = self.application.database();
         let processed = async move {
             while database.position(stream)?.is_none_or(|position| position < end) {
-                sleep(admin::LOOK_EVERY).await;
+                sleep(admin::POLL_INTERVAL).await;
             }
             Ok(())
         };
-        let what = "an application that is slow or fails at a record has accepted what it can";
-        self.meanwhile(PROCESSED_WITHIN, what, processed).await
+        let what = "the defective application has accepted all that it can";
+        self.run_until(PROCESSED_WITHIN, what, processed).await
     }
-}
 
-/// The volume is lost after at most so long.
-const LOST_WITHIN: Duration = Duration::from_secs(2);
-
-/// For so long a pusher would have time to push what it must not.
-const HALTED_FOR: Duration = Duration::from_secs(3);
-
-/// A recovery asks the Writer that is gone first.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(600);
-
-impl World {
     /// Loses the volume while everything runs, and recovers the Writer.
     async fn lose_volume(&mut self) -> anyhow::Result<()> {
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
             let shipping = admin::ship(&network, stream, &recorder);
-            self.meanwhile(SHIPPED_WITHIN, "a stream is shipped", shipping).await?;
+            self.run_until(SHIPPED_WITHIN, "a stream is shipped", shipping).await?;
         }
         self.load.allowance.add_permits(self.plan.records_per_step);
         let time = self.up_to(LOST_WITHIN);
-        self.pass(time).await?;
-        let known = objects::known(&self.machine)?.context("the Writer has no log")?;
+        self.advance(time).await?;
+        let known = objects::recovered_state(&self.machine)?.context("the Writer has no log")?;
         self.machine.crash(Crash::Kill);
-        // They remember records that may be gone.
+        // The clients remember records that may be lost, so they are replaced.
         (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
         if self.plan.faults.contains(&Fault::Store) {
             let rates =
@@ -719,9 +710,10 @@ impl World {
             self.machine.store.fail_at_random(rates, self.rng.random());
         }
         let recovering = self.machine.recover()?;
-        let report = self.meanwhile(RECOVERED_WITHIN, "it is recovered", recovering).await?;
+        let report =
+            self.run_until(RECOVERED_WITHIN, "the Writer is recovered", recovering).await?;
         self.machine.store.clear_faults();
-        ensure!(report.is_complete(), "something is missing in the object store: {report:?}");
+        ensure!(report.is_complete(), "the object store is incomplete: {report:?}");
         let mut loss = Loss::default();
         for stream in &report.streams {
             let shipped = known.stream(stream.stream_id).map(|known| known.shipped);
@@ -733,146 +725,142 @@ impl World {
             loss.cuts.insert(stream.name.clone(), stream.next_offset.get());
         }
         self.machine.start();
-        // Rights and subscriptions are in snapshots only, and there may be none yet.
-        self.found().await?;
-        self.set_back_application(&loss).await?;
+        // Permissions and subscriptions are only in snapshots, and there may be none yet.
+        self.bootstrap().await?;
+        self.roll_back_application(&loss).await?;
         loss.lines = self.recorder.lines().len();
         tracing::info!(?loss, "the Writer is recovered");
         self.loss = loss;
         self.start_appenders();
         self.start_readers();
         self.load.allowance.add_permits(self.plan.records_per_step);
-        self.pass(LOST_WITHIN).await?;
-        self.keeps_objects()
+        self.advance(LOST_WITHIN).await?;
+        self.check_objects()
     }
 
-    /// An application that has applied lost records gets no others before they are undone.
-    async fn set_back_application(&mut self, loss: &Loss) -> anyhow::Result<()> {
+    /// Checks that an application with lost records receives no pushes, then rolls it back.
+    async fn roll_back_application(&mut self, loss: &Loss) -> anyhow::Result<()> {
         let database = self.application.database();
         let before = STREAMS.iter().map(|stream| database.position(stream));
         let before = before.collect::<anyhow::Result<Vec<_>>>()?;
-        self.pass(HALTED_FOR).await?;
+        self.advance(HALTED_FOR).await?;
         for (stream, before) in STREAMS.iter().zip(before) {
             let cut = loss.cuts.get(*stream).copied().context("a stream is not recovered")?;
             if before > Some(cut) {
                 let now = database.position(stream)?;
-                ensure!(now == before, "an application at {before:?} of {stream} is at {now:?}");
-                database.set_back(stream, cut);
+                ensure!(
+                    now == before,
+                    "a halted application moved from {before:?} to {now:?} in {stream}"
+                );
+                database.roll_back(stream, cut);
             }
         }
         Ok(())
     }
-}
 
-/// After everything is mended, whatever was asked for is done within this time.
-const HEALED_WITHIN: Duration = Duration::from_secs(60);
-
-/// An upload that hangs is given up after five minutes.
-const SHIPPED_WITHIN: Duration = Duration::from_secs(400);
-
-impl World {
-    /// Judges the run.
-    async fn judge(&mut self) -> anyhow::Result<Report> {
-        self.taken_over().await?;
-        self.end_load().await?;
+    /// Checks liveness, performs the final reads and checks the history.
+    async fn verify(&mut self) -> anyhow::Result<Report> {
+        self.check_takeover().await?;
+        self.stop_load().await?;
         for stream in STREAMS {
-            self.delivered(stream).await?;
+            self.wait_delivered(stream).await?;
             self.application.record_effects(stream, true)?;
         }
         self.read_all(&[ReadPath::Writer]).await?;
-        // Nothing that was acknowledged may be in memory only.
+        // Acknowledged records must survive the loss of the page cache.
         self.machine.crash(Crash::LostCache);
         self.machine.start();
         self.read_all(&[ReadPath::Writer]).await?;
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
             let shipping = admin::ship(&network, stream, &recorder);
-            self.meanwhile(SHIPPED_WITHIN, "everything is shipped", shipping).await?;
+            self.run_until(SHIPPED_WITHIN, "everything is shipped", shipping).await?;
         }
         self.forget_old_keks().await?;
         self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher]).await?;
         objects::verify(&self.machine).await?;
-        self.keeps_objects()?;
-        // Whether enough happened is judged over many runs.
-        let least = Least { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
-        Ok(check(&self.loss.forget(&self.recorder.lines()), &least)?)
+        self.check_objects()?;
+        // The minimum activity is checked across all runs instead.
+        let minimum =
+            MinActivity { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
+        Ok(check(&self.loss.forget(&self.recorder.lines()), &minimum)?)
     }
 
-    /// Where the pusher of an Exclusive stream has gone, that of another pod goes on with all streams.
-    async fn taken_over(&mut self) -> anyhow::Result<()> {
+    /// Checks that another pod takes over all Exclusive streams when the active pusher is gone.
+    async fn check_takeover(&mut self) -> anyhow::Result<()> {
         if !self.plan.is_exclusive || self.plan.pods < 2 {
             return Ok(());
         }
         let pushes = self.application.pushes().clone();
         let gone = pushes.last(ORDERS).unwrap_or(0);
-        self.end_pusher(gone);
+        self.stop_pusher(gone);
         let other = usize::from(gone == 0);
         let before = STREAMS.map(|stream| pushes.accepted(stream, other));
         let taking_over = async {
             while STREAMS.iter().zip(before).any(|(one, old)| pushes.accepted(one, other) <= old) {
-                sleep(admin::LOOK_EVERY).await;
+                sleep(admin::POLL_INTERVAL).await;
             }
             Ok(())
         };
-        self.meanwhile(HEALED_WITHIN, "another pod takes over", taking_over).await?;
-        self.keeps_leases()?;
+        self.run_until(HEALED_WITHIN, "another pod takes over", taking_over).await?;
+        self.check_leases()?;
         self.pushers.get_mut(gone).map_or(Ok(()), Pusher::start)
     }
 
-    /// Once the Writer says that nothing needs the older keys, all goes on without them.
+    /// Removes the older KEKs once the Writer reports them as unused, and restarts it without them.
     async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
         let keks = self.machine.key_file.keks()?;
         if keks.ids().count() == 1 {
             return Ok(());
         }
         let network = self.network.clone();
-        let rotated = admin::rotated(&network, keks.newest_id());
-        self.meanwhile(SHIPPED_WITHIN, "nothing needs the older keys", rotated).await?;
+        let rotated = admin::wait_rotated(&network, keks.newest_id());
+        self.run_until(SHIPPED_WITHIN, "the older keys are unused", rotated).await?;
         self.machine.key_file.forget_old()?;
         self.machine.crash(Crash::Kill);
         self.machine.start();
         Ok(())
     }
 
-    async fn end_load(&mut self) -> anyhow::Result<()> {
+    async fn stop_load(&mut self) -> anyhow::Result<()> {
         self.load.stop.cancel();
         let end = Instant::now() + HEALED_WITHIN;
         while !self.appenders.is_empty() {
-            ensure!(Instant::now() < end, "the appenders do not end");
-            self.pass(admin::LOOK_EVERY).await?;
+            ensure!(Instant::now() < end, "the appenders did not stop");
+            self.advance(admin::POLL_INTERVAL).await?;
         }
-        // An append that nobody waits for any more may still arrive.
-        self.pass(admin::LOOK_EVERY).await
+        // An abandoned append may still arrive.
+        self.advance(admin::POLL_INTERVAL).await
     }
 
-    /// Waits until the Writer serves, and says where a stream ends.
+    /// Waits until the Writer is available and returns the next offset of a stream.
     async fn end_of(&mut self, stream: &str) -> anyhow::Result<u64> {
         let network = self.network.clone();
         let info = admin::info_of_stream(&network, stream);
-        Ok(self.meanwhile(HEALED_WITHIN, "the Writer answers", info).await?.next_offset)
+        Ok(self.run_until(HEALED_WITHIN, "the Writer responds", info).await?.next_offset)
     }
 
     /// Waits until the application has all of a stream.
-    async fn delivered(&mut self, stream: &str) -> anyhow::Result<()> {
+    async fn wait_delivered(&mut self, stream: &str) -> anyhow::Result<()> {
         let end = self.end_of(stream).await?;
         let database = self.application.database();
         let delivered = async move {
             while database.position(stream)? != Some(end) {
-                sleep(admin::LOOK_EVERY).await;
+                sleep(admin::POLL_INTERVAL).await;
             }
             Ok(())
         };
-        self.meanwhile(HEALED_WITHIN, "everything is pushed", delivered).await
+        self.run_until(HEALED_WITHIN, "everything is pushed", delivered).await
     }
 
-    /// Reads every stream by these ways.
+    /// Reads every stream on these paths.
     async fn read_all(&mut self, paths: &[ReadPath]) -> anyhow::Result<()> {
         for stream in STREAMS {
             self.end_of(stream).await?;
             let source = self.source(stream);
             for path in paths {
                 let reading = source.complete(*path);
-                self.meanwhile(HEALED_WITHIN, "a read ends", reading).await?;
+                self.run_until(HEALED_WITHIN, "the read completes", reading).await?;
             }
         }
         Ok(())
