@@ -51,7 +51,7 @@ pub use self::s3::{BUCKET, ENDPOINT, S3};
 use self::tools::Tools;
 use self::unit::Process;
 use crate::metrics;
-use crate::process::{CommandOutput, DEADLINE, stdout_of, log_line, output_of, run};
+use crate::process::{CommandOutput, DEADLINE, log_line, output_of, run, stdout_of};
 use crate::seaweed::Credentials;
 
 /// The objects that every cluster starts with.

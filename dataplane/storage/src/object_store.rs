@@ -4,6 +4,8 @@
 //! ever replaced, always by a conditional write. This module treats object content as opaque.
 
 mod api;
+#[cfg(test)]
+mod contract;
 mod directory;
 mod memory;
 mod retrying;
@@ -70,17 +72,9 @@ mod tests {
 
     use bytes::Bytes;
     use proptest::prelude::*;
-    use tokio::task::JoinSet;
 
+    use super::contract::{bytes, key, listed, whole};
     use super::*;
-
-    fn key(text: &str) -> ObjectKey {
-        text.parse().unwrap()
-    }
-
-    fn bytes(text: &'static str) -> Bytes {
-        Bytes::from_static(text.as_bytes())
-    }
 
     /// Returns a directory store, a memory store and the guard of the temporary directory.
     async fn stores() -> ([Arc<dyn ObjectStore>; 2], tempfile::TempDir) {
@@ -89,30 +83,11 @@ mod tests {
         ([Arc::new(directory), Arc::new(MemoryStore::new())], root)
     }
 
-    async fn whole(store: &dyn ObjectStore, of: &str) -> Result<Bytes, Error> {
-        store.get(&key(of), 0..u64::MAX).await.map(|object| object.bytes)
-    }
-
-    fn not_found<T>(key: &str) -> Result<T, Error> {
-        Err(Error::NotFound { key: key.to_owned() })
-    }
-
     #[tokio::test]
     async fn put_get_and_delete_round_trip() {
         let (stores, _root) = stores().await;
         for store in stores {
-            assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
-            store.put(&key("a/b/c"), bytes("one"), Condition::None).await.unwrap();
-            assert_eq!(whole(&*store, "a/b/c").await, Ok(bytes("one")));
-            store.put(&key("a/b/c"), bytes("two"), Condition::None).await.unwrap();
-            assert_eq!(whole(&*store, "a/b/c").await, Ok(bytes("two")));
-            assert_eq!(whole(&*store, "a/b").await, not_found("a/b"));
-            assert_eq!(whole(&*store, "a/b/c/d").await, not_found("a/b/c/d"));
-            for _ in 0..2 {
-                assert_eq!(store.delete(&key("a/b/c")).await, Ok(()));
-            }
-            assert_eq!(store.delete(&key("a/b/c/d/e")).await, Ok(()));
-            assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
+            contract::check_round_trip(store).await;
         }
     }
 
@@ -120,20 +95,7 @@ mod tests {
     async fn range_is_clamped_to_the_object() {
         let (stores, _root) = stores().await;
         for store in stores {
-            store.put(&key("a"), bytes("0123456789"), Condition::None).await.unwrap();
-            for (range, expected) in [
-                (0..10, "0123456789"),
-                (0..4, "0123"),
-                (3..4, "3"),
-                (8..100, "89"),
-                (10..11, ""),
-                (u64::MAX - 1..u64::MAX, ""),
-                (4..4, ""),
-                (0..0, ""),
-            ] {
-                let object = store.get(&key("a"), range.clone()).await.unwrap();
-                assert_eq!((object.bytes, object.total_len), (bytes(expected), 10), "{range:?}");
-            }
+            contract::check_ranges(store).await;
         }
     }
 
@@ -141,77 +103,15 @@ mod tests {
     async fn failed_condition_writes_nothing() {
         let (stores, _root) = stores().await;
         for store in stores {
-            let failed = || Err(Error::ConditionFailed { key: "a".to_owned() });
-            let put = |content, condition| {
-                let store = Arc::clone(&store);
-                async move { store.put(&key("a"), bytes(content), condition).await }
-            };
-            assert_eq!(put("x", Condition::Unchanged(Version::new("1"))).await, failed());
-            assert_eq!(whole(&*store, "a").await, not_found("a"));
-
-            let first = put("first", Condition::Absent).await.unwrap();
-            assert_eq!(put("x", Condition::Absent).await, failed());
-            assert_eq!(whole(&*store, "a").await, Ok(bytes("first")));
-            let read = store.get(&key("a"), 0..100).await.unwrap();
-            assert_eq!(read.version.as_ref(), Some(&first));
-
-            let second = put("second", Condition::Unchanged(first.clone())).await.unwrap();
-            assert_eq!(put("x", Condition::Unchanged(first)).await, failed());
-            assert_eq!(whole(&*store, "a").await, Ok(bytes("second")));
-            store.delete(&key("a")).await.unwrap();
-            assert_eq!(put("x", Condition::Unchanged(second)).await, failed());
-            put("third", Condition::Absent).await.unwrap();
+            contract::check_conditions(store).await;
         }
-    }
-
-    /// Runs 16 concurrent puts and returns the contents of those that succeeded.
-    async fn race(store: &Arc<dyn ObjectStore>, condition: &Condition, first: u8) -> Vec<Bytes> {
-        let mut tasks = JoinSet::new();
-        for number in first..first + 16 {
-            let (store, condition) = (Arc::clone(store), condition.clone());
-            tasks.spawn(async move {
-                let content = Bytes::from(vec![number; 10_000]);
-                match store.put(&key("race/a"), content.clone(), condition).await {
-                    Ok(_) => Some(content),
-                    Err(error) => {
-                        assert_eq!(error, Error::ConditionFailed { key: "race/a".to_owned() });
-                        None
-                    }
-                }
-            });
-        }
-        tasks.join_all().await.into_iter().flatten().collect()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn exactly_one_concurrent_conditional_put_wins() {
         let (stores, _root) = stores().await;
         for store in stores {
-            let winners = race(&store, &Condition::Absent, 0).await;
-            assert_eq!(winners.len(), 1);
-            let object = store.get(&key("race/a"), 0..100_000).await.unwrap();
-            assert_eq!(object.bytes, winners[0]);
-
-            // Use new contents, because equal contents may have equal versions.
-            let condition = Condition::Unchanged(object.version.unwrap());
-            let winners = race(&store, &condition, 16).await;
-            assert_eq!(winners.len(), 1);
-            assert_eq!(whole(&*store, "race/a").await, Ok(winners[0].clone()));
-        }
-    }
-
-    /// Lists all objects under `prefix`, following pagination.
-    async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<Listed> {
-        let mut listed = Vec::new();
-        loop {
-            let after = listed.last().map(|last: &Listed| last.key.clone());
-            let Listing { objects, more } = store.list(prefix, after.as_ref()).await.unwrap();
-
-            assert!(!more || objects.len() == LISTING_LEN_MAX, "only the last page may be short");
-            listed.extend(objects);
-            if !more {
-                return listed;
-            }
+            contract::check_concurrent_puts(store, false).await;
         }
     }
 
@@ -220,32 +120,9 @@ mod tests {
         let (stores, _root) = stores().await;
         // "-" and "." sort before "/", and "0" sorts after it.
         let keys = ["a/b", "a-b", "a.b", "a/b-c/d", "a0", "ab/c", "a/b.c", "b", "a/b0/x"];
+        let prefixes = ["", "a", "a/", "a/b", "a/b-", "a-b", "b", "b/", "c", "a/b-c/d", "/"];
         for store in stores {
-            for text in keys {
-                store.put(&key(text), bytes("12345"), Condition::None).await.unwrap_or_else(
-                    |error| {
-                        panic!("{text}: {error}");
-                    },
-                );
-            }
-            let mut sorted = keys;
-            sorted.sort_unstable();
-            for prefix in ["", "a", "a/", "a/b", "a/b-", "a-b", "b", "b/", "c", "a/b-c/d", "/"] {
-                let expected: Vec<_> = sorted
-                    .iter()
-                    .filter(|key| key.starts_with(prefix))
-                    .map(|text| Listed { key: key(text), len: 5 })
-                    .collect();
-                assert_eq!(listed(&*store, prefix).await, expected, "prefix {prefix:?}");
-            }
-            for (position, after) in sorted.iter().enumerate() {
-                let listing = store.list("", Some(&key(after))).await.unwrap();
-                let found: Vec<_> = listing.objects.iter().map(|one| one.key.to_string()).collect();
-                assert_eq!(found, sorted[position + 1..], "after {after}");
-            }
-            let between = store.list("a/", Some(&key("a/a"))).await.unwrap();
-            assert_eq!(between.objects.len(), 4);
-            assert_eq!(store.list("a/", Some(&key("zzz"))).await, Ok(Listing::default()));
+            contract::check_listing(store, &keys, &prefixes).await;
         }
     }
 

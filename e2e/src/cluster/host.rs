@@ -15,7 +15,7 @@ use anyhow::Context;
 use tokio::process::Command;
 
 use crate::cluster::layout::{Layout, NODES};
-use crate::process::{stdout_of, log_line, run};
+use crate::process::{log_line, run, stdout_of};
 
 /// Creates the network namespaces, links and routes.
 pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 //! `docs/formats.md`.
 
 use bytes::Bytes;
-use pyramid_e2e::process::{stdout_of, program};
+use pyramid_e2e::process::{program, stdout_of};
 use pyramid_protocol::pb::v1::{Header, Record};
 use pyramid_protocol::{Entropy, SystemEntropy};
 use serde_json::{Deserializer, Value};
