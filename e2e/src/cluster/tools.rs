@@ -66,8 +66,10 @@ impl Tools {
             "required tools are missing; on Debian: apt-get install --no-install-recommends {}",
             packages.join(" ")
         );
-        let tools =
-            Self { checkout: checkout.to_owned(), plugins: plugins.context("checked above")? };
+        let tools = Self {
+            checkout: checkout.to_owned(),
+            plugins: plugins.context("CNI plugins not found")?,
+        };
         ensure_built(&tools.dir(), &BUILT, "`make cluster-tools`")?;
         Ok(tools)
     }

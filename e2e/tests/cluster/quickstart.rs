@@ -73,7 +73,7 @@ async fn follow(cluster: &Cluster) -> anyhow::Result<()> {
             // Every acknowledged order must be stored once and in sequence.
             complete = Some(shop.finish_with_others(JOB_ORDERS).await?);
         }
-        let output = cluster.shell(&lines).await.with_context(|| format!("under {heading:?}"))?;
+        let output = cluster.shell(&lines).await.with_context(|| format!("section {heading:?}"))?;
         log_line(&format!("## {heading}\n{output}"));
     }
     let orders = complete.context("the page has no Remove section")?;

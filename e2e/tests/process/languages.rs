@@ -314,7 +314,7 @@ impl Postgresql {
         );
         let data = data.display().to_string();
         let arguments =
-            ["-c", &script, "sh"].into_iter().chain(AS_USER).chain([&server, "-D", &data]);
+            ["-c", &script, "sh"].into_iter().chain(AS_USER).chain([server.as_str(), "-D", &data]);
         let spec = ProcessSpec {
             name: "postgresql".to_owned(),
             program: "/bin/sh".into(),

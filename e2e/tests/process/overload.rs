@@ -76,7 +76,7 @@ async fn overload_stays_within_all_limits() {
         overload(run).await?;
         run.check_tasks()
     };
-    suite.check(overload).await;
+    suite.run_and_check(overload).await;
 }
 
 async fn overload(run: &Run) -> anyhow::Result<()> {
@@ -125,7 +125,7 @@ async fn overload(run: &Run) -> anyhow::Result<()> {
     peaks.check()?;
     run.recorder.fault_confirmed(fault, Fault::Overload);
 
-    let last = stalled.pop().context("a reader")?;
+    let last = stalled.pop().context("no reader is stalled")?;
     drop(stalled);
     let flooded = run.world.stream(FLOOD).await?.next_offset;
     timeout(PROGRESS_TIMEOUT, catch_up(run, last, flooded))
@@ -146,7 +146,9 @@ fn open_files(process: &Process) -> anyhow::Result<(u64, u64)> {
     let open = std::fs::read_dir(format!("/proc/{id}/fd"))?.count();
     let limits = std::fs::read_to_string(format!("/proc/{id}/limits"))?;
     let limit = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    let soft_limit = limit.and_then(|limit| limit.split_whitespace().next()).context("a limit")?;
+    let soft_limit = limit
+        .and_then(|limit| limit.split_whitespace().next())
+        .context("no limit on open files")?;
     Ok((u64::try_from(open)?, soft_limit.parse()?))
 }
 

@@ -172,7 +172,7 @@ async fn read(
     };
     let mut responses = world.client()?.read(request).await?.into_inner();
     while let Some(response) = responses.message().await? {
-        match response.item.context("an item")? {
+        match response.item.context("read response is empty")? {
             read_response::Item::Chunk(location) => locations.push(location),
             read_response::Item::Batches(more) => {
                 for batch in more.batches {

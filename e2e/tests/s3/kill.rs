@@ -38,9 +38,11 @@ async fn referenced(world: &World, stream: &str) -> anyhow::Result<Vec<String>> 
     let mut keys = Vec::new();
     while let Some(item) = items.message().await? {
         if let Some(pb::read_response::Item::Chunk(location)) = item.item {
-            let (path, _) = location.url.split_once('?').context("a signed URL")?;
+            let (path, _) = location.url.split_once('?').context("the URL is not signed")?;
             let bucket = format!("/{}/", world.bucket.name);
-            keys.push(path.split_once(&bucket).context("a key of this bucket")?.1.to_owned());
+            keys.push(
+                path.split_once(&bucket).context("the URL names another bucket")?.1.to_owned(),
+            );
         }
     }
     Ok(keys)

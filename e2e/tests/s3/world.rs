@@ -61,8 +61,9 @@ impl World {
         std::fs::write(dir.join("kek"), kek.as_bytes())?;
         let (writer_port, admin_port) = (free_port()?, free_port()?);
         let path = |name: &str| dir.join(name).display().to_string();
-        let credentials = bucket.options.credentials_dir.as_ref().context("credentials")?;
-        let region = bucket.options.region.clone().context("a region")?;
+        let credentials =
+            bucket.options.credentials_dir.as_ref().context("no credentials are configured")?;
+        let region = bucket.options.region.clone().context("no region is configured")?;
         let arguments = [
             ("--data-dir", path("data")),
             ("--kek-file", path("kek")),

@@ -120,7 +120,7 @@ impl Model {
                 self.clients[client] = Some(open);
             }
             OperationKind::Append { .. } if self.rng.random_range(0..10) == 0 => {
-                self.lose(client, open)
+                self.lose(client, open);
             }
             OperationKind::Append { records, state, producer } => {
                 let count = records.len() as u64;
@@ -233,7 +233,7 @@ fn every_swap_with_acknowledged_record_is_detected() {
 #[test]
 fn every_unsent_record_is_detected() {
     assert_detected("an unsent record", |_, rng, log| {
-        log.insert(rng.random_range(0..=log.len()), 7)
+        log.insert(rng.random_range(0..=log.len()), 7);
     });
 }
 

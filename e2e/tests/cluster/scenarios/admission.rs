@@ -130,13 +130,14 @@ fn strip_injection(pod: &mut Value, annotation: &str) -> anyhow::Result<Value> {
 }
 
 fn remove_key(object: &mut Value, name: &str) -> anyhow::Result<Value> {
-    let object = object.as_object_mut().with_context(|| format!("an object with {name}"))?;
+    let object =
+        object.as_object_mut().with_context(|| format!("no object to remove {name} from"))?;
     object.remove(name).with_context(|| format!("{name} is missing"))
 }
 
 /// Removes exactly one element with each of these names.
 fn remove_elements(list: &mut Value, names: &[&str]) -> anyhow::Result<Vec<Value>> {
-    let all = list.as_array_mut().context("a list")?;
+    let all = list.as_array_mut().context("expected a list")?;
     let is_ours = |element: &Value| names.iter().any(|name| element["name"] == *name);
     let (ours, others): (Vec<_>, Vec<_>) = std::mem::take(all).into_iter().partition(is_ours);
     *all = others;

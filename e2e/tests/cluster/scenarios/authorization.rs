@@ -266,7 +266,7 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
     ensure!(granted["done"]["life_seconds"] == 3600, "{granted}");
     let elsewhere = till.token("till", "https://kubernetes.default.svc", &[]).await?;
     let unnamed = till.token("nobody", ISSUER, &[]).await?;
-    let cut = good.trim().rsplit_once('.').context("a signature")?.0;
+    let cut = good.trim().rsplit_once('.').context("the token has no signature")?.0;
     for (token, text) in [
         (elsewhere.as_str(), "it is for another audience"),
         (&unnamed, "no Stream or Subscription names the service account issuing/nobody"),

@@ -35,7 +35,10 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     cluster.wait_for("the Stream has its previous id", DEADLINE, known).await?;
     // There may be more chunks, because deleting any other stream ships all open ones.
     let after = shop.objects(".pyc").await?;
-    ensure!(chunks.iter().all(|one| after.contains(one)), "{after:?}, and before {chunks:?}");
+    ensure!(
+        chunks.iter().all(|one| after.contains(one)),
+        "chunks changed from {chunks:?} to {after:?}"
+    );
     // Appends continue, and a new consumer receives the stream from offset 0.
     shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
     shop.kubectl(&["scale", "deployment/orders-producer", "--replicas=1"]).await?;
@@ -64,7 +67,7 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     shop.wait(&["--for=delete", object]).await?;
     shop.wait_event(&uid, "StreamPurged", "gone from the Writer and the bucket").await?;
     let left = objects_of(cluster, id, "").await?;
-    ensure!(left.is_empty(), "{left:?} are left of {objects:?}");
+    ensure!(left.is_empty(), "{left:?} remain of {objects:?}");
 
     shop.apply(&stream).await?;
     shop.wait_ready(&[object]).await?;
@@ -104,7 +107,10 @@ pub(crate) async fn replaced_stream_halts_its_consumer(cluster: &Cluster) -> any
     cluster.wait_for("the producer appends to the new Stream", DEADLINE, appended).await?;
     let later = shop.check(PROJECTOR).await?;
     let is_of_before = later["streams"][0]["position"]["stream_id"] == before;
-    ensure!(later == table && is_of_before, "{later} after {table}, of stream {before}");
+    ensure!(
+        later == table && is_of_before,
+        "the table of stream {before} changed from {table} to {later}"
+    );
 
     shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
     shop.wait(&["--for=condition=Delivering", SUBSCRIPTION]).await?;

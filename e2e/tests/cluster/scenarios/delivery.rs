@@ -106,8 +106,10 @@ pub(crate) async fn subscriptions_use_their_own_ports(cluster: &Cluster) -> anyh
     let consumer = CONSUMER
         .replace("dev/subscriptions: orders-projector", "dev/subscriptions: first,second")
         .replace(PROJECTOR, "both");
-    let (head, rest) = consumer.split_once("      containers:\n").context("containers")?;
-    let (container, volumes) = rest.split_once("      volumes:\n").context("volumes")?;
+    let (head, rest) =
+        consumer.split_once("      containers:\n").context("the example has no containers")?;
+    let (container, volumes) =
+        rest.split_once("      volumes:\n").context("the example has no volumes")?;
     let another = container
         .replace("name: orders\n", "name: second\n")
         .replace("args: [", r#"args: ["--listen", "127.0.0.1:50052", "#)
@@ -142,7 +144,7 @@ pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> any
         shop.apply(&appends_to_each(numbers, EACH)?).await
     };
     create(0..10).await?;
-    let subscription = SUBSCRIPTION.split_once("spec:").context("a spec")?.0;
+    let subscription = SUBSCRIPTION.split_once("spec:").context("the example has no spec")?.0;
     let selector = "spec:\n  selector: {matchLabels: {kind: till}}\n";
     shop.apply(&format!("{subscription}{selector}")).await?;
     // This Stream does not match the selector.
@@ -153,7 +155,7 @@ pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> any
         let count = EACH * u64::try_from(streams)?;
         shop.wait_complete("deployment/orders-projector", "orders", count).await?;
         let checked = shop.check("deployment/orders-projector").await?;
-        let reported = checked["streams"].as_array().context("streams")?;
+        let reported = checked["streams"].as_array().context("the report has no streams")?;
         let full = reported.iter().filter(|stream| stream["orders"] == EACH).count();
         ensure!(full == streams && reported.len() == streams, "{checked}");
         anyhow::Ok(())
@@ -174,7 +176,7 @@ fn labelled_stream(number: u8) -> String {
 /// Returns a Job whose single Pod runs one producer per stream.
 fn appends_to_each(numbers: Range<u8>, count: u64) -> anyhow::Result<String> {
     let names: Vec<String> = numbers.map(|number| format!("till-{number}")).collect();
-    let first = names.first().context("a stream")?;
+    let first = names.first().context("no streams were given")?;
     let containers: String = names
         .iter()
         .map(|name| {

@@ -65,7 +65,7 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
 
     let of_stream = async || {
         let shown = columns(&shop, STREAM).await?;
-        let (_, bytes) = shown.get(3).context("a fourth column")?;
+        let (_, bytes) = shown.get(3).context("the BYTES column is missing")?;
         let wanted = expected(&[
             ("NAME", "orders"),
             ("WRITER", "default"),

@@ -81,15 +81,18 @@ impl Mesh {
         }
 
         let pods = cluster.kubectl_json(&["get", "pods", "-n", self.namespace]).await?;
-        let pods = pods["items"].as_array().context("Pods")?;
+        let pods = pods["items"].as_array().context("kubectl printed no Pod list")?;
         ensure!(pods.len() >= 3, "{} Pods", pods.len());
         for pod in pods {
             self.check_sidecars(pod).with_context(|| format!("{pod:#}"))?;
         }
         let of_job = |pod: &&Value| pod["metadata"]["labels"]["job-name"] == "orders-append";
         let has_succeeded = |pod: &&Value| pod["status"]["phase"] == "Succeeded";
-        let of_job =
-            pods.iter().filter(of_job).find(has_succeeded).context("the Pod of the Job")?;
+        let of_job = pods
+            .iter()
+            .filter(of_job)
+            .find(has_succeeded)
+            .context("the Job has no completed Pod")?;
         self.check_shutdown(of_job).with_context(|| format!("{of_job:#}"))?;
         shop.wait_orders(20).await?;
         shop.finish_with_others(2).await?;
@@ -118,7 +121,8 @@ impl Mesh {
     /// Checks that both sidecars exited cleanly, in reverse start order.
     fn check_shutdown(&self, pod: &Value) -> anyhow::Result<()> {
         for name in self.order {
-            let code = &state(pod, name).context("a state")?["terminated"]["exitCode"];
+            let code =
+                &state(pod, name).context("the container has no state")?["terminated"]["exitCode"];
             ensure!(code == 0, "{name} exited with {code}");
         }
         let [first, second] =

@@ -21,7 +21,7 @@ pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> 
     let other_items = example("job")?.replace("tea\n    coffee\n", "milk\n    sugar\n");
     ensure!(other_items.contains("milk"), "the example has changed: {other_items}");
     let nightly = other_items.replace("orders-append", "nightly");
-    let (file, job) = nightly.split_once("---\n").context("a file and a Job")?;
+    let (file, job) = nightly.split_once("---\n").context("expected a ConfigMap and a Job")?;
     shop.apply(file).await?;
     let (_, spec) = job.split_once("spec:\n").unwrap_or_default();
     let indented = spec.lines().fold(String::new(), |text, line| format!("{text}    {line}\n"));

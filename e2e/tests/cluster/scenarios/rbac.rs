@@ -177,7 +177,7 @@ pub(crate) async fn only_one_operator_can_be_evicted(cluster: &Cluster) -> anyho
         Ok(pods.split_whitespace().count() == 2)
     };
     cluster.wait_for("there are two operators", DEADLINE, are_two).await?;
-    let (first, second) = pods.split_once(' ').context("two operators")?;
+    let (first, second) = pods.split_once(' ').context("expected two operators")?;
     // Cordon all nodes, so that the first operator is not replaced.
     let all_nodes = "--selector=kubernetes.io/hostname";
     cluster.kubectl(&["cordon", all_nodes]).await?;

@@ -43,7 +43,7 @@ async fn elsewhere(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
 pub(super) async fn bootstrap(shop: &Shop<'_>) -> anyhow::Result<Value> {
     let get = ["get", "configmap", "pyramid-bootstrap", "--namespace", shop.namespace];
     let map = shop.cluster.kubectl_json(&get).await?;
-    let text = map["data"]["bootstrap.json"].as_str().context("the key bootstrap.json")?;
+    let text = map["data"]["bootstrap.json"].as_str().context("bootstrap.json is missing")?;
     Ok(serde_json::from_str(text)?)
 }
 
@@ -162,7 +162,7 @@ async fn delete_with_volume(home: &Shop<'_>, name: &str) -> anyhow::Result<()> {
     home.kubectl(&["delete", &writer, "--ignore-not-found", TIMEOUT]).await?;
     let claim = format!("data-{name}-writer-0");
     let left = home.kubectl(&["get", "pvc", "-o", "name"]).await?;
-    ensure!(!left.contains(&claim), "{left} is left");
+    ensure!(!left.contains(&claim), "{left} was not deleted");
     // The operator never deletes a key, so this fails if the key is gone.
     home.kubectl(&["delete", "secret", &format!("{name}-writer-kek")]).await.map(drop)
 }

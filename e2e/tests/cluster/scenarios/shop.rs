@@ -291,7 +291,7 @@ impl<'a> Shop<'a> {
         );
         let producer = producer_with(&arguments)?;
         let (_, containers) =
-            producer.split_once("      containers:\n").context("containers of the producer")?;
+            producer.split_once("      containers:\n").context("the example has no containers")?;
         self.apply(&format!(
             "apiVersion: batch/v1\nkind: Job\nmetadata: {{name: filler}}\nspec:\n  template:\n    \
              metadata:\n      annotations: {{pyramid.dev/append: orders}}\n    spec:\n      \
@@ -353,7 +353,8 @@ impl<'a> Shop<'a> {
         state: &str,
         words: &str,
     ) -> anyhow::Result<()> {
-        let (kind, name) = object.split_once('/').with_context(|| format!("kind of {object}"))?;
+        let (kind, name) =
+            object.split_once('/').with_context(|| format!("{object} has no kind"))?;
         let selector = format!("--field-selector=metadata.name={name}");
         let field = |name: &str| format!("{{.status.conditions[?(@.type=='{condition}')].{name}}}");
         let (status, reason, message) = (field("status"), field("reason"), field("message"));
@@ -444,7 +445,7 @@ pub(crate) fn orders(output: &Value) -> anyhow::Result<u64> {
 /// Returns whether the table has `count` orders. Fails if an order is missing, duplicated or out of
 /// its producer's sequence.
 pub(crate) fn is_complete(checked: &Value, count: u64) -> anyhow::Result<bool> {
-    let streams = checked["streams"].as_array().context("streams")?;
+    let streams = checked["streams"].as_array().context("the report has no streams")?;
     let is_correct = checked["gapless"] == true
         && checked["in_sequence"] == true
         && checked["distinct"] == checked["orders"]

@@ -83,7 +83,7 @@ pub(crate) async fn reinstall_keeps_data_and_delivery(cluster: &Cluster) -> anyh
     let id = shop.stream_id().await?;
     cluster.helm(&["uninstall", "pyramid", "--namespace", system.namespace, "--wait"]).await?;
     let left = system.kubectl(&["get", "deployments", "-o", "name"]).await?;
-    ensure!(left.is_empty(), "{left} is left");
+    ensure!(left.is_empty(), "{left} was not deleted");
     shop.wait_more_orders(5 * LOAD).await?;
     cluster.shell(&install()).await?;
     wait_writer_image(&system, "0.1.0").await?;

@@ -25,7 +25,7 @@ async fn reserve_volume(cluster: &Cluster, spec: Value) -> anyhow::Result<Value>
     let mut reserved = Value::Null;
     let reserve = async || {
         let volumes = cluster.kubectl_json(&["get", "persistentvolumes"]).await?;
-        let volumes = volumes["items"].as_array().context("volumes")?;
+        let volumes = volumes["items"].as_array().context("kubectl printed no volume list")?;
         let is_free = |one: &&Value| {
             one["status"]["phase"] == "Available"
                 && one["spec"]["storageClassName"] == "local"
@@ -94,14 +94,15 @@ struct LostWriter<'a> {
 
 impl<'a> LostWriter<'a> {
     /// Prints the Writer in this kubectl output format.
-    async fn writer(self, column: &str) -> anyhow::Result<String> {
+    async fn get(self, column: &str) -> anyhow::Result<String> {
         self.system.kubectl(&["get", WRITER, "-o", column]).await
     }
 
     /// Waits for each of these conditions, given as `type=status/reason`.
     async fn wait_condition(self, conditions: &[&str]) -> anyhow::Result<()> {
         for condition in conditions {
-            let (condition, state) = condition.split_once('=').context("type=status/reason")?;
+            let (condition, state) =
+                condition.split_once('=').context("expected type=status/reason")?;
             self.system.wait_condition(WRITER, condition, state, "").await?;
         }
         Ok(())
@@ -137,21 +138,21 @@ impl<'a> LostWriter<'a> {
     /// Copies the volume of this idle Writer to a free one and starts a second Writer on it, with
     /// the same bucket prefix and key.
     async fn start_copy(self) -> anyhow::Result<()> {
-        let cluster_id = self.writer("jsonpath={.status.clusterID}").await?;
+        let cluster_id = self.get("jsonpath={.status.clusterID}").await?;
         let claim = self.claim().await?;
-        let volume = claim["spec"]["volumeName"].as_str().context("the volume's name")?;
+        let volume = claim["spec"]["volumeName"].as_str().context("the claim is not bound")?;
         let (cluster, namespace) = (self.system.cluster, self.system.namespace);
         let claim_ref = json!({"claimRef": {"namespace": namespace, "name": COPY_CLAIM}});
         let free = reserve_volume(cluster, claim_ref).await?;
         let volume = cluster.kubectl_json(&["get", "persistentvolume", volume]).await?;
         let path = |volume: &Value| volume["spec"]["local"]["path"].as_str().map(str::to_owned);
-        let from = format!("{}/.", path(&volume).context("a path")?);
-        let to = path(&free).context("a path")?;
+        let from = format!("{}/.", path(&volume).context("the volume has no local path")?);
+        let to = path(&free).context("the volume has no local path")?;
         // The copy is retried, because the Writer may rename a file concurrently.
         let is_copied =
             async || Ok(Command::new("cp").args(["-a", &from, &to]).status().await?.success());
         cluster.wait_for("the volume is copied", DEADLINE, is_copied).await?;
-        let name = free["metadata"]["name"].as_str().context("a name")?;
+        let name = free["metadata"]["name"].as_str().context("the volume has no name")?;
         self.system
             .apply(&format!(
                 "apiVersion: v1\n\
@@ -201,7 +202,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
     ensure!(writer.is_ready().await, "the replica is not ready");
     let known = "jsonpath={.status.clusterID} {.status.members}";
-    let (before, claim) = (writer.writer(known).await?, writer.claim().await?);
+    let (before, claim) = (writer.get(known).await?, writer.claim().await?);
     ensure!(before.len() > 40, "{before:?}");
 
     // This must come first: afterwards, no running Writer would contest the copy's claim.
@@ -219,10 +220,10 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     ensure!(!writer.is_ready().await, "the replica is ready");
     let mark = writer.claim().await?["metadata"]["annotations"]["pyramid.dev/cluster-id"].clone();
     ensure!(mark.is_null(), "the empty volume is marked with {mark}");
-    ensure!(writer.writer(known).await? == before, "the identity is no longer {before}");
+    ensure!(writer.get(known).await? == before, "the identity is no longer {before}");
 
     // Reserve the original volume for the next claim of that name.
-    let volume = claim["spec"]["volumeName"].as_str().context("the volume's name")?;
+    let volume = claim["spec"]["volumeName"].as_str().context("the claim is not bound")?;
     let namespace = system.namespace;
     let claim_ref = json!([{"op": "replace", "path": "/spec/claimRef", "value": {
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": CLAIM, "namespace": namespace,
@@ -237,7 +238,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     writer.delete_copy().await?;
     let cluster_id = before.split(' ').next().unwrap_or_default();
     ensure!(
-        writer.writer(known).await?.starts_with(cluster_id),
+        writer.get(known).await?.starts_with(cluster_id),
         "the cluster id is no longer that of {before}"
     );
     shop.wait_more_orders(20).await?;

@@ -133,7 +133,7 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     ensure!(after.bad_requests - before.bad_requests >= 8, "{before:?}, then {after:?}");
     ensure!(after.panics == 0 && after.pods == before.pods, "{before:?}, then {after:?}");
     let pods = shop.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].metadata.name}"]).await?;
-    ensure!(pods == "caller", "there are {pods}");
+    ensure!(pods == "caller", "unexpected Pods: {pods}");
     shop.delete().await
 }
 
@@ -167,7 +167,10 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
     ensure!(flooded["done"]["started"] == 2000, "{flooded}");
     // If the webhook had no capacity left, the API server would wait for seconds and then fail.
     let (usual, during) = (median(usual)?, median(during)?);
-    ensure!(during < usual + Duration::from_secs(1), "{usual:?}, and {during:?} in the flood");
+    ensure!(
+        during < usual + Duration::from_secs(1),
+        "{during:?} during the flood, usually {usual:?}"
+    );
     flooding.delete().await?;
     shop.delete().await
 }
