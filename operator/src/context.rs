@@ -8,10 +8,9 @@ use pyramid_protocol::text::error_chain;
 use pyramid_tls::Authority;
 use tokio::sync::watch;
 
-use crate::admin::Writers;
-use crate::controllers::kinds::bound::Bound;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
+use crate::writer_client::Writers;
 
 /// Field manager of everything that the operator applies, but for the three below.
 pub(crate) const MANAGER: &str = "pyramid-operator";
@@ -33,8 +32,6 @@ pub(crate) struct Context {
     /// Calls to Writers.
     pub(crate) writers: Writers,
     pub(crate) recorder: Recorder,
-    /// How many Streams each Writer has; filled while this replica leads.
-    pub(crate) bound: Arc<Bound>,
     pub(crate) metrics: Metrics,
 }
 
@@ -124,7 +121,6 @@ mod tests {
                 trust,
                 writers: Writers::plain(Arc::new(Unreachable)),
                 recorder: Recorder::new(client, Reporter::from("test")),
-                bound: Arc::default(),
                 metrics: Metrics::default(),
             }
         }

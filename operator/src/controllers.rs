@@ -1,8 +1,71 @@
-//! The controllers that the leading operator runs, and the caches that they share.
+//! The controllers that the leading operator runs, and the cache that they share.
 
-pub(crate) mod bootstrap;
-pub(crate) mod kinds;
-pub(crate) mod stats;
-pub(crate) mod stream;
-pub(crate) mod subscription;
+mod bootstrap;
+mod cache;
+mod resolve;
+mod stats;
+mod status;
+mod stream;
+mod subscription;
 pub(crate) mod writer;
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use self::cache::Caches;
+use self::cache::writers::Bound;
+use crate::context::Context;
+use crate::metrics::objects;
+
+/// Spawns all controllers, which run until `shutdown`. Each task returns its name.
+pub(crate) fn spawn(context: &Arc<Context>, shutdown: &CancellationToken) -> JoinSet<&'static str> {
+    let bound = Arc::<Bound>::default();
+    let mut tasks = JoinSet::new();
+    let writers = writer::run(Arc::clone(context), Arc::clone(&bound), shutdown.clone());
+    tasks.spawn(writers.map(|()| "writers"));
+    let cached = run_cached(Arc::clone(context), bound, shutdown.clone());
+    tasks.spawn(cached.map(|()| "streams and subscriptions"));
+    tasks
+}
+
+/// Runs the watches and the controllers that read from the cache. Returns before `shutdown` only if
+/// one of them exits.
+///
+/// No controller starts before the cache has synced, because an object that is missing from a
+/// partial cache looks like a deleted one.
+async fn run_cached(context: Arc<Context>, bound: Arc<Bound>, shutdown: CancellationToken) {
+    let mut tasks = JoinSet::new();
+    let kinds = cache::watch::start(context, bound, &mut tasks, &shutdown);
+    let stop = || shutdown.clone();
+    // Once for all: of several that wait for one store, kube wakes only the last.
+    let is_full = tokio::select! {
+        biased;
+        is_full = kinds.caches_are_full(&shutdown) => is_full,
+        _ended = tasks.join_next() => false,
+    };
+    if !is_full {
+        return;
+    }
+    let Caches { writers, streams, subscriptions, .. } = &kinds.caches;
+    kinds.context.metrics.show(objects::Caches {
+        writers: writers.clone(),
+        streams: streams.clone(),
+        subscriptions: subscriptions.clone(),
+    });
+    tasks.spawn(stream::run(Arc::clone(&kinds), stop()));
+    tasks.spawn(subscription::run(Arc::clone(&kinds), stop()));
+    tasks.spawn(bootstrap::run(Arc::clone(&kinds), stop()));
+    tasks.spawn(stats::run(Arc::clone(&kinds), stop()));
+    // One that ends, ends all: a part that is missing would not be noticed.
+    while let Some(ended) = tasks.join_next().await {
+        if let Err(error) = ended {
+            tracing::error!(%error, "a controller broke down");
+        }
+        if !shutdown.is_cancelled() {
+            return;
+        }
+    }
+}

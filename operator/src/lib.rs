@@ -12,7 +12,6 @@ mod controllers;
 pub mod leader;
 pub mod settings;
 
-mod admin;
 mod context;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -21,6 +20,7 @@ mod metrics;
 pub mod pki;
 mod run;
 mod webhook;
+mod writer_client;
 
 pub use checks::self_test::{SelfTest, SelfTestError};
 pub use context::Trust;

@@ -28,10 +28,9 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::Writers;
 use crate::checks::audit::{self, AuditMetrics};
 use crate::context::{Context, MANAGER, Trust};
-use crate::controllers::{kinds, writer};
+use crate::controllers;
 use crate::kubernetes;
 use crate::leader::{Candidate, Leadership};
 use crate::metrics::Metrics;
@@ -41,6 +40,7 @@ use crate::settings::{self, Settings};
 use crate::webhook;
 use crate::webhook::ca_bundle::{self, Filled};
 use crate::webhook::inject::{self, InjectionMetrics, Template};
+use crate::writer_client::Writers;
 
 /// At a stop, webhook and issuer go on for this long: the API server and pods hear only then that
 /// this replica is not to be asked any more.
@@ -146,7 +146,6 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         trust,
         writers,
         recorder: Recorder::new(client, reporter),
-        bound: Arc::default(),
         metrics,
     });
     let stop = Stop { all: shutdown, serving: CancellationToken::new() };
@@ -508,25 +507,13 @@ async fn first_end(controllers: &mut JoinSet<&'static str>) -> Error {
 }
 
 fn controllers(context: &Arc<Context>, stop: &CancellationToken) -> JoinSet<&'static str> {
-    /// Spawns each and names it.
-    macro_rules! spawn {
-        ($($module:ident => $name:literal),+ $(,)?) => {{
-            let mut controllers = JoinSet::new();
-            $(
-                let running = $module::run(Arc::clone(context), stop.clone());
-                controllers.spawn(async move {
-                    running.await;
-                    $name
-                });
-            )+
-            controllers
-        }};
-    }
-    spawn!(
-        writer => "writers",
-        kinds => "streams and subscriptions",
-        ca_bundle => "webhook bundle",
-    )
+    let mut tasks = controllers::spawn(context, stop);
+    let bundle = ca_bundle::run(Arc::clone(context), stop.clone());
+    tasks.spawn(async move {
+        bundle.await;
+        "webhook bundle"
+    });
+    tasks
 }
 
 /// Waits for the controllers while the lease is renewed on.

@@ -2,10 +2,7 @@
 //!
 //! It stays when nothing of its namespace is left: pods that still run would lose whom they believe.
 
-mod fit;
-mod kept;
 mod render;
-mod throttle;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,20 +24,17 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use fit::fit;
-use kept::{Doubts, keep};
-use render::{Issuer, Known, concerns, render};
-pub(crate) use render::{namespaces_of, place};
-use throttle::Throttle;
-
+use self::render::{Doubts, Issuer, Known, concerns, fit, keep, render};
 use crate::context::{Context, MANAGER};
-use crate::controllers::kinds::Kinds;
-use crate::controllers::kinds::retries::{Failure, spread};
-use crate::controllers::kinds::status::Verdict;
-use crate::controllers::kinds::writers::WriterName;
-use crate::controllers::subscription::resolve::resolve;
+use crate::controllers::cache::Kinds;
+use crate::controllers::cache::retries::{Failure, spread};
+use crate::controllers::cache::writers::WriterName;
+use crate::controllers::resolve::resolve;
+use crate::controllers::status::Verdict;
 use crate::metrics::Controller;
 use crate::settings::Settings;
+
+pub(crate) use render::place;
 
 /// ConfigMaps that are written at the same time.
 const CONCURRENCY: u16 = 2;
@@ -305,6 +299,30 @@ fn is_namespace_gone(status: &kube::core::Status) -> bool {
     status.is_not_found() || (status.is_forbidden() && status.message.contains("being terminated"))
 }
 
+/// Shortest time between two passes over one namespace. Each pass reads all Streams, and may write
+/// the whole ConfigMap.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// When each namespace had its last pass.
+#[derive(Debug, Default)]
+pub(super) struct Throttle(Mutex<HashMap<String, Instant>>);
+
+impl Throttle {
+    /// Counts a pass over the namespace.
+    pub(super) fn record(&self, namespace: &str) {
+        let mut passes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        passes.retain(|_, at| at.elapsed() < PERIOD);
+        passes.insert(namespace.to_owned(), Instant::now());
+    }
+
+    /// How long the next pass has to wait.
+    pub(super) fn wait(&self, namespace: &str) -> Option<Duration> {
+        let passes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = PERIOD.saturating_sub(passes.get(namespace)?.elapsed());
+        (!wait.is_zero()).then_some(wait)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -327,5 +345,17 @@ spec: {{objectStorage: {{bucket: abc {storage}}}}}"
         assert_eq!(name("pyramid-system", named), Some("ca".to_owned()));
         assert_eq!(name("pyramid-system", ""), None);
         assert_eq!(name("shop", named), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_pass_over_a_namespace_waits_for_the_rest_of_a_second() {
+        let throttle = Throttle::default();
+        assert_eq!(throttle.wait("shop"), None);
+        throttle.record("shop");
+        tokio::time::advance(Duration::from_millis(300)).await;
+        assert_eq!(throttle.wait("shop"), Some(Duration::from_millis(700)));
+        assert_eq!(throttle.wait("bank"), None);
+        tokio::time::advance(Duration::from_millis(700)).await;
+        assert_eq!(throttle.wait("shop"), None);
     }
 }

@@ -6,10 +6,8 @@
 //! are gone. Each kind of object has a loop that writes its numbers, at a pace that the API server does not
 //! feel: Writers and Subscriptions do not wait for Streams, which may be many.
 
-mod gone;
-mod late;
-mod numbers;
-mod pace;
+mod delivery;
+mod orphans;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,21 +23,19 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::delivery::{Delivery, delivery, number};
 use crate::context::STATS_MANAGER;
-use crate::controllers::kinds::Kinds;
-use crate::controllers::kinds::configured::{Kind, Name, StreamNumbers};
-use crate::controllers::kinds::retries::Failure;
-use crate::controllers::kinds::status::{self, Present, Set, Verdict, log_time};
-use crate::controllers::kinds::writers::{Founded, WriterName};
+use crate::controllers::cache::Kinds;
+use crate::controllers::cache::declarations::{Kind, Name, StreamNumbers};
+use crate::controllers::cache::retries::Failure;
+use crate::controllers::cache::writers::{Founded, WriterName};
+use crate::controllers::resolve::resolve;
+use crate::controllers::status::{self, Present, Set, Verdict, log_time};
 use crate::controllers::subscription::is_paused;
-use crate::controllers::subscription::resolve::resolve;
 use crate::metrics::Controller;
-use late::Late;
-use numbers::{Delivery, delivery, number};
-use pace::Pace;
 
 /// Writers whose names are settled at the same time.
 const CONCURRENCY: usize = 8;
@@ -189,12 +185,12 @@ fn note(kinds: &Kinds, histories: &Histories, writer: &Founded, has_answered: bo
         (is_due, std::mem::replace(&mut history.is_silent, !has_answered) && has_answered)
     });
     if is_due {
-        for name in gone::suspects(kinds, writer) {
+        for name in orphans::suspects(kinds, writer) {
             kinds.gone.add(name);
         }
     }
     if has_answered {
-        for name in gone::to_purge(kinds, writer) {
+        for name in orphans::to_purge(kinds, writer) {
             kinds.gone.add(name);
         }
     }
@@ -211,7 +207,7 @@ async fn ask_one(kinds: &Kinds, writer: &Founded) -> Option<Pushers> {
     let asked = async {
         let differs = kinds.configured.read(writers, writer).await?;
         let stats = writers.replica(namespace, name, writer.ordinal)?.stats().await?;
-        Ok::<_, crate::admin::Error>((differs, stats))
+        Ok::<_, crate::writer_client::Error>((differs, stats))
     };
     let asked = asked.await;
     kinds.context.metrics.reconciled(Controller::Stats, asked.is_ok(), begun.elapsed());
@@ -280,7 +276,7 @@ async fn settle_all(kinds: &Kinds, names: Vec<Name>, late: &mut Late) {
 
 /// What kind of failure it was, and how long the name waits now.
 async fn settle_in(kinds: &Kinds, writer: &Founded, name: Name) -> Result<(), (Failure, Duration)> {
-    gone::settle(kinds, writer, &name).await.map_err(|error| {
+    orphans::settle(kinds, writer, &name).await.map_err(|error| {
         let failure = error.failure();
         let wait = kinds.retries.failed(&gone_key(&name), failure);
         let error = &error as &dyn std::error::Error;
@@ -479,21 +475,85 @@ fn note_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str)
     }
 }
 
+/// Names, and when they are due.
+#[derive(Debug, Default)]
+struct Late(BTreeMap<Name, Instant>);
+
+impl Late {
+    fn add(&mut self, name: Name, wait: Duration) {
+        self.0.insert(name, Instant::now() + wait);
+    }
+
+    /// Takes what is due, as soon as there is something. Nothing is lost if it is dropped before.
+    async fn due(&mut self) -> Vec<Name> {
+        let Some(first) = self.0.values().min().copied() else {
+            return std::future::pending().await;
+        };
+        sleep_until(first).await;
+        let now = Instant::now();
+        self.0.extract_if(.., |_, at| *at <= now).map(|(name, _)| name).collect()
+    }
+
+    /// Takes all.
+    fn all(&mut self) -> Vec<Name> {
+        std::mem::take(&mut self.0).into_keys().collect()
+    }
+}
+
+/// Over all objects of one kind.
+const WRITES_PER_SECOND_MAX: u32 = 10;
+
+/// When which object was written last, and when the next one may be.
+#[derive(Debug)]
+struct Pace {
+    /// Between two writes of one object.
+    interval: Duration,
+    /// By uid.
+    written: HashMap<String, Instant>,
+    next: Instant,
+}
+
+impl Pace {
+    fn new(interval: Duration) -> Self {
+        Self { interval, written: HashMap::new(), next: Instant::now() }
+    }
+
+    /// Whether the numbers of the object may be written again.
+    fn is_due(&self, uid: &str) -> bool {
+        self.written.get(uid).is_none_or(|at| at.elapsed() >= self.interval)
+    }
+
+    /// Waits for a free place among all writes, and takes it for this object.
+    async fn take(&mut self, uid: &str) {
+        sleep_until(self.next).await;
+        let now = Instant::now();
+        self.next = now + Duration::from_secs(1) / WRITES_PER_SECOND_MAX;
+        self.written.insert(uid.to_owned(), now);
+    }
+
+    /// Forgets objects that may be written anyway.
+    fn tidy(&mut self) {
+        self.written.retain(|_, at| at.elapsed() < self.interval);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::ready;
 
+    use futures::FutureExt as _;
     use http::{Request, Response};
     use kube::client::Body;
     use kube::runtime::reflector::{self, Store};
     use kube::runtime::watcher::Event;
     use serde::de::DeserializeOwned;
     use tokio::sync::mpsc;
+    use tokio::time::advance;
 
     use super::*;
     use crate::context::Context;
-    use crate::controllers::kinds::Caches;
-    use crate::controllers::kinds::configured::{Declared, Wanted};
+    use crate::controllers::cache::Caches;
+    use crate::controllers::cache::declarations::{Declared, Wanted};
     use crate::settings::Settings;
 
     fn store<K>(objects: Vec<Value>) -> Store<K>
@@ -534,7 +594,7 @@ mod tests {
             bootstraps: store(Vec::new()),
         };
         let context = Context::for_tests(client, Settings::for_tests());
-        let kinds = Kinds::new(Arc::new(context), caches);
+        let kinds = Kinds::new(Arc::new(context), caches, Arc::default());
         let founded = kinds.founded().remove(0);
         for name in names {
             let put = pb::PutStream {
@@ -650,5 +710,46 @@ mod tests {
             ("streams", Value::Null),
         ];
         assert_eq!(kept_fields(&status), expected);
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn each_name_is_due_at_its_own_time() {
+        let [a, b] = ["a", "b"].map(|name| Name::stream("shop", name));
+        let mut late = Late::default();
+        late.add(a.clone(), 300 * SECOND);
+        late.add(b.clone(), SECOND);
+        advance(SECOND - Duration::from_millis(1)).await;
+        assert_eq!(late.due().now_or_never(), None);
+        let begun = Instant::now();
+        assert_eq!(late.due().await, [b]);
+        assert_eq!(begun.elapsed(), Duration::from_millis(1));
+        assert_eq!(late.due().now_or_never(), None);
+        assert_eq!(late.all(), [a]);
+        assert_eq!(late.due().now_or_never(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ten_writes_a_second_are_made_and_no_more() {
+        let mut pace = Pace::new(Duration::from_secs(30));
+        let begun = Instant::now();
+        for n in 0..11 {
+            pace.take(&n.to_string()).await;
+        }
+        let took = begun.elapsed();
+        assert!(took >= Duration::from_secs(1) && took < Duration::from_millis(1_050), "{took:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_object_is_due_again_after_the_interval() {
+        let mut pace = Pace::new(Duration::from_secs(30));
+        assert!(pace.is_due("a"));
+        pace.take("a").await;
+        advance(Duration::from_millis(29_999)).await;
+        pace.tidy();
+        assert!(!pace.is_due("a") && pace.is_due("b"));
+        advance(Duration::from_millis(1)).await;
+        assert!(pace.is_due("a"));
     }
 }

@@ -3,13 +3,13 @@
 
 mod bind;
 mod decide;
-mod finalizers;
-mod retention;
-pub(crate) mod rights;
+pub(crate) mod declaration;
 
 use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt};
+use json_patch::jsonptr::PointerBuf;
+use json_patch::{AddOperation, PatchOperation, RemoveOperation, TestOperation};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::DeserializeGuard;
@@ -18,23 +18,23 @@ use kube::runtime::events::EventType;
 use kube::runtime::{Config, applier};
 use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::condition::{Truth, reasons, types};
-use pyramid_crds::{Stream, Writer, annotation, writer};
+use pyramid_crds::{Stream, Writer, annotation, finalizer, writer};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use decide::failure;
-use decide::{Asked, Decision, Observed, Step, decide, known_id};
-
-use crate::admin;
+use self::decide::{Asked, Decision, Observed, Step, decide, known_id};
 use crate::context::{BIND_MANAGER, MANAGER};
-use crate::controllers::kinds::Kinds;
-use crate::controllers::kinds::configured::{Declared, Name, StreamNumbers, Wanted};
-use crate::controllers::kinds::retries::{Failure, spread};
-use crate::controllers::kinds::status::{self, Present, Set, Verdict};
-use crate::controllers::kinds::writers::{Founded, Service, WriterName};
+use crate::controllers::cache::Kinds;
+use crate::controllers::cache::declarations::{Declared, Name, StreamNumbers, Wanted};
+use crate::controllers::cache::retries::{Failure, spread};
+use crate::controllers::cache::writers::{Founded, Service, WriterName};
+use crate::controllers::status::{self, Present, Set, Verdict};
 use crate::metrics::Controller;
+use crate::writer_client;
+
+pub(crate) use decide::failure;
 
 /// Streams that are looked at at the same time.
 const CONCURRENCY: u16 = 16;
@@ -51,7 +51,7 @@ pub(crate) enum Error {
     Kube { action: &'static str, source: kube::Error },
     /// What the Writer said is in the status.
     #[error("the Writer did not do it")]
-    Writer(#[source] admin::Error),
+    Writer(#[source] writer_client::Error),
 }
 
 impl Error {
@@ -265,7 +265,7 @@ impl<'a> Look<'a> {
     }
 
     /// After a change, what the Writer holds is what we have just put there.
-    async fn asked_again(&mut self, writer: &Founded, done: Result<(), admin::Error>) {
+    async fn asked_again(&mut self, writer: &Founded, done: Result<(), writer_client::Error>) {
         let configured = &self.kinds.configured;
         let known = match done {
             Ok(()) => configured.known(&self.kinds.context.writers, writer, &self.name).await,
@@ -274,7 +274,7 @@ impl<'a> Look<'a> {
         self.asked = known.map_or_else(Asked::Failed, Asked::Known);
     }
 
-    fn replica(&self, writer: &Founded) -> Result<admin::Replica, admin::Error> {
+    fn replica(&self, writer: &Founded) -> Result<writer_client::Replica, writer_client::Error> {
         let WriterName { namespace, name } = &writer.name;
         self.kinds.context.writers.replica(namespace, name, writer.ordinal)
     }
@@ -284,7 +284,7 @@ impl<'a> Look<'a> {
         writer: &Founded,
         put: &pb::PutStream,
         is_drift: bool,
-    ) -> Result<(), admin::Error> {
+    ) -> Result<(), writer_client::Error> {
         let before = match &self.asked {
             Asked::Known(known) => known.declared.as_ref().map(|one| one.object.uid.clone()),
             Asked::NotYet | Asked::Failed(_) => None,
@@ -321,14 +321,18 @@ impl<'a> Look<'a> {
         writer: &Founded,
         stream_id: u64,
         closed: bool,
-    ) -> Result<(), admin::Error> {
+    ) -> Result<(), writer_client::Error> {
         let name = self.name.to_string();
         self.replica(writer)?.set_closed(writer.cluster_id, &name, stream_id, closed).await?;
         self.kinds.configured.set_closed(writer, &self.name, closed);
         Ok(())
     }
 
-    async fn purge(&mut self, writer: &Founded, stream_id: u64) -> Result<(), admin::Error> {
+    async fn purge(
+        &mut self,
+        writer: &Founded,
+        stream_id: u64,
+    ) -> Result<(), writer_client::Error> {
         let name = self.name.to_string();
         let replica = self.replica(writer)?;
         let left = replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
@@ -462,7 +466,7 @@ impl<'a> Look<'a> {
     /// Only if the object is still as it was seen: a list that somebody else has changed since
     /// would lose his change.
     async fn patch_finalizers(&self, add: bool) -> Result<(), Error> {
-        let Some(patch) = finalizers::patch(self.stream, add) else { return Ok(()) };
+        let Some(patch) = finalizer_patch(self.stream, add) else { return Ok(()) };
         let api = status::api::<Stream>(&self.kinds.context.client, &self.namespace);
         let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..Default::default() };
         let patch = Patch::<Value>::Json(patch);
@@ -471,5 +475,68 @@ impl<'a> Look<'a> {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
             Err(source) => Err(Error::Kube { action: "change the finalizers of a Stream", source }),
         }
+    }
+}
+
+/// `None`: it is so already.
+fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
+    let path = |tokens: &[&str]| PointerBuf::from_tokens(tokens.iter().copied());
+    let test = |name, value| {
+        PatchOperation::Test(TestOperation { path: path(&["metadata", name]), value })
+    };
+    let same_object = test("uid", json!(stream.metadata.uid));
+    // Absent and null are the same to the server.
+    let same_list = test("finalizers", json!(stream.metadata.finalizers));
+    let place = stream.finalizers().iter().position(|one| one == finalizer::PURGE_STREAM);
+    let change = match (add, place) {
+        (true, None) => {
+            let list: Vec<&str> = stream
+                .finalizers()
+                .iter()
+                .map(String::as_str)
+                .chain([finalizer::PURGE_STREAM])
+                .collect();
+            let path = path(&["metadata", "finalizers"]);
+            PatchOperation::Add(AddOperation { path, value: json!(list) })
+        }
+        (false, Some(place)) => PatchOperation::Remove(RemoveOperation {
+            path: path(&["metadata", "finalizers", &place.to_string()]),
+        }),
+        (true, Some(_)) | (false, None) => return None,
+    };
+    Some(json_patch::Patch(vec![same_object, same_list, change]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn patched(finalizers: &str, add: bool) -> Option<Value> {
+        let yaml = format!("metadata: {{name: a, uid: u, finalizers: {finalizers}}}\nspec: {{}}");
+        let stream: Stream = serde_saphyr::from_str(&yaml).unwrap();
+        finalizer_patch(&stream, add).map(|patch| json!(patch))
+    }
+
+    /// The list is as it was seen, then it is changed so.
+    fn expected(seen: &Value, change: &Value) -> Option<Value> {
+        Some(json!([
+            {"op": "test", "path": "/metadata/uid", "value": "u"},
+            {"op": "test", "path": "/metadata/finalizers", "value": seen},
+            change
+        ]))
+    }
+
+    #[test]
+    fn our_finalizer_is_added_and_removed_beside_those_of_others() {
+        let ours = finalizer::PURGE_STREAM;
+        let add = |list: Value| json!({"op": "add", "path": "/metadata/finalizers", "value": list});
+        let added = add(json!(["a/b", ours]));
+        assert_eq!(patched("[a/b]", true), expected(&json!(["a/b"]), &added));
+        assert_eq!(patched("null", true), expected(&Value::Null, &add(json!([ours]))));
+        let removed = json!({"op": "remove", "path": "/metadata/finalizers/1"});
+        let list = format!("[a/b, {ours}, c/d]");
+        assert_eq!(patched(&list, false), expected(&json!(["a/b", ours, "c/d"]), &removed));
+        assert_eq!(patched(&format!("[{ours}]"), true), None);
+        assert_eq!(patched("[a/b]", false), None);
     }
 }

@@ -2,7 +2,6 @@
 //! Writer.
 
 mod decide;
-pub(crate) mod resolve;
 
 use std::sync::Arc;
 
@@ -12,26 +11,26 @@ use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
 use kube::runtime::{Config, applier};
 use kube::{Resource, ResourceExt};
+use pyramid_crds::Subscription;
 use pyramid_crds::condition::{Truth, find, reasons, types};
-use pyramid_crds::{Stream, Subscription};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use decide::is_paused;
-use decide::{Asked, Decision, Observed, Step, decide};
-use resolve::{Resolution, Streams, resolve};
-
-use crate::admin;
+use self::decide::{Asked, Decision, Observed, Step, decide};
 use crate::context::{MANAGER, STATS_MANAGER};
 use crate::controllers::bootstrap::place;
-use crate::controllers::kinds::Kinds;
-use crate::controllers::kinds::configured::{Declared, Name, Wanted};
-use crate::controllers::kinds::retries::{Failure, spread};
-use crate::controllers::kinds::status::{self, Present, Set, Verdict};
-use crate::controllers::kinds::writers::{Founded, Service, WriterName};
+use crate::controllers::cache::Kinds;
+use crate::controllers::cache::declarations::{Declared, Name, Wanted};
+use crate::controllers::cache::retries::{Failure, spread};
+use crate::controllers::cache::writers::{Founded, Service, WriterName};
+use crate::controllers::resolve::{Resolution, resolve};
+use crate::controllers::status::{self, Present, Set, Verdict};
 use crate::metrics::Controller;
+use crate::writer_client;
+
+pub(crate) use decide::is_paused;
 
 /// Subscriptions that are looked at at the same time.
 const CONCURRENCY: u16 = 16;
@@ -47,7 +46,7 @@ pub(crate) enum Error {
     Kube(#[source] kube::Error),
     /// What the Writer said is in the status.
     #[error("the Writer did not do it")]
-    Writer(#[source] admin::Error),
+    Writer(#[source] writer_client::Error),
 }
 
 impl Error {
@@ -142,26 +141,6 @@ async fn say_invalid(
     Ok(())
 }
 
-/// The Streams of the caches.
-impl Streams for Kinds {
-    fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
-        self.stream(namespace, name)
-    }
-
-    fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
-        self.caches.streams.state_filter(|one| one.namespace().as_deref() == Some(namespace))
-    }
-}
-
-impl Kinds {
-    /// The Writers that take declarations.
-    pub(crate) fn founded(&self) -> Vec<Founded> {
-        let writers = self.caches.writers.state();
-        let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-        readable.filter_map(Founded::of).collect()
-    }
-}
-
 /// One look at one Subscription.
 struct Look<'a> {
     kinds: &'a Kinds,
@@ -253,7 +232,7 @@ impl<'a> Look<'a> {
         })
     }
 
-    fn replica(&self, writer: &Founded) -> Result<admin::Replica, admin::Error> {
+    fn replica(&self, writer: &Founded) -> Result<writer_client::Replica, writer_client::Error> {
         let WriterName { namespace, name } = &writer.name;
         self.kinds.context.writers.replica(namespace, name, writer.ordinal)
     }
@@ -263,7 +242,7 @@ impl<'a> Look<'a> {
         writer: &Founded,
         put: &pb::PutSubscription,
         is_drift: bool,
-    ) -> Result<(), admin::Error> {
+    ) -> Result<(), writer_client::Error> {
         let replica = self.replica(writer)?;
         let results = replica.put_subscriptions(writer.cluster_id, vec![put.clone()]).await?;
         let Some(result) = results.into_iter().next() else { return Ok(()) };
@@ -284,13 +263,13 @@ impl<'a> Look<'a> {
         Ok(())
     }
 
-    async fn remove(&self, writer: &Founded) -> Result<(), admin::Error> {
+    async fn remove(&self, writer: &Founded) -> Result<(), writer_client::Error> {
         let declared = self.kinds.configured.declared(writer, &self.name);
         let Some(declared) = declared else { return Ok(()) };
         let name = self.name.to_string();
         let replica = self.replica(writer)?;
         match replica.delete_subscription(writer.cluster_id, &name, declared.object).await {
-            Ok(()) | Err(admin::Error::NotFound { .. }) => {}
+            Ok(()) | Err(writer_client::Error::NotFound { .. }) => {}
             Err(error) => return Err(error),
         }
         self.kinds.configured.removed(writer, &self.name);

@@ -1,12 +1,14 @@
 //! What `pyramid-bootstrap` of a namespace says: a function of the objects.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
 use pyramid_crds::{Stream, Subscription, Writer};
-use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionRoute, WriterAddress};
+use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionPlace, WriterAddress, other_streams};
+use serde::Serialize;
 
-use crate::controllers::kinds::writers::{WriterName, allows};
+use crate::controllers::cache::writers::{WriterName, allows};
 use crate::pki::identity::SERVICE;
 
 /// The port of Writers for producers and pushers.
@@ -72,17 +74,6 @@ pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<
     Some(SubscriptionRoute { writer: writer.to_string(), port })
 }
 
-/// The namespaces of which a service account may use the Stream: those of its lists, and its own,
-/// whose Subscriptions may read it.
-pub(crate) fn namespaces_of(stream: &Stream) -> BTreeSet<String> {
-    let own = stream.namespace().unwrap_or_default();
-    let spec = &stream.spec;
-    let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
-    let named =
-        lists.into_iter().flatten().flatten().map(|one| one.namespace_from(&own).to_owned());
-    named.chain([own.clone()]).collect()
-}
-
 /// Whether a service account of the namespace may use the Stream: whether [`namespaces_of`] has it.
 pub(super) fn concerns(stream: &Stream, namespace: &str) -> bool {
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
@@ -107,9 +98,144 @@ fn address(name: &WriterName, known: &Known<'_>, cluster_domain: &str) -> Writer
     }
 }
 
+/// Objects that are there, and of which the operator cannot say anew where they lie.
+#[derive(Debug, Default)]
+pub(super) struct Doubts {
+    /// `namespace/name`.
+    pub(super) streams: BTreeSet<String>,
+    /// Names in the namespace.
+    pub(super) subscriptions: BTreeSet<String>,
+}
+
+/// Adds what was said of them `before`, unless something is said of them now.
+pub(super) fn keep(now: &mut Bootstrap, before: &Bootstrap, doubts: &Doubts) {
+    let mut writers = BTreeSet::new();
+    for name in &doubts.streams {
+        let writer = before.writer_of(name).filter(|_| !now.streams.contains_key(name));
+        if let Some(writer) = writer {
+            now.streams.insert(name.clone(), writer.to_owned());
+            writers.insert(writer);
+        }
+    }
+    for (name, place) in &before.subscriptions {
+        if doubts.subscriptions.contains(name) && !now.subscriptions.contains_key(name) {
+            now.subscriptions.insert(name.clone(), place.clone());
+            writers.insert(place.writer.as_str());
+        }
+    }
+    for writer in writers {
+        if let Some(address) = before.writers.get(writer) {
+            now.writers.entry(writer.to_owned()).or_insert_with(|| address.clone());
+        }
+    }
+}
+
+/// Most that the streams of one other namespace take. Unit: bytes.
+const SHARE_BYTES_MAX: usize = 64 << 10;
+/// More than the three maps take while they are empty, and the number of omitted entries.
+const MAPS_BYTES: usize = 64;
+/// Spaces before each line of an entry.
+const INDENTATION: usize = 4;
+/// Quotes, punctuation and line break of an entry.
+const PUNCTUATION: usize = 6;
+
+/// The part of `all` that fits into `room` bytes of JSON.
+///
+/// What belongs to `own`, the namespace of the ConfigMap, comes first. The other namespaces follow
+/// by their length, the shortest first: a namespace that lists many streams displaces no other one.
+pub(super) fn fit(all: Bootstrap, own: &str, room: usize) -> Bootstrap {
+    let Bootstrap { trust_domain, issuer, writers, subscriptions, streams, omitted: _ } = all;
+    let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
+    let left = room.saturating_sub(bootstrap.to_json().len() + MAPS_BYTES);
+    let mut fitted = Fitted { bootstrap, addresses: writers, left };
+    for (name, place) in subscriptions {
+        if fitted.admit(&place.writer, entry_len(&name, &place)) {
+            fitted.bootstrap.subscriptions.insert(name, place);
+        }
+    }
+    let mut namespaces: Vec<_> = by_namespace(streams).into_iter().collect();
+    namespaces.sort_by_cached_key(|(name, streams)| (name != own, fitted.len_of(streams)));
+    for (name, streams) in namespaces {
+        let mut share = if name == own { room } else { SHARE_BYTES_MAX };
+        for (stream, writer) in streams {
+            let len = entry_len(&stream, &writer);
+            if len > share {
+                fitted.bootstrap.omitted += 1;
+            } else if fitted.admit(&writer, len) {
+                share -= len;
+                fitted.bootstrap.streams.insert(stream, writer);
+            }
+        }
+    }
+    fitted.bootstrap
+}
+
+struct Fitted {
+    bootstrap: Bootstrap,
+    /// Of all Writers.
+    addresses: BTreeMap<String, WriterAddress>,
+    /// Unit: bytes.
+    left: usize,
+}
+
+impl Fitted {
+    /// Takes `len` bytes for an entry, and more for the address of its Writer if that is not there
+    /// yet. Returns false if there is too little room.
+    fn admit(&mut self, writer: &str, len: usize) -> bool {
+        let writers = &mut self.bootstrap.writers;
+        let address = self.addresses.get(writer).filter(|_| !writers.contains_key(writer));
+        let len = len + address.map_or(0, |address| entry_len(writer, address));
+        let Some(left) = self.left.checked_sub(len) else {
+            self.bootstrap.omitted += 1;
+            return false;
+        };
+        self.left = left;
+        if let Some(address) = address {
+            writers.insert(writer.to_owned(), address.clone());
+        }
+        true
+    }
+
+    /// Length of the streams of one namespace, with the addresses of their Writers.
+    fn len_of(&self, streams: &BTreeMap<String, String>) -> usize {
+        let writers: BTreeSet<&String> = streams.values().collect();
+        let addresses = writers.into_iter().filter_map(|name| self.addresses.get_key_value(name));
+        let addresses: usize = addresses.map(|(name, address)| entry_len(name, address)).sum();
+        addresses + streams.iter().map(|(name, writer)| entry_len(name, writer)).sum::<usize>()
+    }
+}
+
+/// The streams of each namespace. Those of the Writer that has most of them share one entry.
+fn by_namespace(streams: BTreeMap<String, String>) -> BTreeMap<String, BTreeMap<String, String>> {
+    let mut namespaces: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
+    for (stream, writer) in streams {
+        let Some((namespace, _)) = stream.split_once('/') else { continue };
+        namespaces.entry(namespace.to_owned()).or_default().insert(stream, writer);
+    }
+    for (namespace, streams) in &mut namespaces {
+        let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+        for writer in streams.values() {
+            *counts.entry(writer).or_default() += 1;
+        }
+        // Of several Writers with the same number it is always the same one.
+        let most = counts.into_iter().max_by_key(|(name, count)| (*count, Reverse(*name)));
+        let Some(writer) = most.map(|(name, _)| name.clone()) else { continue };
+        streams.retain(|_, other| *other != writer);
+        streams.insert(other_streams(namespace), writer);
+    }
+    namespaces
+}
+
+/// Not less than the entry takes in the JSON of a [`Bootstrap`]. Unit: bytes.
+fn entry_len(name: &str, value: &impl Serialize) -> usize {
+    let value = serde_json::to_string_pretty(value).unwrap_or_default();
+    name.len() + value.len() + value.lines().count() * INDENTATION + PUNCTUATION
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::controllers::cache::namespaces_of;
 
     fn stream(namespace: &str, name: &str, spec: &str) -> Stream {
         let yaml = format!("metadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}");
@@ -208,5 +334,137 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let place = |port| place(&subscription(port), &name("a")).map(|place| place.port);
         assert_eq!(place(65_535), Some(65_535));
         assert_eq!(place(65_536), None);
+    }
+
+    fn address(replica: &str) -> WriterAddress {
+        WriterAddress {
+            replicas: vec![replica.to_owned()],
+            object_store_ca: None,
+            object_store_http: false,
+        }
+    }
+
+    fn place_at(port: u16) -> SubscriptionPlace {
+        SubscriptionPlace { writer: "a/w".to_owned(), port }
+    }
+
+    #[test]
+    fn what_is_in_doubt_is_told_as_before_and_what_is_gone_is_not() {
+        let named = |names: [&str; 2]| names.map(str::to_owned).into();
+        let before = Bootstrap {
+            writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:1"))]
+                .into(),
+            // What is kept had no entry of its own.
+            streams: [("s/*", "a/v"), ("s/known", "a/w")]
+                .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
+                .into(),
+            subscriptions: ["gone", "kept", "known"].map(|s| (s.to_owned(), place_at(1))).into(),
+            ..Bootstrap::default()
+        };
+        let mut now = Bootstrap {
+            writers: [("a/w".to_owned(), address("w:2"))].into(),
+            streams: [("s/known".to_owned(), "a/w".to_owned())].into(),
+            subscriptions: [("known".to_owned(), place_at(2))].into(),
+            ..Bootstrap::default()
+        };
+        let doubts = Doubts {
+            streams: named(["s/kept", "s/known"]),
+            subscriptions: named(["kept", "known"]),
+        };
+        keep(&mut now, &before, &doubts);
+        let expected = Bootstrap {
+            writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:2"))]
+                .into(),
+            streams: [("s/kept", "a/v"), ("s/known", "a/w")]
+                .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
+                .into(),
+            subscriptions: [("kept".to_owned(), place_at(1)), ("known".to_owned(), place_at(2))]
+                .into(),
+            ..Bootstrap::default()
+        };
+        assert_eq!(now, expected);
+    }
+
+    const ROOM: usize = 1_000_000;
+
+    fn address_with_ca(ca_len: usize) -> WriterAddress {
+        WriterAddress {
+            replicas: vec!["w-writer-0.w-writer-peers.a.svc:7400".to_owned()],
+            object_store_ca: Some("\n".repeat(ca_len)),
+            object_store_http: false,
+        }
+    }
+
+    /// With the Writers `a/v` and `a/w`.
+    fn bootstrap(streams: impl IntoIterator<Item = (String, &'static str)>) -> Bootstrap {
+        Bootstrap {
+            writers: ["a/v", "a/w"].map(|name| (name.to_owned(), address_with_ca(10))).into(),
+            streams: streams.into_iter().map(|(name, to)| (name, to.to_owned())).collect(),
+            ..Bootstrap::default()
+        }
+    }
+
+    /// Every second one is in another Writer, so that half of them need an entry.
+    fn many(namespace: &str, count: usize) -> Vec<(String, &'static str)> {
+        let writer = |number| if number % 2 == 0 { "a/v" } else { "a/w" };
+        let stream = |number| (format!("{namespace}/orders-{number:05}"), writer(number));
+        (0..count).map(stream).collect()
+    }
+
+    fn one(name: &str) -> (String, &'static str) {
+        (name.to_owned(), "a/w")
+    }
+
+    #[test]
+    fn a_hundred_thousand_streams_of_one_writer_take_one_entry() {
+        let streams = (0..100_000).map(|number| one(&format!("shop/{number}")));
+        let fitted = fit(bootstrap(streams.chain([("shop/x".to_owned(), "a/v")])), "shop", ROOM);
+        let expected = bootstrap([one("shop/*"), ("shop/x".to_owned(), "a/v")]);
+        assert_eq!(fitted, expected);
+    }
+
+    #[test]
+    fn another_namespace_cannot_fill_the_config_map() {
+        let mut all = many("evil", 50_000);
+        all.extend([one("bank/bills"), one("shop/orders")]);
+        let fitted = fit(bootstrap(all), "shop", ROOM);
+        assert_eq!(fitted.writer_of("shop/orders"), Some("a/w"));
+        assert_eq!(fitted.writer_of("bank/bills"), Some("a/w"));
+        assert!(fitted.omitted > 20_000, "{}", fitted.omitted);
+        let len = fitted.to_json().len();
+        assert!(len < 2 * SHARE_BYTES_MAX, "{len}");
+    }
+
+    #[test]
+    fn many_namespaces_displace_neither_the_own_streams_nor_those_with_few() {
+        let room = 4 * SHARE_BYTES_MAX;
+        let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
+        let mut all = bootstrap(others.chain([one("zoo/bills"), one("shop/orders")]));
+        let place = SubscriptionPlace { writer: "a/w".to_owned(), port: 1 };
+        all.subscriptions.insert("projector".to_owned(), place.clone());
+        let fitted = fit(all, "shop", room);
+        assert_eq!(fitted.subscriptions, [("projector".to_owned(), place)].into());
+        for stream in ["shop/orders", "zoo/bills"] {
+            assert_eq!(fitted.writer_of(stream), Some("a/w"), "{stream}");
+        }
+        let len = fitted.to_json().len();
+        assert!(len <= room && len > room / 2, "{len}");
+    }
+
+    #[test]
+    fn a_writer_whose_address_is_too_long_is_left_out_with_its_streams() {
+        let mut all = bootstrap([("evil/a".to_owned(), "a/v"), one("shop/orders")]);
+        all.writers.insert("a/v".to_owned(), address_with_ca(ROOM));
+        let mut expected = Bootstrap { omitted: 1, ..bootstrap([one("shop/*")]) };
+        expected.writers.remove("a/v");
+        assert_eq!(fit(all, "shop", ROOM), expected);
+    }
+
+    #[test]
+    fn the_own_namespace_may_fill_the_config_map_and_no_more() {
+        let fitted = fit(bootstrap(many("shop", 100_000)), "shop", ROOM);
+        let len = fitted.to_json().len();
+        assert!(len <= ROOM && len > ROOM - 10_000, "{len}");
+        assert_eq!(fitted.streams.len() + fitted.omitted, 50_001);
     }
 }

@@ -8,7 +8,7 @@ use pyramid_crds::writer::DEFAULT_NAME;
 use pyramid_crds::{Writer, annotation};
 use serde_json::{Map, Value, json};
 
-use crate::controllers::kinds::writers::{WriterName, allows};
+use crate::controllers::cache::writers::{WriterName, allows};
 use crate::settings::DefaultWriter;
 
 /// What becomes of it.

@@ -10,14 +10,13 @@ use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use serde_json::{Map, Value};
 
 use super::bind::{Binding, binding};
-use super::retention::settings;
-use super::rights::rights;
-use crate::admin;
+use super::declaration::{rights, settings};
 use crate::controllers::bootstrap::no_entry;
-use crate::controllers::kinds::configured::{Declared, Known, Wanted};
-use crate::controllers::kinds::status::Verdict;
-use crate::controllers::kinds::writers::{Founded, Service, WriterName, allows, approves};
+use crate::controllers::cache::declarations::{Declared, Known, Wanted};
+use crate::controllers::cache::writers::{Founded, Service, WriterName, allows, approves};
+use crate::controllers::status::Verdict;
 use crate::settings::DefaultWriter;
+use crate::writer_client;
 
 /// All that matters.
 pub(super) struct Observed<'a> {
@@ -49,7 +48,7 @@ pub(super) struct Observed<'a> {
 pub(super) enum Asked {
     NotYet,
     Known(Known),
-    Failed(admin::Error),
+    Failed(writer_client::Error),
 }
 
 /// What is done next.
@@ -372,7 +371,10 @@ fn deletion(seen: &Observed<'_>) -> Decision {
 }
 
 /// The declaration.
-fn put(stream: &Stream, trust_domain: &str) -> Result<pb::PutStream, super::rights::NoSuchName> {
+fn put(
+    stream: &Stream,
+    trust_domain: &str,
+) -> Result<pb::PutStream, super::declaration::NoSuchName> {
     let metadata = &stream.metadata;
     let generation = metadata.generation.and_then(|one| u64::try_from(one).ok());
     Ok(pb::PutStream {
@@ -393,7 +395,7 @@ fn put(stream: &Stream, trust_domain: &str) -> Result<pb::PutStream, super::righ
 }
 
 /// How a failed call shows.
-pub(crate) fn failure(error: &admin::Error) -> (Truth, &'static str, String) {
+pub(crate) fn failure(error: &writer_client::Error) -> (Truth, &'static str, String) {
     if error.is_passing() {
         (Truth::Unknown, reasons::ADMIN_UNREACHABLE, error.to_string())
     } else {

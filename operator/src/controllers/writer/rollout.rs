@@ -15,7 +15,7 @@ use kube::ResourceExt;
 use pyramid_crds::Writer;
 use pyramid_crds::condition::{Truth, find, reasons, types};
 
-use crate::controllers::kinds::writers::WriterName;
+use crate::controllers::cache::writers::WriterName;
 use crate::settings::Settings;
 
 /// After this time a Writer no longer blocks others with the same image if another one is stable with

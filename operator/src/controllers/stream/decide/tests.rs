@@ -5,7 +5,7 @@ use pyramid_crds::condition::Truth;
 use serde_json::json;
 
 use super::*;
-use crate::controllers::kinds::configured::StreamNumbers;
+use crate::controllers::cache::declarations::StreamNumbers;
 
 const WRITER: &str = "
 metadata: {name: w, namespace: pyramid-system}
@@ -114,7 +114,10 @@ fn nothing() -> Asked {
 }
 
 fn unreachable() -> Asked {
-    Asked::Failed(admin::Error::Unreachable { address: "w:1".into(), message: "gone".into() })
+    Asked::Failed(writer_client::Error::Unreachable {
+        address: "w:1".into(),
+        message: "gone".into(),
+    })
 }
 
 /// Type, status and reason of each condition.
@@ -202,7 +205,7 @@ fn a_writer_that_is_down_makes_its_streams_not_ready_and_leaves_them_programmed(
     assert_eq!(restarting.1, [(Truth::True, "Ready"), accepted, programmed]);
     let silent = (Truth::Unknown, "AdminUnreachable");
     assert_eq!(ready_of(down(), unreachable()).1, [not_ready, accepted, silent]);
-    let refused = Asked::Failed(admin::Error::Invalid { message: "no".into() });
+    let refused = Asked::Failed(writer_client::Error::Invalid { message: "no".into() });
     assert_eq!(ready_of(down(), refused).1[0], (Truth::False, "RejectedByWriter"));
 }
 
@@ -328,7 +331,7 @@ fn a_writer_that_refuses_stalls_and_one_that_is_silent_is_unknown() {
             ("Programmed", "Unknown", "AdminUnreachable")
         ]
     );
-    let refused = Asked::Failed(admin::Error::Invalid { message: "no".into() });
+    let refused = Asked::Failed(writer_client::Error::Invalid { message: "no".into() });
     let refused = Scene::new(refused).decide(&bound);
     assert_eq!(refused.step, Step::Retry);
     assert_eq!(
@@ -503,7 +506,7 @@ mod any_state {
             Just(Asked::NotYet),
             Just(nothing()),
             Just(unreachable()),
-            Just(Asked::Failed(admin::Error::Later {
+            Just(Asked::Failed(writer_client::Error::Later {
                 message: "later".into(),
                 retry_after: Duration::ZERO
             })),

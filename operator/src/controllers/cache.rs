@@ -5,35 +5,32 @@
 //! [`bootstrap`] and [`stats`]. None of them starts before all caches hold the whole cluster: an
 //! object that is absent from a cache that is not full looks like one that was deleted.
 
-pub(crate) mod bound;
-pub(crate) mod configured;
-pub(crate) mod queue;
+pub(crate) mod declarations;
 pub(crate) mod retries;
-pub(crate) mod status;
-mod triggers;
-mod watches;
+pub(crate) mod watch;
 pub(crate) mod writers;
 
+use std::collections::{BTreeSet, HashSet};
+use std::convert::Infallible;
+use std::hash::Hash;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ObjectReference};
-use kube::ResourceExt;
 use kube::core::{DeserializeGuard, PartialObjectMeta};
 use kube::runtime::events::EventType;
-use kube::runtime::reflector::{self, ObjectRef, Store};
+use kube::runtime::reflector::{ObjectRef, Store};
+use kube::{Resource, ResourceExt};
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap};
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::declarations::{Configured, Name};
+use self::retries::Retries;
+use self::writers::{Bound, Founded, Service, WriterName};
 use crate::context::Context;
-use crate::controllers::{bootstrap, stats, stream, subscription};
-use crate::metrics::objects;
-use configured::{Configured, Name};
-use queue::Queue;
-use retries::Retries;
-use writers::{Service, WriterName};
+use crate::controllers::{stream, subscription};
 
 /// What every controller here works with.
 pub(crate) struct Kinds {
@@ -46,6 +43,7 @@ pub(crate) struct Kinds {
     pub(crate) retries: Retries,
     /// Objects that were deleted: Writers may still hold them.
     pub(crate) gone: Gone,
+    bound: Arc<Bound>,
     bootstraps: Mutex<Parsed>,
 }
 
@@ -71,7 +69,7 @@ pub(crate) struct Queues {
 /// Names of deleted objects, each once, until [`stats`] has taken them.
 #[derive(Default)]
 pub(crate) struct Gone {
-    names: Mutex<std::collections::BTreeSet<Name>>,
+    names: Mutex<BTreeSet<Name>>,
     added: Notify,
     again: Notify,
 }
@@ -110,57 +108,11 @@ impl Gone {
     }
 }
 
-/// Runs the four controllers until `shutdown`. Ends before only if one of its parts does.
-pub(crate) async fn run(context: Arc<Context>, shutdown: CancellationToken) {
-    let (streams, write_streams) = reflector::store();
-    let (subscriptions, write_subscriptions) = reflector::store();
-    let (writers, write_writers) = reflector::store();
-    let (namespaces, write_namespaces) = reflector::store();
-    let (bootstraps, write_bootstraps) = reflector::store();
-    let caches = Caches { streams, subscriptions, writers, namespaces, bootstraps };
-    let kinds = Arc::new(Kinds::new(context, caches));
-    let mut tasks = JoinSet::new();
-    let stop = || shutdown.clone();
-    tasks.spawn(watches::streams(Arc::clone(&kinds), write_streams, stop()));
-    tasks.spawn(watches::subscriptions(Arc::clone(&kinds), write_subscriptions, stop()));
-    tasks.spawn(watches::writers(Arc::clone(&kinds), write_writers, stop()));
-    tasks.spawn(watches::namespaces(Arc::clone(&kinds), write_namespaces, stop()));
-    tasks.spawn(watches::bootstraps(Arc::clone(&kinds), write_bootstraps, stop()));
-    tasks.spawn(triggers::trust(Arc::clone(&kinds), stop()));
-    // Once for all: of several that wait for one store, kube wakes only the last.
-    let is_full = tokio::select! {
-        biased;
-        is_full = kinds.caches_are_full(&shutdown) => is_full,
-        _ended = tasks.join_next() => false,
-    };
-    if !is_full {
-        return;
-    }
-    let Caches { writers, streams, subscriptions, .. } = &kinds.caches;
-    kinds.context.metrics.show(objects::Caches {
-        writers: writers.clone(),
-        streams: streams.clone(),
-        subscriptions: subscriptions.clone(),
-    });
-    tasks.spawn(stream::run(Arc::clone(&kinds), stop()));
-    tasks.spawn(subscription::run(Arc::clone(&kinds), stop()));
-    tasks.spawn(bootstrap::run(Arc::clone(&kinds), stop()));
-    tasks.spawn(stats::run(Arc::clone(&kinds), stop()));
-    // One that ends, ends all: a part that is missing would not be noticed.
-    while let Some(ended) = tasks.join_next().await {
-        if let Err(error) = ended {
-            tracing::error!(%error, "a controller broke down");
-        }
-        if !shutdown.is_cancelled() {
-            return;
-        }
-    }
-}
-
 impl Kinds {
-    pub(crate) fn new(context: Arc<Context>, caches: Caches) -> Self {
+    pub(crate) fn new(context: Arc<Context>, caches: Caches, bound: Arc<Bound>) -> Self {
         Self {
             context,
+            bound,
             caches,
             queues: Queues::default(),
             configured: Configured::default(),
@@ -272,5 +224,101 @@ impl Kinds {
     {
         let object = object.object_ref(&());
         self.context.tell_of(&object, related, type_, reason, note.to_owned()).await;
+    }
+}
+
+/// A set, so that it never holds more than there are objects, and whoever adds never waits.
+pub(crate) struct Queue<K: Resource<DynamicType = ()>> {
+    waiting: Mutex<HashSet<ObjectRef<K>>>,
+    added: Notify,
+}
+
+impl<K: Resource<DynamicType = ()>> Default for Queue<K> {
+    fn default() -> Self {
+        Self { waiting: Mutex::default(), added: Notify::new() }
+    }
+}
+
+impl<K> Queue<K>
+where
+    K: Resource<DynamicType = ()> + 'static,
+    ObjectRef<K>: Clone + Eq + Hash,
+{
+    pub(crate) fn push(&self, object: ObjectRef<K>) {
+        self.extend([object]);
+    }
+
+    pub(crate) fn extend(&self, objects: impl IntoIterator<Item = ObjectRef<K>>) {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).extend(objects);
+        self.added.notify_one();
+    }
+
+    /// What is added, in no order, for one reader. It does not end.
+    pub(crate) fn stream(
+        self: Arc<Self>,
+    ) -> impl Stream<Item = Result<ObjectRef<K>, Infallible>> + Send
+    where
+        ObjectRef<K>: Send,
+    {
+        stream::unfold((self, Vec::new()), |(queue, mut taken)| async move {
+            loop {
+                if let Some(next) = taken.pop() {
+                    return Some((Ok(next), (queue, taken)));
+                }
+                taken = queue.take();
+                if taken.is_empty() {
+                    queue.added.notified().await;
+                }
+            }
+        })
+    }
+
+    fn take(&self) -> Vec<ObjectRef<K>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).drain().collect()
+    }
+}
+
+impl Kinds {
+    /// The Writers that take declarations.
+    pub(crate) fn founded(&self) -> Vec<Founded> {
+        let writers = self.caches.writers.state();
+        let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
+        readable.filter_map(Founded::of).collect()
+    }
+}
+
+/// The namespaces of which a service account may use the Stream: those of its lists, and its own,
+/// whose Subscriptions may read it.
+pub(crate) fn namespaces_of(stream: &Stream) -> BTreeSet<String> {
+    let own = stream.namespace().unwrap_or_default();
+    let spec = &stream.spec;
+    let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
+    let named =
+        lists.into_iter().flatten().flatten().map(|one| one.namespace_from(&own).to_owned());
+    named.chain([own.clone()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::{FutureExt, StreamExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_object_that_is_added_twice_is_taken_once() {
+        let queue = Arc::<Queue<ConfigMap>>::default();
+        let [a, b] = ["a", "b"].map(|name| ObjectRef::<ConfigMap>::new(name).within("ns"));
+        queue.extend([a.clone(), b.clone(), a.clone()]);
+        let mut stream = pin!(Arc::clone(&queue).stream());
+        let mut taken = vec![stream.next().await.unwrap().unwrap().name];
+        taken.push(stream.next().await.unwrap().unwrap().name);
+        taken.sort();
+        assert_eq!(taken, ["a", "b"]);
+        assert!(stream.next().now_or_never().is_none());
+        // What was taken may be added again, also while somebody waits.
+        queue.push(a.clone());
+        assert_eq!(stream.next().await.unwrap().unwrap(), a);
     }
 }

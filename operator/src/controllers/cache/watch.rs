@@ -4,23 +4,31 @@
 //! changed only if something else of it is different.
 
 use std::collections::{BTreeSet, HashMap};
+use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::pin::pin;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
-use kube::ResourceExt;
 use kube::core::{DeserializeGuard, PartialObjectMeta};
-use kube::runtime::reflector::ObjectRef;
-use kube::runtime::watcher::Event;
+use kube::runtime::WatchStreamExt;
+use kube::runtime::reflector::{self, ObjectRef, store};
+use kube::runtime::watcher::{self, Event};
+use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::condition::{Truth, find, types};
 use pyramid_crds::{Stream, Subscription, Writer};
+use pyramid_protocol::bootstrap::CONFIG_MAP;
+use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::Kinds;
-use super::configured::Name;
-use super::writers::{Founded, WriterName, stopped};
-use crate::controllers::bootstrap::namespaces_of;
+use super::declarations::Name;
+use super::writers::{Bound, Founded, WriterName, stopped};
+use super::{Caches, Kinds, namespaces_of};
+use crate::context::Context;
+use crate::kubernetes::{make_bare, make_lean_stream, make_lean_writer, pages};
 
 type Guarded<K> = DeserializeGuard<K>;
 
@@ -65,7 +73,7 @@ impl SeenStream {
 }
 
 /// The namespaces whose `pyramid-bootstrap` leads to the Stream.
-fn namespaces(guarded: &Guarded<Stream>) -> BTreeSet<String> {
+fn client_namespaces(guarded: &Guarded<Stream>) -> BTreeSet<String> {
     guarded.0.as_ref().map(namespaces_of).unwrap_or_default()
 }
 
@@ -81,23 +89,23 @@ fn print(guarded: &Guarded<Subscription>) -> u64 {
     }
 }
 
-pub(super) struct StreamTriggers {
+struct StreamTriggers {
     kinds: Arc<Kinds>,
     seen: HashMap<ObjectRef<Guarded<Stream>>, SeenStream>,
 }
 
 impl StreamTriggers {
-    pub(super) fn new(kinds: Arc<Kinds>) -> Self {
+    fn new(kinds: Arc<Kinds>) -> Self {
         Self { kinds, seen: HashMap::new() }
     }
 
-    pub(super) fn on(&mut self, event: &Event<Guarded<Stream>>) {
+    fn on(&mut self, event: &Event<Guarded<Stream>>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => {
                 let before = std::mem::take(&mut self.seen);
                 let streams = self.kinds.caches.streams.state();
-                self.kinds.context.bound.replace(&streams);
+                self.kinds.bound.replace(&streams);
                 for one in streams {
                     self.seen.insert(ObjectRef::from_obj(&*one), SeenStream::of(&one));
                 }
@@ -109,7 +117,7 @@ impl StreamTriggers {
                 self.kinds.everything();
             }
             Event::Apply(guarded) => {
-                self.kinds.context.bound.set(guarded);
+                self.kinds.bound.set(guarded);
                 let reference = ObjectRef::from_obj(guarded);
                 let seen = SeenStream::of(guarded);
                 let before = self.seen.insert(reference.clone(), seen);
@@ -119,16 +127,16 @@ impl StreamTriggers {
                 // A namespace that the lists no longer name finds out at its next resync: the entry
                 // gives no right.
                 if before.is_none_or(|before| before.place != seen.place) {
-                    self.kinds.look_at_namespaces(&namespaces(guarded));
+                    self.kinds.look_at_namespaces(&client_namespaces(guarded));
                 }
                 self.kinds.queues.streams.push(reference);
                 self.kinds.look_at_subscriptions_of(guarded);
             }
             Event::Delete(guarded) => {
                 let reference = ObjectRef::from_obj(guarded);
-                self.kinds.context.bound.remove(&reference);
+                self.kinds.bound.remove(&reference);
                 self.seen.remove(&reference);
-                self.kinds.look_at_namespaces(&namespaces(guarded));
+                self.kinds.look_at_namespaces(&client_namespaces(guarded));
                 let (namespace, name) = key(guarded);
                 self.kinds.retries.reset(&format!("Stream {namespace}/{name}"));
                 self.kinds.gone.add(Name::stream(&namespace, &name));
@@ -138,17 +146,17 @@ impl StreamTriggers {
     }
 }
 
-pub(super) struct SubscriptionTriggers {
+struct SubscriptionTriggers {
     kinds: Arc<Kinds>,
     seen: HashMap<ObjectRef<Guarded<Subscription>>, u64>,
 }
 
 impl SubscriptionTriggers {
-    pub(super) fn new(kinds: Arc<Kinds>) -> Self {
+    fn new(kinds: Arc<Kinds>) -> Self {
         Self { kinds, seen: HashMap::new() }
     }
 
-    pub(super) fn on(&mut self, event: &Event<Guarded<Subscription>>) {
+    fn on(&mut self, event: &Event<Guarded<Subscription>>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => {
@@ -229,17 +237,17 @@ impl SeenWriter {
     }
 }
 
-pub(super) struct WriterTriggers {
+struct WriterTriggers {
     kinds: Arc<Kinds>,
     seen: HashMap<ObjectRef<Guarded<Writer>>, SeenWriter>,
 }
 
 impl WriterTriggers {
-    pub(super) fn new(kinds: Arc<Kinds>) -> Self {
+    fn new(kinds: Arc<Kinds>) -> Self {
         Self { kinds, seen: HashMap::new() }
     }
 
-    pub(super) fn on(&mut self, event: &Event<Guarded<Writer>>) {
+    fn on(&mut self, event: &Event<Guarded<Writer>>) {
         let (writer, news) = match event {
             Event::Init | Event::InitApply(_) => return,
             Event::InitDone => {
@@ -267,7 +275,7 @@ impl WriterTriggers {
 }
 
 /// All namespaces get their ConfigMap anew when the authority changes.
-pub(super) async fn trust(kinds: Arc<Kinds>, shutdown: CancellationToken) {
+async fn trust(kinds: Arc<Kinds>, shutdown: CancellationToken) {
     let mut trust = kinds.context.trust.clone();
     loop {
         let changed = tokio::select! {
@@ -283,7 +291,7 @@ pub(super) async fn trust(kinds: Arc<Kinds>, shutdown: CancellationToken) {
 }
 
 impl Kinds {
-    pub(super) fn on_namespace(&self, event: &Event<PartialObjectMeta<Namespace>>) {
+    fn on_namespace(&self, event: &Event<PartialObjectMeta<Namespace>>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => self.everything(),
@@ -293,7 +301,7 @@ impl Kinds {
         }
     }
 
-    pub(super) fn on_bootstrap(&self, event: &Event<ConfigMap>) {
+    fn on_bootstrap(&self, event: &Event<ConfigMap>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => self.everything(),
@@ -391,6 +399,117 @@ impl Kinds {
 /// Namespace and name.
 fn key<K: ResourceExt>(object: &K) -> (String, String) {
     (object.namespace().unwrap_or_default(), object.name_any())
+}
+
+async fn streams(
+    kinds: Arc<Kinds>,
+    store: store::Writer<DeserializeGuard<Stream>>,
+    shutdown: CancellationToken,
+) {
+    let api = Api::all(kinds.context.client.clone());
+    let mut triggers = StreamTriggers::new(kinds);
+    run(api, pages(), make_lean_stream, store, shutdown, move |event| triggers.on(event)).await;
+}
+
+async fn subscriptions(
+    kinds: Arc<Kinds>,
+    store: store::Writer<DeserializeGuard<Subscription>>,
+    shutdown: CancellationToken,
+) {
+    let api = Api::all(kinds.context.client.clone());
+    let mut triggers = SubscriptionTriggers::new(kinds);
+    run(api, pages(), make_bare, store, shutdown, move |event| triggers.on(event)).await;
+}
+
+async fn writers(
+    kinds: Arc<Kinds>,
+    store: store::Writer<DeserializeGuard<Writer>>,
+    shutdown: CancellationToken,
+) {
+    let api = Api::all(kinds.context.client.clone());
+    let mut triggers = WriterTriggers::new(kinds);
+    run(api, pages(), make_lean_writer, store, shutdown, move |event| triggers.on(event)).await;
+}
+
+async fn namespaces(
+    kinds: Arc<Kinds>,
+    store: store::Writer<PartialObjectMeta<Namespace>>,
+    shutdown: CancellationToken,
+) {
+    let api = Api::all(kinds.context.client.clone());
+    run(api, pages(), make_bare, store, shutdown, move |event| kinds.on_namespace(event)).await;
+}
+
+async fn bootstraps(
+    kinds: Arc<Kinds>,
+    store: store::Writer<ConfigMap>,
+    shutdown: CancellationToken,
+) {
+    let api = Api::all(kinds.context.client.clone());
+    // The operator may list and watch them by this name only.
+    let config = pages().fields(&format!("metadata.name={CONFIG_MAP}"));
+    run(api, config, make_bare, store, shutdown, move |event| kinds.on_bootstrap(event)).await;
+}
+
+/// Calls `on` with each event after the cache holds the object, of which `make_lean` drops what the operator
+/// does not read.
+async fn run<K>(
+    api: Api<K>,
+    config: watcher::Config,
+    make_lean: fn(&mut K),
+    store: store::Writer<K>,
+    shutdown: CancellationToken,
+    mut on: impl FnMut(&Event<K>),
+) where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+{
+    let mut events =
+        pin!(watcher::watcher(api, config).default_backoff().modify(make_lean).reflect(store));
+    loop {
+        let event = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return,
+            event = events.next() => event,
+        };
+        match event {
+            Some(Ok(event)) => on(&event),
+            Some(Err(error)) => {
+                let kind = K::kind(&()).into_owned();
+                tracing::warn!(kind, error = &error as &dyn std::error::Error, "watch");
+            }
+            None => return,
+        }
+    }
+}
+
+/// Creates the cache and spawns the watches that fill it.
+pub(crate) fn start(
+    context: Arc<Context>,
+    bound: Arc<Bound>,
+    tasks: &mut JoinSet<()>,
+    shutdown: &CancellationToken,
+) -> Arc<Kinds> {
+    let (streams_store, write_streams) = reflector::store();
+    let (subscriptions_store, write_subscriptions) = reflector::store();
+    let (writers_store, write_writers) = reflector::store();
+    let (namespaces_store, write_namespaces) = reflector::store();
+    let (bootstraps_store, write_bootstraps) = reflector::store();
+    let caches = Caches {
+        streams: streams_store,
+        subscriptions: subscriptions_store,
+        writers: writers_store,
+        namespaces: namespaces_store,
+        bootstraps: bootstraps_store,
+    };
+    let kinds = Arc::new(Kinds::new(context, caches, bound));
+    let stop = || shutdown.clone();
+    tasks.spawn(streams(Arc::clone(&kinds), write_streams, stop()));
+    tasks.spawn(subscriptions(Arc::clone(&kinds), write_subscriptions, stop()));
+    tasks.spawn(writers(Arc::clone(&kinds), write_writers, stop()));
+    tasks.spawn(namespaces(Arc::clone(&kinds), write_namespaces, stop()));
+    tasks.spawn(bootstraps(Arc::clone(&kinds), write_bootstraps, stop()));
+    tasks.spawn(trust(Arc::clone(&kinds), stop()));
+    kinds
 }
 
 #[cfg(test)]

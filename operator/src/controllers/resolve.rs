@@ -9,7 +9,8 @@ use pyramid_crds::condition::{is_true, types};
 use pyramid_crds::stream::ANY_ACCOUNT;
 use pyramid_crds::{Stream, Subscription};
 
-use crate::controllers::kinds::writers::WriterName;
+use crate::controllers::cache::Kinds;
+use crate::controllers::cache::writers::WriterName;
 
 /// Where the Streams come from. They are shared, not copied: there may be thousands. One that cannot be read
 /// counts as absent.
@@ -125,6 +126,17 @@ fn permits(stream: &Stream, subscription: &Subscription) -> bool {
             .service_accounts
             .as_ref()
             .is_some_and(|names| names.iter().all(|name| accounts.contains(name.as_str())))
+}
+
+/// The Streams of the caches.
+impl Streams for Kinds {
+    fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
+        self.stream(namespace, name)
+    }
+
+    fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
+        self.caches.streams.state_filter(|one| one.namespace().as_deref() == Some(namespace))
+    }
 }
 
 #[cfg(test)]

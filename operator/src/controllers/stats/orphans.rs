@@ -15,12 +15,12 @@ use pyramid_crds::stream::WriterRef;
 use pyramid_crds::{Stream, Subscription};
 use serde_json::Value;
 
-use crate::admin;
-use crate::controllers::kinds::Kinds;
-use crate::controllers::kinds::configured::{Declared, Kind, Name};
-use crate::controllers::kinds::retries::Failure;
-use crate::controllers::kinds::status;
-use crate::controllers::kinds::writers::{self, Founded, WriterName};
+use crate::controllers::cache::Kinds;
+use crate::controllers::cache::declarations::{Declared, Kind, Name};
+use crate::controllers::cache::retries::Failure;
+use crate::controllers::cache::writers::{self, Founded, WriterName};
+use crate::controllers::status;
+use crate::writer_client;
 
 /// Why it could not be settled. It is tried again.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ pub(super) enum Error {
     #[error("ask whether the object is there")]
     Kube(#[source] kube::Error),
     #[error("tell the Writer")]
-    Writer(#[source] admin::Error),
+    Writer(#[source] writer_client::Error),
 }
 
 impl Error {
@@ -149,7 +149,7 @@ pub(super) async fn settle(kinds: &Kinds, writer: &Founded, name: &Name) -> Resu
         }
     };
     match done {
-        Ok(()) | Err(admin::Error::NotFound { .. }) => {}
+        Ok(()) | Err(writer_client::Error::NotFound { .. }) => {}
         Err(error) => return Err(Error::Writer(error)),
     }
     match name.kind {

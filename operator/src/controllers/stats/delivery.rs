@@ -6,7 +6,7 @@ use pyramid_crds::condition::{Truth, reasons, types};
 use pyramid_crds::subscription::{StreamLag, WORST_STREAMS_MAX};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 
-use crate::controllers::kinds::status::Verdict;
+use crate::controllers::status::Verdict;
 
 /// All that one Subscription's pushers say.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::admin;
+use crate::writer_client;
 
 /// After the first failure.
 const WAIT_MIN: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub(crate) enum Failure {
 
 impl Failure {
     /// What a Writer answered, or that it did not.
-    pub(crate) fn of_writer(error: &admin::Error) -> Self {
+    pub(crate) fn of_writer(error: &writer_client::Error) -> Self {
         if error.is_passing() { Self::Passing } else { Self::Lasting }
     }
 
@@ -153,12 +153,15 @@ mod tests {
         let message = String::new();
         let [a, b, c, d] = [(); 4].map(|()| message.clone());
         for (error, failure) in [
-            (admin::Error::Unreachable { address: a, message }, Failure::Passing),
-            (admin::Error::Later { message: b, retry_after: Duration::ZERO }, Failure::Passing),
-            (admin::Error::Conflict { message: c.clone() }, Failure::Lasting),
-            (admin::Error::Denied { message: c }, Failure::Lasting),
-            (admin::Error::Invalid { message: d.clone() }, Failure::Lasting),
-            (admin::Error::Broken { message: d }, Failure::Lasting),
+            (writer_client::Error::Unreachable { address: a, message }, Failure::Passing),
+            (
+                writer_client::Error::Later { message: b, retry_after: Duration::ZERO },
+                Failure::Passing,
+            ),
+            (writer_client::Error::Conflict { message: c.clone() }, Failure::Lasting),
+            (writer_client::Error::Denied { message: c }, Failure::Lasting),
+            (writer_client::Error::Invalid { message: d.clone() }, Failure::Lasting),
+            (writer_client::Error::Broken { message: d }, Failure::Lasting),
         ] {
             assert_eq!(Failure::of_writer(&error), failure, "{error:?}");
         }
