@@ -36,21 +36,9 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Tells whoever looks at the object. Best effort: an event is for people, and in a namespace
-    /// that goes none can be created.
-    pub(crate) async fn tell(
-        &self,
-        object: &ObjectReference,
-        type_: EventType,
-        reason: &str,
-        note: String,
-    ) {
-        self.tell_of(object, None, type_, reason, note).await;
-    }
-
     /// The same, if it is about another object, too. Events that come again within minutes are
     /// counted, and the first note stays: what it names beside `object` must be `related`.
-    pub(crate) async fn tell_of(
+    pub(crate) async fn tell(
         &self,
         object: &ObjectReference,
         related: Option<ObjectReference>,

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod cache;
 mod resolve;
+mod shell;
 mod stats;
 mod status;
 mod stream;

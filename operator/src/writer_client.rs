@@ -9,10 +9,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, STATS_BYTES_MAX};
 use pyramid_protocol::net::{self, Connect, TcpConnect};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -128,10 +129,6 @@ impl Writers {
     }
 
     /// The replica `<writer>-writer-<ordinal>`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Name`].
     pub(crate) fn replica(
         &self,
         namespace: &str,
@@ -141,7 +138,7 @@ impl Writers {
         let name = || Error::Name { namespace: namespace.to_owned(), writer: writer.to_owned() };
         let host = self.peers_host(namespace, writer);
         let address = format!("{writer}-writer-{ordinal}.{host}:{ADMIN_PORT}");
-        let mut channels = self.channels();
+        let mut channels = self.shared.channels.lock();
         let channel = match channels.get(&address) {
             Some(channel) => channel.clone(),
             None => {
@@ -161,7 +158,7 @@ impl Writers {
     /// Closes the connections to a Writer that is gone.
     pub(crate) fn forget(&self, namespace: &str, writer: &str) {
         let end = format!(".{}", self.peers_host(namespace, writer));
-        self.channels().retain(|address, _| {
+        self.shared.channels.lock().retain(|address, _| {
             address.rsplit_once(':').is_none_or(|(host, _port)| !host.ends_with(&end))
         });
     }
@@ -183,67 +180,47 @@ impl Writers {
     fn peers_host(&self, namespace: &str, writer: &str) -> String {
         format!("{writer}-writer-peers.{namespace}.svc.{}", self.shared.cluster_domain)
     }
-
-    fn channels(&self) -> MutexGuard<'_, HashMap<String, Channel>> {
-        self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Replica {
     /// What it is and does; answered in every state.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says.
     pub(crate) async fn get_info(&self) -> Result<pb::GetInfoResponse, Error> {
-        let mut calls = self.calls.clone();
-        self.call(AdminCall::GetInfo, calls.get_info(pb::GetInfoRequest {})).await
+        self.call(AdminCall::GetInfo, self.calls.clone().get_info(pb::GetInfoRequest {})).await
     }
 
     /// Founds a cluster of one voter; its node id. Again with the same id changes nothing.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says.
     pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, Error> {
-        let mut calls = self.calls.clone();
         let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
-        Ok(self.call(AdminCall::Bootstrap, calls.bootstrap(request)).await?.node_id)
+        Ok(self.call(AdminCall::Bootstrap, self.calls.clone().bootstrap(request)).await?.node_id)
     }
 
     /// Has an empty replica get the data of a cluster from the object store. It continues by itself, and
     /// [`Self::get_info`] reports how. `release_streams`: the Kubernetes objects that have declared the
     /// streams are gone. Again with the same id changes nothing.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says.
     pub(crate) async fn recover(
         &self,
         cluster_id: [u8; 16],
         release_streams: bool,
     ) -> Result<(), Error> {
-        let mut calls = self.calls.clone();
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::RecoverRequest { cluster_id, release_streams };
-        let pb::RecoverResponse {} = self.call(AdminCall::Recover, calls.recover(request)).await?;
+        let pb::RecoverResponse {} =
+            self.call(AdminCall::Recover, self.calls.clone().recover(request)).await?;
         Ok(())
     }
 
     /// Declares streams; one result for each, in their order.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says, of the whole call.
     pub(crate) async fn put_streams(
         &self,
         cluster_id: [u8; 16],
         streams: Vec<pb::PutStream>,
     ) -> Result<Vec<Result<PutStreamDone, Error>>, Error> {
-        let mut calls = self.calls.clone();
         let asked = streams.len();
         let request = pb::PutStreamsRequest { cluster_id: cluster_id.to_vec().into(), streams };
-        let results = self.call(AdminCall::PutStreams, calls.put_streams(request)).await?.results;
+        let results = self
+            .call(AdminCall::PutStreams, self.calls.clone().put_streams(request))
+            .await?
+            .results;
         if results.len() != asked {
             return Err(Error::broken("the Writer answered for another number of streams"));
         }
@@ -258,27 +235,21 @@ impl Replica {
 
     /// Deletes a stream for good; how many of its objects are still in the bucket. Asked again
     /// until it is none.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says.
     pub(crate) async fn delete_stream(
         &self,
         cluster_id: [u8; 16],
         name: &str,
         stream_id: u64,
     ) -> Result<u64, Error> {
-        let mut calls = self.calls.clone();
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_owned(), stream_id };
-        Ok(self.call(AdminCall::DeleteStream, calls.delete_stream(request)).await?.objects_left)
+        Ok(self
+            .call(AdminCall::DeleteStream, self.calls.clone().delete_stream(request))
+            .await?
+            .objects_left)
     }
 
     /// Closes a stream for appends, or opens it again.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says.
     pub(crate) async fn set_closed(
         &self,
         cluster_id: [u8; 16],
@@ -286,31 +257,27 @@ impl Replica {
         stream_id: u64,
         closed: bool,
     ) -> Result<(), Error> {
-        let mut calls = self.calls.clone();
         let cluster_id = cluster_id.to_vec().into();
         let name = name.to_owned();
         let request = pb::SetClosedRequest { cluster_id, name, stream_id, closed };
         let pb::SetClosedResponse {} =
-            self.call(AdminCall::SetClosed, calls.set_closed(request)).await?;
+            self.call(AdminCall::SetClosed, self.calls.clone().set_closed(request)).await?;
         Ok(())
     }
 
     /// Declares subscriptions; one result for each, in their order.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says, of the whole call.
     pub(crate) async fn put_subscriptions(
         &self,
         cluster_id: [u8; 16],
         subscriptions: Vec<pb::PutSubscription>,
     ) -> Result<Vec<Result<(), Error>>, Error> {
-        let mut calls = self.calls.clone();
         let asked = subscriptions.len();
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::PutSubscriptionsRequest { cluster_id, subscriptions };
-        let results =
-            self.call(AdminCall::PutSubscriptions, calls.put_subscriptions(request)).await?.results;
+        let results = self
+            .call(AdminCall::PutSubscriptions, self.calls.clone().put_subscriptions(request))
+            .await?
+            .results;
         if results.len() != asked {
             return Err(Error::broken("the Writer answered for another number of subscriptions"));
         }
@@ -331,14 +298,14 @@ impl Replica {
         name: &str,
         object: pb::ObjectRef,
     ) -> Result<(), Error> {
-        let mut calls = self.calls.clone();
         let request = pb::DeleteSubscriptionRequest {
             cluster_id: cluster_id.to_vec().into(),
             name: name.to_owned(),
             object: Some(object),
         };
-        let pb::DeleteSubscriptionResponse {} =
-            self.call(AdminCall::DeleteSubscription, calls.delete_subscription(request)).await?;
+        let pb::DeleteSubscriptionResponse {} = self
+            .call(AdminCall::DeleteSubscription, self.calls.clone().delete_subscription(request))
+            .await?;
         Ok(())
     }
 
@@ -381,10 +348,6 @@ impl Replica {
     }
 
     /// Numbers of the Writer and what attached pushers say, once.
-    ///
-    /// # Errors
-    ///
-    /// As [`Error`] says.
     pub(crate) async fn stats(&self) -> Result<pb::WatchStatsResponse, Error> {
         let mut calls = self.calls.clone().max_decoding_message_size(STATS_BYTES_MAX);
         let first = async move {
@@ -437,7 +400,7 @@ impl Replica {
     /// The next call opens a new connection: it resolves the name again, and shows our newest
     /// certificate.
     fn drop_connection(&self) {
-        self.writers.channels().remove(&self.address);
+        self.writers.shared.channels.lock().remove(&self.address);
     }
 }
 
@@ -455,71 +418,35 @@ mod tests;
 pub(crate) enum Error {
     /// The names make no identity or address: nobody can have a Writer of this name.
     #[error("{namespace}/{writer} is not the name of a Writer")]
-    Name {
-        /// Of the Writer.
-        namespace: String,
-        /// Its name.
-        writer: String,
-    },
+    Name { namespace: String, writer: String },
     /// No answer. It may have had its effect all the same. Ask again later.
     #[error("no answer from {address}: {message}")]
-    Unreachable {
-        /// Who was asked.
-        address: String,
-        /// What the network says.
-        message: String,
-    },
+    Unreachable { address: String, message: String },
     /// It starts, has no leader, has too much to do, or was called by a later leader of the operator:
     /// then this process learns soon that it does not lead. Ask again later.
     #[error("the Writer cannot do it now: {message}")]
-    Later {
-        /// Its words.
-        message: String,
-        /// Not before, if it says so.
-        retry_after: Duration,
-    },
+    Later { message: String, retry_after: Duration },
     /// There is no such stream, subscription or object.
     #[error("{message}")]
-    NotFound {
-        /// Its words.
-        message: String,
-    },
+    NotFound { message: String },
     /// Another object or a newer generation has declared the name. Read again and decide again.
     #[error("{message}")]
-    Conflict {
-        /// Its words.
-        message: String,
-    },
+    Conflict { message: String },
     /// It belongs to another cluster id: its volume is not the one we know.
     #[error("{message}")]
-    OtherCluster {
-        /// Its words.
-        message: String,
-    },
+    OtherCluster { message: String },
     /// The request can never be right. A person changes the object.
     #[error("{message}")]
-    Invalid {
-        /// Its words.
-        message: String,
-    },
+    Invalid { message: String },
     /// The build of this Writer does not know the call.
     #[error("{message}")]
-    Unserved {
-        /// Its words.
-        message: String,
-    },
+    Unserved { message: String },
     /// The operator may not call it: its certificate is not believed.
     #[error("{message}")]
-    Denied {
-        /// Its words.
-        message: String,
-    },
+    Denied { message: String },
     /// The Writer or its data are broken, or it breaks the rules of the calls. A person looks.
     #[error("{message}")]
-    Broken {
-        /// Its words.
-        message: String,
-    },
+    Broken { message: String },
 }
 
 impl Error {

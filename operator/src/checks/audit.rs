@@ -121,7 +121,7 @@ fn broken(what: &str, error: &watcher::Error) {
 async fn tell(context: &Context, finding: &Finding) {
     for object in finding.objects() {
         let (reason, related) = (finding.reason(), finding.related());
-        context.tell_of(object, related, EventType::Warning, reason, finding.note()).await;
+        context.publish_event(object, related, EventType::Warning, reason, finding.note()).await;
     }
 }
 

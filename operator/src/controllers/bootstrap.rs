@@ -5,17 +5,17 @@
 mod render;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, StreamExt};
+use futures::FutureExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::reflector::ObjectRef;
-use kube::runtime::{Config, applier};
 use kube::{Api, ResourceExt};
+use parking_lot::Mutex;
 use pyramid_crds::condition::{Truth, reasons, types};
 use pyramid_crds::writer::{CA_KEY, LocalRef};
 use pyramid_crds::{Stream, Subscription, Writer, label};
@@ -27,9 +27,10 @@ use tokio_util::sync::CancellationToken;
 use self::render::{Doubts, Issuer, Known, concerns, fit, keep, render};
 use crate::context::{Context, MANAGER};
 use crate::controllers::cache::Kinds;
-use crate::controllers::cache::retries::{Failure, spread};
+use crate::controllers::cache::retries::{retry_key, spread};
 use crate::controllers::cache::writers::WriterName;
 use crate::controllers::resolve::resolve;
+use crate::controllers::shell::{self, Error};
 use crate::controllers::status::Verdict;
 use crate::metrics::Controller;
 use crate::settings::Settings;
@@ -42,24 +43,6 @@ const CONCURRENCY: u16 = 2;
 const AUTHORITIES_HOLD: Duration = Duration::from_secs(60);
 /// Most that is written: the API server takes 1 MiB, with the names of the keys. Unit: bytes.
 const DATA_BYTES_MAX: usize = (1 << 20) - 1024;
-
-/// Why the ConfigMap was not written. It is tried again.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
-    #[error("apply the ConfigMap {CONFIG_MAP}")]
-    Apply(#[source] kube::Error),
-    #[error("read the authorities of the object store of Writer {writer}")]
-    Authorities { writer: WriterName, source: kube::Error },
-}
-
-impl Error {
-    /// What the API server said.
-    fn server(&self) -> &kube::Error {
-        match self {
-            Self::Apply(source) | Self::Authorities { source, .. } => source,
-        }
-    }
-}
 
 /// What the controller works with.
 struct Work {
@@ -78,58 +61,32 @@ struct Read {
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    if !kinds.caches_are_full(&shutdown).await {
-        return;
-    }
-    let queue = Arc::clone(&kinds.queues.namespaces).stream();
-    let store = kinds.caches.namespaces.clone();
-    let config = Config::default().concurrency(CONCURRENCY);
-    let stop = shutdown.cancelled_owned();
-    let work =
-        Arc::new(Work { kinds, authorities: Mutex::default(), throttle: Throttle::default() });
-    let reconcile = |namespace, work| reconcile(namespace, work).boxed();
-    applier(reconcile, error_policy, work, store, queue.take_until(stop.boxed()), config)
-        .for_each(|_looked| std::future::ready(()))
-        .await;
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "the signature is kube's")]
-fn error_policy(
-    namespace: Arc<PartialObjectMeta<Namespace>>,
-    error: &Error,
-    work: Arc<Work>,
-) -> Action {
-    let namespace = namespace.name_any();
-    let wait = work.kinds.retries.failed(&key(&namespace), Failure::of_server(error.server()));
-    tracing::warn!(namespace, ?wait, error = error as &dyn std::error::Error, "bootstrap");
-    Action::requeue(wait)
-}
-
-fn key(namespace: &str) -> String {
-    format!("Namespace {namespace}")
+    let (queue, store) = (Arc::clone(&kinds.queues.namespaces), kinds.caches.namespaces.clone());
+    let work = Arc::new(Work {
+        kinds: Arc::clone(&kinds),
+        authorities: Mutex::default(),
+        throttle: Throttle::default(),
+    });
+    let reconcile = move |namespace, _| reconcile(namespace, Arc::clone(&work)).boxed();
+    shell::run(kinds, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
     namespace: Arc<PartialObjectMeta<Namespace>>,
     work: Arc<Work>,
 ) -> Result<Action, Error> {
-    let begun = Instant::now();
-    let name = namespace.name_any();
-    if let Some(wait) = work.throttle.wait(&name) {
+    if let Some(wait) = work.throttle.wait(&namespace.name_any()) {
         return Ok(Action::requeue(wait));
     }
-    let is_terminating = namespace.metadata.deletion_timestamp.is_some();
-    let written = if is_terminating { Ok(Action::await_change()) } else { work.write(&name).await };
-    let metrics = &work.kinds.context.metrics;
-    metrics.reconciled(Controller::Bootstrap, written.is_ok(), begun.elapsed());
-    if written.is_ok() {
-        work.kinds.retries.reset(&key(&name));
-    }
-    written
+    shell::track(&work.kinds, Controller::Bootstrap, &*namespace, work.write(&namespace)).await
 }
 
 impl Work {
-    async fn write(&self, namespace: &str) -> Result<Action, Error> {
+    async fn write(&self, object: &PartialObjectMeta<Namespace>) -> Result<Action, Error> {
+        if object.metadata.deletion_timestamp.is_some() {
+            return Ok(Action::await_change());
+        }
+        let namespace = &*object.name_any();
         let kinds = &self.kinds;
         let before = kinds.bootstrap_of(namespace).unwrap_or_default();
         let mut doubts = Doubts::default();
@@ -143,9 +100,9 @@ impl Work {
                 doubts.streams.insert(full_name());
                 continue;
             };
-            let Some(reference) = &stream.spec.writer_ref else { continue };
-            if concerns(stream, namespace) {
-                let writer = WriterName::named(reference, &stream.namespace().unwrap_or_default());
+            if concerns(stream, namespace)
+                && let Some(writer) = WriterName::bound_to(stream)
+            {
                 // It may not be readable, or not take the Stream any more.
                 if kinds.writer(&writer).is_some() {
                     doubts.streams.insert(full_name());
@@ -191,7 +148,7 @@ impl Work {
             self.apply(namespace, &data).await?;
         }
         let wait = kinds.context.settings.waits.resync();
-        Ok(Action::requeue(spread(&key(namespace), 0, wait)))
+        Ok(Action::requeue(spread(&retry_key(object), 0, wait)))
     }
 
     /// What the objects say; the same ones give the same.
@@ -204,10 +161,7 @@ impl Work {
         let readable = || all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
         let mut used: Vec<WriterName> =
             subscriptions.iter().map(|(_, writer)| writer.clone()).collect();
-        used.extend(streams.iter().filter_map(|stream| {
-            let own = stream.namespace().unwrap_or_default();
-            Some(WriterName::named(stream.spec.writer_ref.as_ref()?, &own))
-        }));
+        used.extend(streams.iter().copied().filter_map(WriterName::bound_to));
         let mut writers = BTreeMap::new();
         for writer in readable().filter(|writer| used.contains(&WriterName::of(writer))) {
             let object_store_ca = self.authorities(writer).await?;
@@ -238,7 +192,7 @@ impl Work {
         match api.patch(CONFIG_MAP, &params, &Patch::Apply(&map)).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if is_namespace_gone(&status) => Ok(()),
-            Err(source) => Err(Error::Apply(source)),
+            Err(source) => Err(Error::kube(format!("apply ConfigMap {CONFIG_MAP}"))(source)),
         }
     }
 
@@ -249,7 +203,7 @@ impl Work {
         let Some(reference) = readable_authorities(writer, &self.kinds.context.settings) else {
             return Ok(None);
         };
-        let known = self.read().get(&name).cloned();
+        let known = self.authorities.lock().get(&name).cloned();
         let is_fresh =
             |one: &Read| one.at.elapsed() < AUTHORITIES_HOLD && one.config_map == reference.name;
         if let Some(known) = known.filter(is_fresh) {
@@ -258,16 +212,12 @@ impl Work {
         let client = self.kinds.context.client.clone();
         let api = Api::<ConfigMap>::namespaced(client, &name.namespace);
         let map = api.get_opt(&reference.name).await;
-        let map = map.map_err(|source| Error::Authorities { writer: name.clone(), source })?;
+        let map = map.map_err(Error::kube(format!("read the object store CA of Writer {name}")))?;
         let pem = map.and_then(|map| map.data).and_then(|mut data| data.remove(CA_KEY));
         let read =
             Read { at: Instant::now(), config_map: reference.name.clone(), pem: pem.clone() };
-        self.read().insert(name, read);
+        self.authorities.lock().insert(name, read);
         Ok(pem)
-    }
-
-    fn read(&self) -> std::sync::MutexGuard<'_, HashMap<WriterName, Read>> {
-        self.authorities.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -310,14 +260,14 @@ pub(super) struct Throttle(Mutex<HashMap<String, Instant>>);
 impl Throttle {
     /// Counts a pass over the namespace.
     pub(super) fn record(&self, namespace: &str) {
-        let mut passes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut passes = self.0.lock();
         passes.retain(|_, at| at.elapsed() < PERIOD);
         passes.insert(namespace.to_owned(), Instant::now());
     }
 
     /// How long the next pass has to wait.
     pub(super) fn wait(&self, namespace: &str) -> Option<Duration> {
-        let passes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let passes = self.0.lock();
         let wait = PERIOD.saturating_sub(passes.get(namespace)?.elapsed());
         (!wait.is_zero()).then_some(wait)
     }

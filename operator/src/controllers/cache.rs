@@ -12,15 +12,15 @@ pub(crate) mod writers;
 
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
-use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::{Stream, stream};
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ObjectReference};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::core::{DeserializeGuard, PartialObjectMeta};
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap};
 use tokio::sync::Notify;
@@ -31,6 +31,7 @@ use self::retries::Retries;
 use self::writers::{Bound, Founded, Service, WriterName};
 use crate::context::Context;
 use crate::controllers::{stream, subscription};
+use crate::writer_client::{self, Replica};
 
 /// What every controller here works with.
 pub(crate) struct Kinds {
@@ -79,7 +80,7 @@ type Parsed = std::collections::HashMap<String, (Option<String>, Arc<Bootstrap>)
 
 impl Gone {
     pub(crate) fn add(&self, name: Name) {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner).insert(name);
+        self.names.lock().insert(name);
         self.added.notify_one();
     }
 
@@ -96,10 +97,7 @@ impl Gone {
     /// Takes all, as soon as there is one.
     pub(crate) async fn take(&self) -> Vec<Name> {
         loop {
-            let names = {
-                let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-                std::mem::take(&mut *names)
-            };
+            let names = std::mem::take(&mut *self.names.lock());
             if !names.is_empty() {
                 return names.into_iter().collect();
             }
@@ -132,11 +130,7 @@ impl Kinds {
                 && namespaces.wait_until_ready().await.is_ok()
                 && bootstraps.wait_until_ready().await.is_ok()
         };
-        tokio::select! {
-            biased;
-            () = shutdown.cancelled() => false,
-            full = full => full,
-        }
+        !shutdown.is_cancelled() && shutdown.run_until_cancelled(full).await == Some(true)
     }
 
     pub(crate) fn stream(
@@ -183,7 +177,7 @@ impl Kinds {
     pub(crate) fn bootstrap_of(&self, namespace: &str) -> Option<Arc<Bootstrap>> {
         let key = ObjectRef::new(pyramid_protocol::bootstrap::CONFIG_MAP).within(namespace);
         let map = self.caches.bootstraps.get(&key);
-        let mut parsed = self.bootstraps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut parsed = self.bootstraps.lock();
         let Some(map) = map else {
             parsed.remove(namespace);
             return None;
@@ -199,31 +193,30 @@ impl Kinds {
         Some(bootstrap)
     }
 
+    /// The Writers that take declarations.
+    pub(crate) fn founded(&self) -> Vec<Founded> {
+        let writers = self.caches.writers.state();
+        let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
+        readable.filter_map(Founded::of).collect()
+    }
+
+    pub(crate) fn replica(&self, writer: &Founded) -> Result<Replica, writer_client::Error> {
+        writer.replica(&self.context.writers)
+    }
+
     pub(crate) fn trust_domain(&self) -> String {
         self.context.trust.borrow().trust_domain.clone()
     }
 
-    /// [`Context::tell`] about this object.
-    pub(crate) async fn tell<K>(&self, object: &K, type_: EventType, reason: &str, note: &str)
-    where
-        K: kube::Resource<DynamicType = ()>,
-    {
-        self.tell_of(object, None, type_, reason, note).await;
-    }
-
-    /// The same, if it is about another object, too.
-    pub(crate) async fn tell_of<K>(
+    /// Publishes a Kubernetes event about `object`.
+    pub(crate) async fn tell(
         &self,
-        object: &K,
-        related: Option<ObjectReference>,
+        object: &impl Resource<DynamicType = ()>,
         type_: EventType,
         reason: &str,
         note: &str,
-    ) where
-        K: kube::Resource<DynamicType = ()>,
-    {
-        let object = object.object_ref(&());
-        self.context.tell_of(&object, related, type_, reason, note.to_owned()).await;
+    ) {
+        self.context.tell(&object.object_ref(&()), None, type_, reason, note.to_owned()).await;
     }
 }
 
@@ -239,51 +232,35 @@ impl<K: Resource<DynamicType = ()>> Default for Queue<K> {
     }
 }
 
-impl<K> Queue<K>
-where
-    K: Resource<DynamicType = ()> + 'static,
-    ObjectRef<K>: Clone + Eq + Hash,
-{
+impl<K: Resource<DynamicType = ()> + 'static> Queue<K> {
     pub(crate) fn push(&self, object: ObjectRef<K>) {
         self.extend([object]);
     }
 
+    pub(crate) fn push_all(&self, objects: &[Arc<K>]) {
+        self.extend(objects.iter().map(|object| ObjectRef::from_obj(&**object)));
+    }
+
     pub(crate) fn extend(&self, objects: impl IntoIterator<Item = ObjectRef<K>>) {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).extend(objects);
+        self.waiting.lock().extend(objects);
         self.added.notify_one();
     }
 
     /// What is added, in no order, for one reader. It does not end.
     pub(crate) fn stream(
         self: Arc<Self>,
-    ) -> impl Stream<Item = Result<ObjectRef<K>, Infallible>> + Send
-    where
-        ObjectRef<K>: Send,
-    {
+    ) -> impl Stream<Item = Result<ObjectRef<K>, Infallible>> + Send {
         stream::unfold((self, Vec::new()), |(queue, mut taken)| async move {
             loop {
                 if let Some(next) = taken.pop() {
                     return Some((Ok(next), (queue, taken)));
                 }
-                taken = queue.take();
+                taken = queue.waiting.lock().drain().collect();
                 if taken.is_empty() {
                     queue.added.notified().await;
                 }
             }
         })
-    }
-
-    fn take(&self) -> Vec<ObjectRef<K>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).drain().collect()
-    }
-}
-
-impl Kinds {
-    /// The Writers that take declarations.
-    pub(crate) fn founded(&self) -> Vec<Founded> {
-        let writers = self.caches.writers.state();
-        let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-        readable.filter_map(Founded::of).collect()
     }
 }
 

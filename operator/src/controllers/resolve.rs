@@ -100,8 +100,7 @@ pub(crate) fn resolve(subscription: &Subscription, streams: &impl Streams) -> Re
 }
 
 fn resolved(stream: &Stream) -> Resolved {
-    let own = stream.namespace().unwrap_or_default();
-    let writer = stream.spec.writer_ref.as_ref().map(|one| WriterName::named(one, &own));
+    let writer = WriterName::bound_to(stream);
     let conditions = stream.status.as_ref().map(|one| &*one.conditions).unwrap_or_default();
     Resolved { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
 }

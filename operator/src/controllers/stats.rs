@@ -10,13 +10,14 @@ mod delivery;
 mod orphans;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 use pyramid_crds::condition::{Truth, find, reasons, types};
 use pyramid_crds::{Stream, Subscription};
 use pyramid_protocol::pb::v1 as pb;
@@ -93,7 +94,7 @@ struct Histories(Mutex<HashMap<Founded, History>>);
 impl Histories {
     /// The Writers of a lane, among all.
     fn of_lane(&self, lane: Lane, mut founded: Vec<Founded>) -> Vec<Founded> {
-        let mut histories = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histories = self.0.lock();
         histories.retain(|writer, _| founded.contains(writer));
         founded.retain(|writer| histories.get(writer).map_or(Lane::Quick, History::lane) == lane);
         founded
@@ -101,16 +102,13 @@ impl Histories {
 
     /// Changes the history of a Writer.
     fn change<T>(&self, writer: &Founded, change: impl FnOnce(&mut History) -> T) -> T {
-        let mut histories = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histories = self.0.lock();
         change(histories.entry(writer.clone()).or_default())
     }
 }
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    if !kinds.caches_are_full(&shutdown).await {
-        return;
-    }
     let (tell, told) = watch::channel(Arc::default());
     let histories = Histories::default();
     tokio::select! {
@@ -202,11 +200,10 @@ fn note(kinds: &Kinds, histories: &Histories, writer: &Founded, has_answered: bo
 /// One Writer: what it holds, and what its pushers say. `None`: it did not answer.
 async fn ask_one(kinds: &Kinds, writer: &Founded) -> Option<Pushers> {
     let begun = Instant::now();
-    let WriterName { namespace, name } = &writer.name;
     let writers = &kinds.context.writers;
     let asked = async {
         let differs = kinds.configured.read(writers, writer).await?;
-        let stats = writers.replica(namespace, name, writer.ordinal)?.stats().await?;
+        let stats = writer.replica(writers)?.stats().await?;
         Ok::<_, crate::writer_client::Error>((differs, stats))
     };
     let asked = asked.await;
@@ -333,7 +330,7 @@ async fn write_writers(kinds: &Kinds, mut told: watch::Receiver<Arc<Said>>) {
             let Some(guarded) = kinds.writer(&founded.name) else { continue };
             let Ok(writer) = &guarded.0 else { continue };
             let Some(since_ms) = kinds.configured.unshipped_since_ms(&founded) else { continue };
-            let status = writer.status.as_ref().map_or(Value::Null, |one| json!(one));
+            let status = json!(writer.status);
             let fields = vec![("recoveryPoint", json!(log_time(since_ms)))];
             write_numbers(kinds, &mut pace, writer, status, fields).await;
         }
@@ -362,11 +359,12 @@ async fn write_stream(
 ) {
     let own = stream.namespace().unwrap_or_default();
     let uid = stream.uid().unwrap_or_default();
-    let Some(reference) = &stream.spec.writer_ref else { return };
-    let Some(writer) = founded.get(&WriterName::named(reference, &own)) else { return };
+    let Some(writer) = WriterName::bound_to(stream).and_then(|name| founded.get(&name)) else {
+        return;
+    };
     let name = Name::stream(&own, &stream.name_any());
     let Some(numbers) = kinds.configured.numbers(writer, &name, &uid) else { return };
-    let status = stream.status.as_ref().map_or(Value::Null, |one| json!(one));
+    let status = json!(stream.status);
     write_numbers(kinds, pace, stream, status, stream_fields(numbers)).await;
 }
 
@@ -412,11 +410,7 @@ async fn write_subscription(
     let uid = subscription.uid().unwrap_or_default();
     let status = subscription.status.as_ref();
     let conditions = status.map(|one| &*one.conditions).unwrap_or_default();
-    let present = Present {
-        object: subscription,
-        status: status.map_or(Value::Null, |one| json!(one)),
-        conditions,
-    };
+    let present = Present { object: subscription, status: json!(status), conditions };
     let full_name = format!("{own}/{}", subscription.name_any());
     let resolution = resolve(subscription, kinds);
     let (fields, verdict) = match resolution.writer().map(|writer| said.get(writer)) {
@@ -553,7 +547,7 @@ mod tests {
     use super::*;
     use crate::context::Context;
     use crate::controllers::cache::Caches;
-    use crate::controllers::cache::declarations::{Declared, Wanted};
+    use crate::controllers::cache::declarations::Wanted;
     use crate::settings::Settings;
 
     fn store<K>(objects: Vec<Value>) -> Store<K>
@@ -602,12 +596,7 @@ mod tests {
                 ..pb::PutStream::default()
             };
             let wanted = Wanted::stream(&put);
-            let declared = Declared {
-                object: wanted.object.clone(),
-                content_sha256: wanted.content_sha256.clone(),
-                stream_id: 1,
-                info: Some(StreamNumbers::default()),
-            };
+            let declared = wanted.declared(1, Some(StreamNumbers::default()));
             kinds.configured.put(&founded, &Name::stream("shop", name), wanted, declared);
         }
         kinds
@@ -689,11 +678,11 @@ mod tests {
             let tried = Mutex::new(Vec::new());
             let left = in_order(names.to_vec(), |name| {
                 let answer = if name == names[1] { Err((failure, WAIT)) } else { Ok(()) };
-                tried.lock().unwrap().push(name);
+                tried.lock().push(name);
                 ready(answer).boxed()
             })
             .await;
-            (tried.into_inner().unwrap(), left)
+            (tried.into_inner(), left)
         };
         let [_, b, c] = &names;
         let waits = |names: &[&Name]| names.iter().map(|&name| (name.clone(), WAIT)).collect();

@@ -7,7 +7,7 @@ pub(crate) mod declaration;
 
 use std::sync::Arc;
 
-use futures::{FutureExt, StreamExt};
+use futures::FutureExt;
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, PatchOperation, RemoveOperation, TestOperation};
 use k8s_openapi::api::core::v1::Namespace;
@@ -15,26 +15,23 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::DeserializeGuard;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
-use kube::runtime::{Config, applier};
 use kube::{Api, Resource, ResourceExt};
-use pyramid_crds::condition::{Truth, reasons, types};
+use pyramid_crds::condition::types;
 use pyramid_crds::{Stream, Writer, annotation, finalizer, writer};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Map, Value, json};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{Asked, Decision, Observed, Step, decide, known_id};
+use self::decide::{Decision, Observed, Step, decide, known_id};
 use crate::context::{BIND_MANAGER, MANAGER};
 use crate::controllers::cache::Kinds;
-use crate::controllers::cache::declarations::{Declared, Name, StreamNumbers, Wanted};
-use crate::controllers::cache::retries::{Failure, spread};
+use crate::controllers::cache::declarations::{Name, StreamNumbers, Wanted};
+use crate::controllers::cache::retries::{retry_key, spread};
 use crate::controllers::cache::writers::{Founded, Service, WriterName};
-use crate::controllers::status::{self, Present, Set, Verdict};
+use crate::controllers::shell::{self, Asked, Error};
+use crate::controllers::status::{self, Present, Set};
 use crate::metrics::Controller;
 use crate::writer_client;
-
-pub(crate) use decide::failure;
 
 /// Streams that are looked at at the same time.
 const CONCURRENCY: u16 = 16;
@@ -44,96 +41,25 @@ const STEPS_MAX: usize = 8;
 const TYPES: [&str; 5] =
     [types::READY, types::ACCEPTED, types::PROGRAMMED, types::DELETING, types::STALLED];
 
-/// Why a look at a Stream broke off. It is tried again.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
-    #[error("{action}")]
-    Kube { action: &'static str, source: kube::Error },
-    /// What the Writer said is in the status.
-    #[error("the Writer did not do it")]
-    Writer(#[source] writer_client::Error),
-}
-
-impl Error {
-    fn failure(&self) -> Failure {
-        match self {
-            Self::Kube { source, .. } => Failure::of_server(source),
-            Self::Writer(error) => Failure::of_writer(error),
-        }
-    }
-}
-
 /// Runs until `shutdown`.
 pub(crate) async fn run(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    if !kinds.caches_are_full(&shutdown).await {
-        return;
-    }
-    let queue = Arc::clone(&kinds.queues.streams).stream();
-    let store = kinds.caches.streams.clone();
-    let config = Config::default().concurrency(CONCURRENCY);
-    let stop = shutdown.cancelled_owned();
-    let reconcile = |stream, kinds| reconcile(stream, kinds).boxed();
-    applier(reconcile, error_policy, kinds, store, queue.take_until(stop.boxed()), config)
-        .for_each(|_looked| std::future::ready(()))
-        .await;
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "the signature is kube's")]
-fn error_policy(stream: Arc<DeserializeGuard<Stream>>, error: &Error, kinds: Arc<Kinds>) -> Action {
-    let name = key(&*stream);
-    let wait = kinds.retries.failed(&name, error.failure());
-    tracing::warn!(name, ?wait, error = error as &dyn std::error::Error, "look at a Stream");
-    Action::requeue(wait)
-}
-
-fn key(object: &impl ResourceExt) -> String {
-    format!("Stream {}/{}", object.namespace().unwrap_or_default(), object.name_any())
+    let (queue, store) = (Arc::clone(&kinds.queues.streams), kinds.caches.streams.clone());
+    let reconcile = |object, kinds| reconcile(object, kinds).boxed();
+    shell::run(kinds, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
     guarded: Arc<DeserializeGuard<Stream>>,
     kinds: Arc<Kinds>,
 ) -> Result<Action, Error> {
-    let stream = match &guarded.0 {
-        Ok(stream) => stream,
-        Err(bad) => {
-            let text = format!("it cannot be read: {}", bad.error);
-            say_invalid(&kinds, &guarded, text).await?;
-            return Ok(Action::requeue(kinds.context.settings.waits.resync()));
+    match &guarded.0 {
+        Ok(stream) => {
+            shell::track(&kinds, Controller::Stream, stream, Look::new(&kinds, stream).run()).await
         }
-    };
-    let begun = Instant::now();
-    let looked = Look::new(&kinds, stream).run().await;
-    kinds.context.metrics.reconciled(Controller::Stream, looked.is_ok(), begun.elapsed());
-    if looked.is_ok() {
-        kinds.retries.reset(&key(stream));
+        Err(bad) => {
+            shell::report_invalid(&kinds, &guarded, &bad.error, types::ACCEPTED, &TYPES).await
+        }
     }
-    looked
-}
-
-/// A Stream that does not decode.
-async fn say_invalid(
-    kinds: &Kinds,
-    guarded: &DeserializeGuard<Stream>,
-    text: String,
-) -> Result<(), Error> {
-    let accepted = Verdict::new(types::ACCEPTED, Truth::False, reasons::INVALID_SPEC, text);
-    let verdicts = [
-        accepted.of(types::READY),
-        Verdict { truth: Truth::True, ..accepted.of(types::STALLED) },
-        Verdict::new(types::PROGRAMMED, Truth::Unknown, reasons::PENDING, "it is not accepted"),
-        accepted,
-    ];
-    let client = &kinds.context.client;
-    let namespace = guarded.namespace().unwrap_or_default();
-    let there = status::read::<Stream>(client, &namespace, &guarded.name_any()).await;
-    let (status, conditions) =
-        there.map_err(|source| Error::Kube { action: "read a status", source })?;
-    let present = Present { object: guarded, status, conditions: &conditions };
-    let fields = vec![("observedGeneration", json!(guarded.meta().generation))];
-    let set = Set { manager: MANAGER, fields, types: &TYPES, verdicts: &verdicts };
-    let written = status::write(client, &present, &set).await;
-    written.map(|_| ()).map_err(|source| Error::Kube { action: "write a status", source })
 }
 
 /// One look at one Stream.
@@ -153,16 +79,14 @@ impl<'a> Look<'a> {
     fn new(kinds: &'a Kinds, stream: &'a Stream) -> Self {
         let namespace = stream.namespace().unwrap_or_default();
         let name = Name::stream(&namespace, &stream.name_any());
-        let asked = Asked::NotYet;
-        let bound = stream.spec.writer_ref.as_ref();
-        let bound = bound.map(|one| WriterName::named(one, &namespace));
+        let service = kinds.service(WriterName::bound_to(stream).as_ref());
         Self {
             kinds,
             stream,
-            service: kinds.service(bound.as_ref()),
+            service,
             namespace,
             name,
-            asked,
+            asked: Asked::NotYet,
             namespace_uid: None,
             objects_left: None,
         }
@@ -176,12 +100,7 @@ impl<'a> Look<'a> {
             let decision = self.decide();
             match &decision.step {
                 Step::Ask(writer) => {
-                    let configured = &self.kinds.configured;
-                    let writers = &self.kinds.context.writers;
-                    self.asked = match configured.known(writers, writer, &self.name).await {
-                        Ok(known) => Asked::Known(known),
-                        Err(error) => Asked::Failed(error),
-                    };
+                    self.asked = shell::look_up(self.kinds, writer, &self.name).await;
                     continue;
                 }
                 Step::ReadNamespace => {
@@ -221,7 +140,7 @@ impl<'a> Look<'a> {
             self.write(&decision).await?;
             // What a Stream at rest waits for is watched.
             let wait = if decision.step == Step::Rest {
-                self.service.rest(spread(&key(self.stream), 0, waits.resync()))
+                self.service.rest(spread(&retry_key(self.stream), 0, waits.resync()))
             } else {
                 waits.progress()
             };
@@ -241,8 +160,7 @@ impl<'a> Look<'a> {
             .filter_map(|guarded| guarded.0.as_ref().ok().cloned().map(Arc::new))
             .collect();
         let full_name = self.name.to_string();
-        let bound = stream.spec.writer_ref.as_ref();
-        let bound = bound.map(|one| WriterName::named(one, namespace).to_string());
+        let bound = WriterName::bound_to(stream).map(|name| name.to_string());
         let bootstrap = kinds.bootstrap_of(namespace);
         let named = bootstrap.as_ref().and_then(|one| one.writer_of(&full_name));
         decide(&Observed {
@@ -266,17 +184,10 @@ impl<'a> Look<'a> {
 
     /// After a change, what the Writer holds is what we have just put there.
     async fn asked_again(&mut self, writer: &Founded, done: Result<(), writer_client::Error>) {
-        let configured = &self.kinds.configured;
-        let known = match done {
-            Ok(()) => configured.known(&self.kinds.context.writers, writer, &self.name).await,
-            Err(error) => Err(error),
+        self.asked = match done {
+            Ok(()) => shell::look_up(self.kinds, writer, &self.name).await,
+            Err(error) => Asked::Failed(error),
         };
-        self.asked = known.map_or_else(Asked::Failed, Asked::Known);
-    }
-
-    fn replica(&self, writer: &Founded) -> Result<writer_client::Replica, writer_client::Error> {
-        let WriterName { namespace, name } = &writer.name;
-        self.kinds.context.writers.replica(namespace, name, writer.ordinal)
     }
 
     async fn put(
@@ -289,24 +200,17 @@ impl<'a> Look<'a> {
             Asked::Known(known) => known.declared.as_ref().map(|one| one.object.uid.clone()),
             Asked::NotYet | Asked::Failed(_) => None,
         };
-        let replica = self.replica(writer)?;
+        let replica = self.kinds.replica(writer)?;
         let results = replica.put_streams(writer.cluster_id, vec![put.clone()]).await?;
         let Some(result) = results.into_iter().next() else { return Ok(()) };
         let done = result?;
-        let object = put.object.clone().unwrap_or_default();
         let wanted = Wanted::stream(put);
-        let uid = object.uid.clone();
-        let declared = Declared {
-            object,
-            content_sha256: wanted.content_sha256.clone(),
-            stream_id: done.stream.stream_id,
-            info: Some(StreamNumbers::from(&done.stream)),
-        };
+        let uid = wanted.object.uid.clone();
+        let declared =
+            wanted.declared(done.stream.stream_id, Some(StreamNumbers::from(&done.stream)));
         self.kinds.configured.put(writer, &self.name, wanted, declared);
         if is_drift {
-            self.kinds.context.metrics.drift_corrected.inc();
-            let note = "the Writer held something else than was declared";
-            self.kinds.tell(self.stream, EventType::Warning, "DriftCorrected", note).await;
+            shell::report_drift(self.kinds, self.stream).await;
         }
         if !done.created && before.is_some_and(|before| before != uid) {
             self.kinds.configured.reattached(writer, &self.name, uid);
@@ -323,7 +227,7 @@ impl<'a> Look<'a> {
         closed: bool,
     ) -> Result<(), writer_client::Error> {
         let name = self.name.to_string();
-        self.replica(writer)?.set_closed(writer.cluster_id, &name, stream_id, closed).await?;
+        self.kinds.replica(writer)?.set_closed(writer.cluster_id, &name, stream_id, closed).await?;
         self.kinds.configured.set_closed(writer, &self.name, closed);
         Ok(())
     }
@@ -334,7 +238,7 @@ impl<'a> Look<'a> {
         stream_id: u64,
     ) -> Result<(), writer_client::Error> {
         let name = self.name.to_string();
-        let replica = self.replica(writer)?;
+        let replica = self.kinds.replica(writer)?;
         let left = replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
         self.kinds.configured.removed(writer, &self.name);
         self.objects_left = Some(left);
@@ -350,7 +254,7 @@ impl<'a> Look<'a> {
         let status = stream.status.as_ref();
         let present = Present {
             object: stream,
-            status: status.map_or(Value::Null, |one| json!(one)),
+            status: json!(status),
             conditions: status.map(|one| &*one.conditions).unwrap_or_default(),
         };
         let fields = vec![
@@ -359,7 +263,7 @@ impl<'a> Look<'a> {
         ];
         let set = Set { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
         let written = status::write(&self.kinds.context.client, &present, &set).await;
-        written.map(|_| ()).map_err(|source| Error::Kube { action: "write a status", source })
+        written.map(|_| ()).map_err(Error::kube("write a status"))
     }
 
     async fn act(&self, step: Step) -> Result<(), Error> {
@@ -394,8 +298,7 @@ impl<'a> Look<'a> {
     async fn read_namespace_uid(&self) -> Result<String, Error> {
         let api = Api::<Namespace>::all(self.kinds.context.client.clone());
         let found = api.get_metadata(&self.namespace).await;
-        let action = "read the namespace of a Stream";
-        let found = found.map_err(|source| Error::Kube { action, source })?;
+        let found = found.map_err(Error::kube("read the namespace of the Stream"))?;
         Ok(found.metadata.uid.unwrap_or_default())
     }
 
@@ -403,7 +306,7 @@ impl<'a> Look<'a> {
     async fn exists(&self, writer: &WriterName) -> Result<bool, Error> {
         let api = status::api::<Writer>(&self.kinds.context.client, &writer.namespace);
         let found = api.get_metadata_opt(&writer.name).await;
-        let found = found.map_err(|source| Error::Kube { action: "read a Writer", source })?;
+        let found = found.map_err(Error::kube("read a Writer"))?;
         Ok(found.is_some())
     }
 
@@ -421,7 +324,7 @@ impl<'a> Look<'a> {
         let api = status::api::<Stream>(&self.kinds.context.client, &self.namespace);
         let params = PatchParams::apply(BIND_MANAGER).force();
         let bound = api.patch(&self.stream.name_any(), &params, &Patch::Apply(&patch)).await;
-        bound.map_err(|source| Error::Kube { action: "bind a Stream", source })?;
+        bound.map_err(Error::kube("bind a Stream"))?;
         let note = format!("bound to Writer {writer}");
         self.kinds.tell(self.stream, EventType::Normal, "StreamBound", &note).await;
         if !ignored.is_empty() {
@@ -449,17 +352,15 @@ impl<'a> Look<'a> {
             },
             "spec": spec,
         });
-        let made: kube::api::DynamicObject =
-            serde_json::from_value(made).map_err(|source| Error::Kube {
-                action: "make the default Writer of the chart's values",
-                source: kube::Error::SerdeError(source),
-            })?;
+        let made: kube::api::DynamicObject = serde_json::from_value(made)
+            .map_err(kube::Error::SerdeError)
+            .map_err(Error::kube("build the default Writer from the chart values"))?;
         let api = status::api::<Writer>(&self.kinds.context.client, namespace);
         let params = PostParams { field_manager: Some(MANAGER.to_owned()), dry_run: false };
         match api.create(&params, &made).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            Err(source) => Err(Error::Kube { action: "make the default Writer", source }),
+            Err(source) => Err(Error::kube("make the default Writer")(source)),
         }
     }
 
@@ -473,7 +374,7 @@ impl<'a> Look<'a> {
         match api.patch(&self.stream.name_any(), &params, &patch).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            Err(source) => Err(Error::Kube { action: "change the finalizers of a Stream", source }),
+            Err(source) => Err(Error::kube("change the finalizers of a Stream")(source)),
         }
     }
 }

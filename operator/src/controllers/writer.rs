@@ -15,7 +15,7 @@ mod rollout;
 mod status;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
@@ -28,6 +28,7 @@ use kube::core::DeserializeGuard;
 use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, Resource, ResourceExt};
+use parking_lot::Mutex;
 use pyramid_crds::condition::{Observation, Truth, reasons, types};
 use pyramid_crds::{Writer, label};
 use pyramid_protocol::{Clock as _, Entropy, SystemClock, SystemEntropy};
@@ -61,28 +62,15 @@ const JITTER_PERCENT: u64 = 10;
 /// Why a pass broke off. It begins anew later.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The API server did not do it.
     #[error("{doing}")]
-    Kube {
-        /// What was to be done.
-        doing: &'static str,
-        /// What it says.
-        source: Box<kube::Error>,
-    },
-    /// The replica did not do it.
+    Kube { doing: &'static str, source: Box<kube::Error> },
     #[error(transparent)]
     Admin(#[from] writer_client::Error),
-    /// There is no certificate.
     #[error("make the certificate")]
     Certificate(#[from] pki::Error),
     /// A person has changed it.
     #[error("{text:?} is not the cluster id of a Writer; put back what it was")]
-    ClusterId {
-        /// What it is.
-        text: String,
-        /// What is wrong with it.
-        source: plan::ParseClusterIdError,
-    },
+    ClusterId { text: String, source: plan::ParseClusterIdError },
 }
 
 impl Error {
@@ -222,7 +210,7 @@ async fn reconcile(found: Arc<Guarded>, shared: Arc<Shared>) -> Result<Action, E
         Err(error) if error.is_namespace_terminating() => Ok(shared.again(&Step::Gone)),
         visited => {
             if visited.is_ok() {
-                shared.memory().failures.remove(&key);
+                shared.memory.lock().failures.remove(&key);
             }
             visited
         }
@@ -235,7 +223,7 @@ fn error_policy(found: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Acti
     let namespace = found.namespace().unwrap_or_default();
     let key = ObjectRef::new(&name).within(&namespace);
     let failures = {
-        let mut memory = shared.memory();
+        let mut memory = shared.memory.lock();
         let failures = memory.failures.entry(key).or_default();
         *failures = failures.saturating_add(1);
         *failures
@@ -266,10 +254,6 @@ fn now() -> Time {
 }
 
 impl Shared {
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn visit(
         &self,
         namespace: &str,
@@ -277,7 +261,7 @@ impl Shared {
         key: &ObjectRef<Writer>,
     ) -> Result<Action, Error> {
         let api = Api::<Writer>::namespaced(self.context.client.clone(), namespace);
-        let applied = Arc::clone(self.memory().applied.entry(key.clone()).or_default());
+        let applied = Arc::clone(self.memory.lock().applied.entry(key.clone()).or_default());
         let mut pass = Pass::default();
         for _ in 0..STEPS_MAX {
             let read = api.get_opt(name).await.map_err(Error::kube("read the Writer"))?;
@@ -353,7 +337,7 @@ impl Shared {
         }
         act::write_status(&self.context, parent, &after).await?;
         for status::News { type_, reason, note } in status::news(&before, &after) {
-            self.context.tell(&writer.object_ref(&()), type_, &reason, note).await;
+            self.context.tell(&writer.object_ref(&()), None, type_, &reason, note).await;
         }
         Ok(())
     }
@@ -423,7 +407,7 @@ impl Shared {
     }
 
     fn forget(&self, namespace: &str, name: &str, key: &ObjectRef<Writer>) {
-        let mut memory = self.memory();
+        let mut memory = self.memory.lock();
         memory.failures.remove(key);
         memory.applied.remove(key);
         drop(memory);
@@ -433,8 +417,6 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use futures::FutureExt as _;
     use k8s_openapi::api::core::v1::Pod;
     use pyramid_protocol::SeededEntropy;
@@ -442,14 +424,6 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-
-    #[test]
-    fn failures_in_a_row_are_retried_after_one_second_doubling_to_five_minutes() {
-        let wait = |failures| retries::doubled(failures, Failure::Lasting).as_secs();
-        let waits: Vec<_> = (1..=10).map(wait).collect();
-        assert_eq!(waits, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300]);
-        assert_eq!(wait(u32::MAX), 300);
-    }
 
     #[test]
     fn a_replica_that_does_not_answer_is_called_again_soon_and_one_that_refuses_later() {
@@ -510,37 +484,48 @@ mod tests {
         assert!(!error(terminating, 403).is_conflict());
     }
 
-    /// An API server with this Writer and its key, which answers applies of children with this code.
-    /// What is written into the status of the Writer is sent on.
-    fn server(writer: &Writer, code: u16, statuses: mpsc::Sender<Value>) -> kube::Client {
-        let writer = serde_json::to_value(writer).unwrap();
-        let answer = move |request: http::Request<kube::client::Body>| {
-            let (statuses, writer) = (statuses.clone(), writer.clone());
+    /// Returns a client of a fake API server. `respond` maps the method, path and body of a request
+    /// to the status code and body of the response.
+    fn fake_client(
+        respond: impl Fn(&http::Method, &str, Value) -> (u16, Value) + Clone + Send + 'static,
+    ) -> kube::Client {
+        let service = move |request: http::Request<kube::client::Body>| {
+            let respond = respond.clone();
             async move {
                 let (parts, body) = request.into_parts();
-                let path = parts.uri.path();
-                let (code, answer) = if path.ends_with("/writers/billing/status") {
-                    let status: Value = serde_json::from_slice(&body.collect_bytes().await?)?;
-                    statuses.try_send(status["status"].clone()).map_err(io::Error::other)?;
-                    (200, writer)
-                } else if parts.method == http::Method::PATCH {
-                    let reason = if code == 409 { "Conflict" } else { "" };
-                    let message = "too much";
-                    let status = json!({"status": "Failure", "message": message, "reason": reason, "code": code});
-                    (code, status)
-                } else if path.ends_with("/writers/billing") {
-                    (200, writer)
-                } else if path.ends_with("/secrets/billing-writer-kek") {
-                    (200, json!({"metadata": {"name": "billing-writer-kek"}}))
-                } else {
-                    (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}))
-                };
-                let body = kube::client::Body::from(serde_json::to_vec(&answer)?);
-                let answer = http::Response::builder().status(code).body(body)?;
-                Ok::<_, Box<dyn std::error::Error + Send + Sync>>(answer)
+                let sent = serde_json::from_slice(&body.collect_bytes().await?).unwrap_or_default();
+                let (code, body) = respond(&parts.method, parts.uri.path(), sent);
+                let body = kube::client::Body::from(serde_json::to_vec(&body)?);
+                let response = http::Response::builder().status(code).body(body)?;
+                Ok::<_, Box<dyn std::error::Error + Send + Sync>>(response)
             }
         };
-        kube::Client::new(tower::service_fn(answer), "shop")
+        kube::Client::new(tower::service_fn(service), "shop")
+    }
+
+    /// Fakes an API server that holds `writer` and its key, and fails applies of child objects with
+    /// `code`. Status updates are forwarded to `statuses`.
+    fn server(writer: &Writer, code: u16, statuses: mpsc::Sender<Value>) -> kube::Client {
+        let writer = json!(writer);
+        fake_client(move |method, path, sent| {
+            if path.ends_with("/writers/billing/status") {
+                statuses.try_send(sent["status"].clone()).unwrap();
+                (200, writer.clone())
+            } else if method == http::Method::PATCH {
+                let reason = if code == 409 { "Conflict" } else { "" };
+                let message = "too much";
+                (
+                    code,
+                    json!({"status": "Failure", "message": message, "reason": reason, "code": code}),
+                )
+            } else if path.ends_with("/writers/billing") {
+                (200, writer.clone())
+            } else if path.ends_with("/secrets/billing-writer-kek") {
+                (200, json!({"metadata": {"name": "billing-writer-kek"}}))
+            } else {
+                (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}))
+            }
+        })
     }
 
     /// A Writer that was never founded.
@@ -683,23 +668,12 @@ mod tests {
             others: vec![writer, other],
             history: Vec::new(),
         }));
-        let of_server = Arc::clone(&cluster);
-        let answer = move |request: http::Request<kube::client::Body>| {
-            let cluster = Arc::clone(&of_server);
-            async move {
-                let (parts, body) = request.into_parts();
-                let sent = serde_json::from_slice(&body.collect_bytes().await?).unwrap_or_default();
-                let (code, answer) =
-                    cluster.lock().unwrap().answer(&parts.method, parts.uri.path(), sent);
-                let body = kube::client::Body::from(serde_json::to_vec(&answer)?);
-                let answer = http::Response::builder().status(code).body(body)?;
-                Ok::<_, Box<dyn std::error::Error + Send + Sync>>(answer)
-            }
-        };
-        let shared = shared(kube::Client::new(tower::service_fn(answer), "shop"));
+        let served = Arc::clone(&cluster);
+        let shared =
+            shared(fake_client(move |method, path, sent| served.lock().answer(method, path, sent)));
         let key = ObjectRef::new("billing").within("shop");
         Box::pin(shared.visit("shop", "billing", &key)).await.unwrap();
-        cluster.lock().unwrap().history.clone()
+        cluster.lock().history.clone()
     }
 
     /// A Writer with this reason in `Progressing`.

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::MutexGuard;
 use prost::Message as _;
 use pyramid_protocol::net::{Accepted, BoxIo, Peer};
 use pyramid_protocol::pb::v1::admin_server::{Admin, AdminServer};
@@ -39,7 +40,7 @@ struct Fake(Arc<Mutex<Script>>);
 
 impl Fake {
     fn script(&self) -> MutexGuard<'_, Script> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 }
 
@@ -197,7 +198,7 @@ struct Pipes {
 #[tonic::async_trait]
 impl Connect for Pipes {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        address.clone_into(&mut self.address.lock().unwrap());
+        address.clone_into(&mut self.address.lock());
         let (here, there) = tokio::io::duplex(64 << 10);
         let accepted = Accepted::new(Box::new(there), Peer::default());
         self.pipes.send(Ok(accepted)).await.map_err(|_gone| io::ErrorKind::ConnectionRefused)?;
@@ -254,7 +255,7 @@ async fn a_replica_is_called_by_its_headless_name_on_one_connection() {
     }
     assert_eq!(world.opened(), 1);
     assert_eq!(
-        *world.pipes.address.lock().unwrap(),
+        *world.pipes.address.lock(),
         "billing-writer-0.billing-writer-peers.shop.svc.k8s.test:7402"
     );
 }
@@ -319,7 +320,7 @@ async fn connections_of_a_forgotten_writer_are_closed_and_no_others() {
     other().get_info().await.unwrap();
     world.writers.forget("shop", "billing");
     assert_eq!(
-        world.writers.channels().keys().collect::<Vec<_>>(),
+        world.writers.shared.channels.lock().keys().collect::<Vec<_>>(),
         ["other-billing-writer-0.other-billing-writer-peers.shop.svc.k8s.test:7402"]
     );
     world.replica().get_info().await.unwrap();

@@ -51,8 +51,7 @@ pub(crate) fn render(
     };
     for stream in streams {
         let own = stream.namespace().unwrap_or_default();
-        let Some(reference) = &stream.spec.writer_ref else { continue };
-        let name = WriterName::named(reference, &own);
+        let Some(name) = WriterName::bound_to(stream) else { continue };
         let Some(known) = writers.get(&name).filter(|one| allows(one.writer, &own)) else {
             continue;
         };

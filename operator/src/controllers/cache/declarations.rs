@@ -9,10 +9,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1 as pb;
@@ -130,6 +131,12 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
+    /// Returns the declaration that the Writer holds after it has accepted this one.
+    pub(crate) fn declared(&self, stream_id: u64, info: Option<StreamNumbers>) -> Declared {
+        let Self { object, content_sha256 } = self.clone();
+        Declared { object, content_sha256, stream_id, info }
+    }
+
     pub(crate) fn stream(put: &pb::PutStream) -> Self {
         let content = pb::PutStream { object: None, expected: None, ..put.clone() };
         Self { object: put.object.clone().unwrap_or_default(), content_sha256: sha256(&content) }
@@ -223,9 +230,9 @@ struct Listing {
     begun: u64,
 }
 
-impl View {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+impl State {
+    fn known(&self, name: &Name) -> Known {
+        self.entries.get(name).map(|entry| entry.known.clone()).unwrap_or_default()
     }
 }
 
@@ -244,13 +251,9 @@ impl Configured {
         let view = self.view(writer);
         let _reading = view.reading.lock().await;
         {
-            let state = view.state();
+            let state = view.state.lock();
             if state.is_read {
-                return Ok(state
-                    .entries
-                    .get(name)
-                    .map(|one| one.known.clone())
-                    .unwrap_or_default());
+                return Ok(state.known(name));
             }
             if let Some((_, error)) =
                 state.failed.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_HOLDS)
@@ -263,10 +266,10 @@ impl Configured {
             let message = "its listing is not read yet".to_owned();
             let error =
                 writer_client::Error::Unreachable { address: writer.name.to_string(), message };
-            view.state().failed = Some((Instant::now(), error.clone()));
+            view.state.lock().failed = Some((Instant::now(), error.clone()));
             Err(error)
         })?;
-        Ok(view.state().entries.get(name).map(|one| one.known.clone()).unwrap_or_default())
+        Ok(view.state.lock().known(name))
     }
 
     /// Reads the listing. Names of which the Writer holds something else than what was put.
@@ -280,15 +283,14 @@ impl Configured {
         writer: &Founded,
     ) -> Result<Vec<Name>, writer_client::Error> {
         let listing = self.begin(writer);
-        let Founded { name, ordinal, .. } = writer;
         let listed = async {
-            let replica = writers.replica(&name.namespace, &name.name, *ordinal)?;
+            let replica = writer.replica(writers)?;
             replica.list_config(|page| self.take_in(writer, listing, page)).await
         };
         match listed.await {
             Ok(()) => Ok(self.end(writer, listing)),
             Err(error) => {
-                self.view(writer).state().failed = Some((Instant::now(), error.clone()));
+                self.view(writer).state.lock().failed = Some((Instant::now(), error.clone()));
                 Err(error)
             }
         }
@@ -296,9 +298,9 @@ impl Configured {
 
     /// The Writer answers again: whoever wants to know may ask at once.
     pub(crate) fn answers(&self, writer: &WriterName) {
-        let writers = self.writers();
+        let writers = self.writers.lock();
         for (_, view) in writers.iter().filter(|(one, _)| one.name == *writer) {
-            view.state().failed = None;
+            view.state.lock().failed = None;
         }
     }
 
@@ -309,7 +311,7 @@ impl Configured {
         is_wanted: impl Fn(&Name, &Declared) -> bool,
     ) -> Vec<Name> {
         let view = self.view(writer);
-        let state = view.state();
+        let state = view.state.lock();
         let found = state.entries.iter().filter(|(name, entry)| {
             entry.known.declared.as_ref().is_some_and(|declared| is_wanted(name, declared))
         });
@@ -323,9 +325,7 @@ impl Configured {
         name: &Name,
         uid: &str,
     ) -> Option<StreamNumbers> {
-        let view = self.view(writer);
-        let state = view.state();
-        let declared = state.entries.get(name)?.known.declared.as_ref()?;
+        let declared = self.declared(writer, name)?;
         declared.info.filter(|_| declared.object.uid == uid)
     }
 
@@ -333,7 +333,7 @@ impl Configured {
     /// Writer was not read yet.
     pub(crate) fn unshipped_since_ms(&self, writer: &Founded) -> Option<u64> {
         let view = self.view(writer);
-        let state = view.state();
+        let state = view.state.lock();
         let streams = state.entries.values().filter_map(|one| one.known.declared.as_ref()?.info);
         let oldest = streams.map(|info| info.unshipped_since_ms).filter(|ms| *ms > 0).min();
         state.is_read.then(|| oldest.unwrap_or(0))
@@ -341,16 +341,12 @@ impl Configured {
 
     /// What the Writer is known to hold of this name.
     pub(crate) fn declared(&self, writer: &Founded, name: &Name) -> Option<Declared> {
-        let view = self.view(writer);
-        let state = view.state();
-        state.entries.get(name).and_then(|entry| entry.known.declared.clone())
+        self.view(writer).state.lock().known(name).declared
     }
 
     /// Whether the Writer is known to hold something of this name.
     pub(crate) fn holds(&self, writer: &Founded, name: &Name) -> bool {
-        let view = self.view(writer);
-        let state = view.state();
-        state.entries.get(name).is_some_and(|entry| entry.known.declared.is_some())
+        self.declared(writer, name).is_some()
     }
 
     /// The Writers among `writers` that are known to hold something of this name.
@@ -368,15 +364,15 @@ impl Configured {
     /// The Stream with this uid has found records of an earlier one.
     pub(crate) fn reattached(&self, writer: &Founded, name: &Name, uid: String) {
         let view = self.view(writer);
-        let mut state = view.state();
+        let mut state = view.state.lock();
         state.entries.entry(name.clone()).or_default().reattached = Some(uid);
     }
 
     /// Whether the Stream with this uid has found records of an earlier one, in any Writer.
     pub(crate) fn is_reattached(&self, name: &Name, uid: Option<&str>) -> bool {
         uid.is_some()
-            && self.writers().values().any(|view| {
-                let state = view.state();
+            && self.writers.lock().values().any(|view| {
+                let state = view.state.lock();
                 state.entries.get(name).is_some_and(|entry| entry.reattached.as_deref() == uid)
             })
     }
@@ -404,12 +400,12 @@ impl Configured {
         let is_one = |known: &Founded| {
             writers.iter().any(|one| one.name == known.name && one.cluster_id == known.cluster_id)
         };
-        self.writers().retain(|known, _| is_one(known));
+        self.writers.lock().retain(|known, _| is_one(known));
     }
 
     fn change(&self, writer: &Founded, name: &Name, change: impl FnOnce(&mut Known)) {
         let view = self.view(writer);
-        let mut state = view.state();
+        let mut state = view.state.lock();
         state.changes += 1;
         let changed = state.changes;
         let entry = state.entries.entry(name.clone()).or_default();
@@ -419,7 +415,7 @@ impl Configured {
 
     fn begin(&self, writer: &Founded) -> Listing {
         let view = self.view(writer);
-        let mut state = view.state();
+        let mut state = view.state.lock();
         state.listings += 1;
         Listing { number: state.listings, begun: state.changes }
     }
@@ -427,7 +423,7 @@ impl Configured {
     /// Takes in one page of a listing.
     fn take_in(&self, writer: &Founded, listing: Listing, page: Vec<pb::ConfiguredObject>) {
         let view = self.view(writer);
-        let mut state = view.state();
+        let mut state = view.state.lock();
         for listed in page {
             let Some(name) = Name::listed(&listed) else { continue };
             let pb::ConfiguredObject { object, content_sha256, stream_id, stream, .. } = listed;
@@ -451,7 +447,7 @@ impl Configured {
     /// else than what was put.
     fn end(&self, writer: &Founded, listing: Listing) -> Vec<Name> {
         let view = self.view(writer);
-        let mut state = view.state();
+        let mut state = view.state.lock();
         let mut differs = Vec::new();
         state.entries.retain(|name, entry| {
             if entry.changed > listing.begun {
@@ -476,11 +472,7 @@ impl Configured {
     fn view(&self, writer: &Founded) -> Arc<View> {
         // Another leader holds the same.
         let key = Founded { ordinal: 0, ..writer.clone() };
-        Arc::clone(self.writers().entry(key).or_default())
-    }
-
-    fn writers(&self) -> MutexGuard<'_, HashMap<Founded, Arc<View>>> {
-        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
+        Arc::clone(self.writers.lock().entry(key).or_default())
     }
 }
 

@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 
 use crate::writer_client;
 
@@ -61,7 +63,7 @@ pub(crate) struct Retries(Mutex<HashMap<String, u32>>);
 impl Retries {
     /// Counts a failure of the object; how long it waits now.
     pub(crate) fn failed(&self, object: &str, failure: Failure) -> Duration {
-        let mut failures = self.lock();
+        let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
         *count = count.saturating_add(1);
         wait(object, *count, failure)
@@ -69,11 +71,7 @@ impl Retries {
 
     /// It went well, it is gone, or what it failed of has passed.
     pub(crate) fn reset(&self, object: &str) {
-        self.lock().remove(object);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().remove(object);
     }
 }
 
@@ -94,6 +92,11 @@ pub(crate) fn spread(object: &str, count: u32, wait: Duration) -> Duration {
     (object, count).hash(&mut hasher);
     let percent = u32::try_from(hasher.finish() % (JITTER_PERCENT + 1)).unwrap_or_default();
     wait.saturating_add(wait.saturating_mul(percent) / 100)
+}
+
+/// Returns the key under which the failures of an object are counted.
+pub(crate) fn retry_key<K: Resource<DynamicType = ()>>(object: &K) -> String {
+    format!("{} {}/{}", K::kind(&()), object.namespace().unwrap_or_default(), object.name_any())
 }
 
 #[cfg(test)]

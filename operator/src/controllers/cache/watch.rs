@@ -25,12 +25,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::declarations::Name;
+use super::retries::retry_key;
 use super::writers::{Bound, Founded, WriterName, stopped};
 use super::{Caches, Kinds, namespaces_of};
 use crate::context::Context;
 use crate::kubernetes::{make_bare, make_lean_stream, make_lean_writer, pages};
 
 type Guarded<K> = DeserializeGuard<K>;
+/// The fingerprint of each object as of its last event.
+type Fingerprints<K, F> = HashMap<ObjectRef<Guarded<K>>, F>;
 
 /// What matters of an object, as a hash.
 fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) -> u64 {
@@ -89,107 +92,6 @@ fn print(guarded: &Guarded<Subscription>) -> u64 {
     }
 }
 
-struct StreamTriggers {
-    kinds: Arc<Kinds>,
-    seen: HashMap<ObjectRef<Guarded<Stream>>, SeenStream>,
-}
-
-impl StreamTriggers {
-    fn new(kinds: Arc<Kinds>) -> Self {
-        Self { kinds, seen: HashMap::new() }
-    }
-
-    fn on(&mut self, event: &Event<Guarded<Stream>>) {
-        match event {
-            Event::Init | Event::InitApply(_) => {}
-            Event::InitDone => {
-                let before = std::mem::take(&mut self.seen);
-                let streams = self.kinds.caches.streams.state();
-                self.kinds.bound.replace(&streams);
-                for one in streams {
-                    self.seen.insert(ObjectRef::from_obj(&*one), SeenStream::of(&one));
-                }
-                // A watch that began anew tells of no deletions.
-                for gone in before.keys().filter(|one| !self.seen.contains_key(one)) {
-                    let namespace = gone.namespace.as_deref().unwrap_or_default();
-                    self.kinds.gone.add(Name::stream(namespace, &gone.name));
-                }
-                self.kinds.everything();
-            }
-            Event::Apply(guarded) => {
-                self.kinds.bound.set(guarded);
-                let reference = ObjectRef::from_obj(guarded);
-                let seen = SeenStream::of(guarded);
-                let before = self.seen.insert(reference.clone(), seen);
-                if before == Some(seen) {
-                    return;
-                }
-                // A namespace that the lists no longer name finds out at its next resync: the entry
-                // gives no right.
-                if before.is_none_or(|before| before.place != seen.place) {
-                    self.kinds.look_at_namespaces(&client_namespaces(guarded));
-                }
-                self.kinds.queues.streams.push(reference);
-                self.kinds.look_at_subscriptions_of(guarded);
-            }
-            Event::Delete(guarded) => {
-                let reference = ObjectRef::from_obj(guarded);
-                self.kinds.bound.remove(&reference);
-                self.seen.remove(&reference);
-                self.kinds.look_at_namespaces(&client_namespaces(guarded));
-                let (namespace, name) = key(guarded);
-                self.kinds.retries.reset(&format!("Stream {namespace}/{name}"));
-                self.kinds.gone.add(Name::stream(&namespace, &name));
-                self.kinds.look_at_subscriptions_of(guarded);
-            }
-        }
-    }
-}
-
-struct SubscriptionTriggers {
-    kinds: Arc<Kinds>,
-    seen: HashMap<ObjectRef<Guarded<Subscription>>, u64>,
-}
-
-impl SubscriptionTriggers {
-    fn new(kinds: Arc<Kinds>) -> Self {
-        Self { kinds, seen: HashMap::new() }
-    }
-
-    fn on(&mut self, event: &Event<Guarded<Subscription>>) {
-        match event {
-            Event::Init | Event::InitApply(_) => {}
-            Event::InitDone => {
-                let before = std::mem::take(&mut self.seen);
-                for one in self.kinds.caches.subscriptions.state() {
-                    self.seen.insert(ObjectRef::from_obj(&*one), print(&one));
-                }
-                for gone in before.keys().filter(|one| !self.seen.contains_key(one)) {
-                    let namespace = gone.namespace.as_deref().unwrap_or_default();
-                    self.kinds.gone.add(Name::subscription(namespace, &gone.name));
-                }
-                self.kinds.everything();
-            }
-            Event::Apply(guarded) => {
-                let reference = ObjectRef::from_obj(guarded);
-                let print = print(guarded);
-                if self.seen.insert(reference.clone(), print) == Some(print) {
-                    return;
-                }
-                self.kinds.look_at_namespaces(guarded.namespace().iter());
-                self.kinds.queues.subscriptions.push(reference);
-            }
-            Event::Delete(guarded) => {
-                self.seen.remove(&ObjectRef::from_obj(guarded));
-                let (namespace, name) = key(guarded);
-                self.kinds.retries.reset(&format!("Subscription {namespace}/{name}"));
-                self.kinds.gone.add(Name::subscription(&namespace, &name));
-                self.kinds.look_at_namespaces([&namespace]);
-            }
-        }
-    }
-}
-
 /// What was last seen of a Writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SeenWriter {
@@ -237,30 +139,120 @@ impl SeenWriter {
     }
 }
 
-struct WriterTriggers {
-    kinds: Arc<Kinds>,
-    seen: HashMap<ObjectRef<Guarded<Writer>>, SeenWriter>,
+/// All namespaces get their ConfigMap anew when the authority changes.
+async fn trust(kinds: Arc<Kinds>, shutdown: CancellationToken) {
+    let mut trust = kinds.context.trust.clone();
+    while let Some(Ok(())) = shutdown.run_until_cancelled(trust.changed()).await {
+        kinds.everything();
+    }
 }
 
-impl WriterTriggers {
-    fn new(kinds: Arc<Kinds>) -> Self {
-        Self { kinds, seen: HashMap::new() }
+impl Kinds {
+    fn on_stream(
+        &self,
+        previous: &mut Fingerprints<Stream, SeenStream>,
+        event: &Event<Guarded<Stream>>,
+    ) {
+        match event {
+            Event::Init | Event::InitApply(_) => {}
+            Event::InitDone => {
+                let before = std::mem::take(previous);
+                let streams = self.caches.streams.state();
+                self.bound.replace(&streams);
+                for one in streams {
+                    previous.insert(ObjectRef::from_obj(&*one), SeenStream::of(&one));
+                }
+                // A watch that began anew tells of no deletions.
+                for gone in before.keys().filter(|one| !previous.contains_key(one)) {
+                    let namespace = gone.namespace.as_deref().unwrap_or_default();
+                    self.gone.add(Name::stream(namespace, &gone.name));
+                }
+                self.everything();
+            }
+            Event::Apply(guarded) => {
+                self.bound.set(guarded);
+                let reference = ObjectRef::from_obj(guarded);
+                let seen = SeenStream::of(guarded);
+                let before = previous.insert(reference.clone(), seen);
+                if before == Some(seen) {
+                    return;
+                }
+                // A namespace that the lists no longer name finds out at its next resync: the entry
+                // gives no right.
+                if before.is_none_or(|before| before.place != seen.place) {
+                    self.look_at_namespaces(&client_namespaces(guarded));
+                }
+                self.queues.streams.push(reference);
+                self.look_at_subscriptions_of(guarded);
+            }
+            Event::Delete(guarded) => {
+                let reference = ObjectRef::from_obj(guarded);
+                self.bound.remove(&reference);
+                previous.remove(&reference);
+                self.look_at_namespaces(&client_namespaces(guarded));
+                let (namespace, name) = key(guarded);
+                self.retries.reset(&retry_key(guarded));
+                self.gone.add(Name::stream(&namespace, &name));
+                self.look_at_subscriptions_of(guarded);
+            }
+        }
     }
 
-    fn on(&mut self, event: &Event<Guarded<Writer>>) {
+    fn on_subscription(
+        &self,
+        previous: &mut Fingerprints<Subscription, u64>,
+        event: &Event<Guarded<Subscription>>,
+    ) {
+        match event {
+            Event::Init | Event::InitApply(_) => {}
+            Event::InitDone => {
+                let before = std::mem::take(previous);
+                for one in self.caches.subscriptions.state() {
+                    previous.insert(ObjectRef::from_obj(&*one), print(&one));
+                }
+                for gone in before.keys().filter(|one| !previous.contains_key(one)) {
+                    let namespace = gone.namespace.as_deref().unwrap_or_default();
+                    self.gone.add(Name::subscription(namespace, &gone.name));
+                }
+                self.everything();
+            }
+            Event::Apply(guarded) => {
+                let reference = ObjectRef::from_obj(guarded);
+                let print = print(guarded);
+                if previous.insert(reference.clone(), print) == Some(print) {
+                    return;
+                }
+                self.look_at_namespaces(guarded.namespace().iter());
+                self.queues.subscriptions.push(reference);
+            }
+            Event::Delete(guarded) => {
+                previous.remove(&ObjectRef::from_obj(guarded));
+                let (namespace, name) = key(guarded);
+                self.retries.reset(&retry_key(guarded));
+                self.gone.add(Name::subscription(&namespace, &name));
+                self.look_at_namespaces([&namespace]);
+            }
+        }
+    }
+
+    fn on_writer(
+        &self,
+        previous: &mut Fingerprints<Writer, SeenWriter>,
+        event: &Event<Guarded<Writer>>,
+    ) {
         let (writer, news) = match event {
             Event::Init | Event::InitApply(_) => return,
             Event::InitDone => {
-                self.kinds.everything();
+                self.everything();
                 return;
             }
             Event::Apply(guarded) => {
                 let seen = SeenWriter::of(guarded);
-                let before = self.seen.insert(ObjectRef::from_obj(guarded), seen);
+                let before = previous.insert(ObjectRef::from_obj(guarded), seen);
                 (guarded, seen.after(before))
             }
             Event::Delete(guarded) => {
-                self.seen.remove(&ObjectRef::from_obj(guarded));
+                previous.remove(&ObjectRef::from_obj(guarded));
                 (guarded, WriterNews::Changed)
             }
         };
@@ -268,30 +260,12 @@ impl WriterTriggers {
         let writer = WriterName { namespace, name };
         match news {
             WriterNews::Nothing => {}
-            WriterNews::Changed => self.kinds.look_at_users_of(&writer),
-            WriterNews::Back => self.kinds.answers(&writer),
+            WriterNews::Changed => self.look_at_users_of(&writer),
+            WriterNews::Back => self.answers(&writer),
         }
     }
-}
 
-/// All namespaces get their ConfigMap anew when the authority changes.
-async fn trust(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    let mut trust = kinds.context.trust.clone();
-    loop {
-        let changed = tokio::select! {
-            biased;
-            () = shutdown.cancelled() => return,
-            changed = trust.changed() => changed,
-        };
-        if changed.is_err() {
-            return;
-        }
-        kinds.everything();
-    }
-}
-
-impl Kinds {
-    fn on_namespace(&self, event: &Event<PartialObjectMeta<Namespace>>) {
+    fn on_namespace(&self, (): &mut (), event: &Event<PartialObjectMeta<Namespace>>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => self.everything(),
@@ -301,7 +275,7 @@ impl Kinds {
         }
     }
 
-    fn on_bootstrap(&self, event: &Event<ConfigMap>) {
+    fn on_bootstrap(&self, (): &mut (), event: &Event<ConfigMap>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => self.everything(),
@@ -313,11 +287,9 @@ impl Kinds {
 
     fn everything(&self) {
         let Self { caches, queues, .. } = self;
-        queues.streams.extend(caches.streams.state().iter().map(|one| ObjectRef::from_obj(&**one)));
-        let subscriptions = caches.subscriptions.state();
-        queues.subscriptions.extend(subscriptions.iter().map(|one| ObjectRef::from_obj(&**one)));
-        let namespaces = caches.namespaces.state();
-        queues.namespaces.extend(namespaces.iter().map(|one| ObjectRef::from_obj(&**one)));
+        queues.streams.push_all(&caches.streams.state());
+        queues.subscriptions.push_all(&caches.subscriptions.state());
+        queues.namespaces.push_all(&caches.namespaces.state());
     }
 
     fn look_at_namespaces<'a>(&self, namespaces: impl IntoIterator<Item = &'a String>) {
@@ -326,15 +298,12 @@ impl Kinds {
 
     fn look_at_all_in(&self, namespace: &str) {
         self.look_at_namespaces([&namespace.to_owned()]);
-        let streams =
-            self.caches.streams.state_filter(|one| one.namespace().as_deref() == Some(namespace));
-        self.queues.streams.extend(streams.iter().map(|one| ObjectRef::from_obj(&**one)));
-        let subscriptions = self
-            .caches
+        let Self { caches, queues, .. } = self;
+        let is_inside = |meta: &ObjectMeta| meta.namespace.as_deref() == Some(namespace);
+        queues.streams.push_all(&caches.streams.state_filter(|stream| is_inside(stream.meta())));
+        queues
             .subscriptions
-            .state_filter(|one| one.namespace().as_deref() == Some(namespace));
-        let subscriptions = subscriptions.iter().map(|one| ObjectRef::from_obj(&**one));
-        self.queues.subscriptions.extend(subscriptions);
+            .push_all(&caches.subscriptions.state_filter(|object| is_inside(object.meta())));
     }
 
     /// Subscriptions that name the Stream, or may select it.
@@ -349,7 +318,7 @@ impl Kinds {
                 || named.any(|one| one == (namespace.as_str(), name.as_str()))
         };
         let found = self.caches.subscriptions.state_filter(uses);
-        self.queues.subscriptions.extend(found.iter().map(|one| ObjectRef::from_obj(&**one)));
+        self.queues.subscriptions.push_all(&found);
         self.look_at_namespaces(
             found.iter().filter_map(|one| one.namespace()).collect::<Vec<_>>().iter(),
         );
@@ -359,12 +328,10 @@ impl Kinds {
     pub(crate) fn answers(&self, writer: &WriterName) {
         self.configured.answers(writer);
         for stream in self.streams_of(writer) {
-            let (namespace, name) = key(&*stream);
-            self.retries.reset(&format!("Stream {namespace}/{name}"));
+            self.retries.reset(&retry_key(&*stream));
         }
         for subscription in self.caches.subscriptions.state() {
-            let (namespace, name) = key(&*subscription);
-            self.retries.reset(&format!("Subscription {namespace}/{name}"));
+            self.retries.reset(&retry_key(&*subscription));
         }
         self.gone.try_again();
         self.look_at_users_of(writer);
@@ -374,9 +341,7 @@ impl Kinds {
     fn streams_of(&self, writer: &WriterName) -> Vec<Arc<Guarded<Stream>>> {
         let uses = |guarded: &Guarded<Stream>| {
             let Ok(stream) = &guarded.0 else { return false };
-            let own = stream.namespace().unwrap_or_default();
-            let bound = stream.spec.writer_ref.as_ref().map(|one| WriterName::named(one, &own));
-            bound.is_none_or(|bound| bound == *writer)
+            WriterName::bound_to(stream).is_none_or(|bound| bound == *writer)
         };
         self.caches.streams.state_filter(uses)
     }
@@ -385,14 +350,12 @@ impl Kinds {
     /// has follows from its Streams.
     fn look_at_users_of(&self, writer: &WriterName) {
         let streams = self.streams_of(writer);
-        self.queues.streams.extend(streams.iter().map(|one| ObjectRef::from_obj(&**one)));
+        self.queues.streams.push_all(&streams);
         let namespaces: BTreeSet<String> =
             streams.iter().filter_map(|one| one.0.as_ref().ok()).flat_map(namespaces_of).collect();
         self.look_at_namespaces(namespaces.iter());
         let subscriptions = self.caches.subscriptions.state();
-        self.queues
-            .subscriptions
-            .extend(subscriptions.iter().map(|one| ObjectRef::from_obj(&**one)));
+        self.queues.subscriptions.push_all(&subscriptions);
     }
 }
 
@@ -401,68 +364,20 @@ fn key<K: ResourceExt>(object: &K) -> (String, String) {
     (object.namespace().unwrap_or_default(), object.name_any())
 }
 
-async fn streams(
-    kinds: Arc<Kinds>,
-    store: store::Writer<DeserializeGuard<Stream>>,
-    shutdown: CancellationToken,
-) {
-    let api = Api::all(kinds.context.client.clone());
-    let mut triggers = StreamTriggers::new(kinds);
-    run(api, pages(), make_lean_stream, store, shutdown, move |event| triggers.on(event)).await;
-}
-
-async fn subscriptions(
-    kinds: Arc<Kinds>,
-    store: store::Writer<DeserializeGuard<Subscription>>,
-    shutdown: CancellationToken,
-) {
-    let api = Api::all(kinds.context.client.clone());
-    let mut triggers = SubscriptionTriggers::new(kinds);
-    run(api, pages(), make_bare, store, shutdown, move |event| triggers.on(event)).await;
-}
-
-async fn writers(
-    kinds: Arc<Kinds>,
-    store: store::Writer<DeserializeGuard<Writer>>,
-    shutdown: CancellationToken,
-) {
-    let api = Api::all(kinds.context.client.clone());
-    let mut triggers = WriterTriggers::new(kinds);
-    run(api, pages(), make_lean_writer, store, shutdown, move |event| triggers.on(event)).await;
-}
-
-async fn namespaces(
-    kinds: Arc<Kinds>,
-    store: store::Writer<PartialObjectMeta<Namespace>>,
-    shutdown: CancellationToken,
-) {
-    let api = Api::all(kinds.context.client.clone());
-    run(api, pages(), make_bare, store, shutdown, move |event| kinds.on_namespace(event)).await;
-}
-
-async fn bootstraps(
-    kinds: Arc<Kinds>,
-    store: store::Writer<ConfigMap>,
-    shutdown: CancellationToken,
-) {
-    let api = Api::all(kinds.context.client.clone());
-    // The operator may list and watch them by this name only.
-    let config = pages().fields(&format!("metadata.name={CONFIG_MAP}"));
-    run(api, config, make_bare, store, shutdown, move |event| kinds.on_bootstrap(event)).await;
-}
-
 /// Calls `on` with each event after the cache holds the object, of which `make_lean` drops what the operator
 /// does not read.
-async fn run<K>(
-    api: Api<K>,
+async fn run<K, S: Default>(
+    kinds: Arc<Kinds>,
     config: watcher::Config,
     make_lean: fn(&mut K),
     store: store::Writer<K>,
     shutdown: CancellationToken,
-    mut on: impl FnMut(&Event<K>),
+    on: fn(&Kinds, &mut S, &Event<K>),
 ) where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
+    let api = Api::<K>::all(kinds.context.client.clone());
+    let mut state = S::default();
     let mut events =
         pin!(watcher::watcher(api, config).default_backoff().modify(make_lean).reflect(store));
     loop {
@@ -472,7 +387,7 @@ async fn run<K>(
             event = events.next() => event,
         };
         match event {
-            Some(Ok(event)) => on(&event),
+            Some(Ok(event)) => on(&kinds, &mut state, &event),
             Some(Err(error)) => {
                 let kind = K::kind(&()).into_owned();
                 tracing::warn!(kind, error = &error as &dyn std::error::Error, "watch");
@@ -489,26 +404,30 @@ pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     shutdown: &CancellationToken,
 ) -> Arc<Kinds> {
-    let (streams_store, write_streams) = reflector::store();
-    let (subscriptions_store, write_subscriptions) = reflector::store();
-    let (writers_store, write_writers) = reflector::store();
-    let (namespaces_store, write_namespaces) = reflector::store();
-    let (bootstraps_store, write_bootstraps) = reflector::store();
-    let caches = Caches {
-        streams: streams_store,
-        subscriptions: subscriptions_store,
-        writers: writers_store,
-        namespaces: namespaces_store,
-        bootstraps: bootstraps_store,
-    };
+    let (streams, write_streams) = reflector::store();
+    let (subscriptions, write_subscriptions) = reflector::store();
+    let (writers, write_writers) = reflector::store();
+    let (namespaces, write_namespaces) = reflector::store();
+    let (bootstraps, write_bootstraps) = reflector::store();
+    let caches = Caches { streams, subscriptions, writers, namespaces, bootstraps };
     let kinds = Arc::new(Kinds::new(context, caches, bound));
     let stop = || shutdown.clone();
-    tasks.spawn(streams(Arc::clone(&kinds), write_streams, stop()));
-    tasks.spawn(subscriptions(Arc::clone(&kinds), write_subscriptions, stop()));
-    tasks.spawn(writers(Arc::clone(&kinds), write_writers, stop()));
-    tasks.spawn(namespaces(Arc::clone(&kinds), write_namespaces, stop()));
-    tasks.spawn(bootstraps(Arc::clone(&kinds), write_bootstraps, stop()));
-    tasks.spawn(trust(Arc::clone(&kinds), stop()));
+    let shared = || Arc::clone(&kinds);
+    tasks.spawn(run(shared(), pages(), make_lean_stream, write_streams, stop(), Kinds::on_stream));
+    tasks.spawn(run(
+        shared(),
+        pages(),
+        make_bare,
+        write_subscriptions,
+        stop(),
+        Kinds::on_subscription,
+    ));
+    tasks.spawn(run(shared(), pages(), make_lean_writer, write_writers, stop(), Kinds::on_writer));
+    tasks.spawn(run(shared(), pages(), make_bare, write_namespaces, stop(), Kinds::on_namespace));
+    // RBAC allows the operator to list and watch ConfigMaps of this name only.
+    let by_name = pages().fields(&format!("metadata.name={CONFIG_MAP}"));
+    tasks.spawn(run(shared(), by_name, make_bare, write_bootstraps, stop(), Kinds::on_bootstrap));
+    tasks.spawn(trust(shared(), stop()));
     kinds
 }
 

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use kube::ResourceExt;
 use kube::core::DeserializeGuard;
 use kube::runtime::reflector::ObjectRef;
+use parking_lot::Mutex;
 use pyramid_crds::condition::{Truth, find, reasons, types};
 use pyramid_crds::stream::WriterRef;
 use pyramid_crds::writer::{AllowedFrom, Writer};
@@ -17,6 +18,7 @@ use tokio::sync::Notify;
 
 use super::writers::WriterName;
 use crate::controllers::status::Verdict;
+use crate::writer_client::{self, Replica, Writers};
 
 /// Length of a cluster id. Unit: bytes.
 const CLUSTER_ID_LEN: usize = 16;
@@ -41,6 +43,12 @@ impl WriterName {
         let namespace = reference.namespace.as_deref().unwrap_or(own);
         Self { namespace: namespace.to_owned(), name: reference.name.clone() }
     }
+
+    /// Returns the Writer in the Stream's `spec.writerRef`.
+    pub(crate) fn bound_to(stream: &Stream) -> Option<Self> {
+        let namespace = stream.metadata.namespace.as_deref().unwrap_or_default();
+        Some(Self::named(stream.spec.writer_ref.as_ref()?, namespace))
+    }
 }
 
 impl fmt::Display for WriterName {
@@ -59,6 +67,10 @@ pub(crate) struct Founded {
 }
 
 impl Founded {
+    pub(crate) fn replica(&self, writers: &Writers) -> Result<Replica, writer_client::Error> {
+        writers.replica(&self.name.namespace, &self.name.name, self.ordinal)
+    }
+
     /// The Writer, if it has a member. Before that, a declaration could reach a cluster that is
     /// never founded. One that is being deleted counts: it goes after the Streams that it has.
     pub(crate) fn of(writer: &Writer) -> Option<Self> {
@@ -201,7 +213,7 @@ struct State {
 impl Bound {
     /// How many Streams the Writer has. `None`: not all have been seen yet.
     pub(crate) fn count(&self, writer: &WriterName) -> Option<usize> {
-        let state = self.state();
+        let state = self.state.lock();
         let count = || state.writers.values().filter(|bound| *bound == writer).count();
         state.is_full.then(count)
     }
@@ -213,12 +225,12 @@ impl Bound {
 
     /// These are all Streams. One that cannot be read has the Writer that it had.
     pub(crate) fn replace(&self, streams: &[Arc<Guarded>]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut before = std::mem::take(&mut state.writers);
         for stream in streams {
             let key = ObjectRef::from_obj(&**stream);
             let writer = match &stream.0 {
-                Ok(stream) => writer_of(stream),
+                Ok(stream) => WriterName::bound_to(stream),
                 Err(_) => before.remove(&key),
             };
             state.writers.extend(writer.map(|writer| (key, writer)));
@@ -231,8 +243,8 @@ impl Bound {
     /// The Stream is there. One that cannot be read has the Writer that it had.
     pub(super) fn set(&self, stream: &Guarded) {
         let Ok(readable) = &stream.0 else { return };
-        let (key, writer) = (ObjectRef::from_obj(stream), writer_of(readable));
-        let mut state = self.state();
+        let (key, writer) = (ObjectRef::from_obj(stream), WriterName::bound_to(readable));
+        let mut state = self.state.lock();
         let before = match writer.clone() {
             Some(writer) => state.writers.insert(key, writer),
             None => state.writers.remove(&key),
@@ -245,20 +257,11 @@ impl Bound {
 
     /// The Stream is gone.
     pub(super) fn remove(&self, stream: &ObjectRef<Guarded>) {
-        let before = self.state().writers.remove(stream);
+        let before = self.state.lock().writers.remove(stream);
         if before.is_some() {
             self.changed.notify_one();
         }
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn writer_of(stream: &Stream) -> Option<WriterName> {
-    let own = stream.namespace().unwrap_or_default();
-    stream.spec.writer_ref.as_ref().map(|reference| WriterName::named(reference, &own))
 }
 
 #[cfg(test)]

@@ -17,28 +17,10 @@ use serde_json::Value;
 
 use crate::controllers::cache::Kinds;
 use crate::controllers::cache::declarations::{Declared, Kind, Name};
-use crate::controllers::cache::retries::Failure;
 use crate::controllers::cache::writers::{self, Founded, WriterName};
+use crate::controllers::shell::Error;
 use crate::controllers::status;
 use crate::writer_client;
-
-/// Why it could not be settled. It is tried again.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
-    #[error("ask whether the object is there")]
-    Kube(#[source] kube::Error),
-    #[error("tell the Writer")]
-    Writer(#[source] writer_client::Error),
-}
-
-impl Error {
-    pub(super) fn failure(&self) -> Failure {
-        match self {
-            Self::Kube(source) => Failure::of_server(source),
-            Self::Writer(error) => Failure::of_writer(error),
-        }
-    }
-}
 
 /// What the server says about the object of a declaration.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,11 +74,8 @@ pub(super) fn to_purge(kinds: &Kinds, writer: &Founded) -> Vec<Name> {
 pub(super) fn suspects(kinds: &Kinds, writer: &Founded) -> Vec<Name> {
     let is_unexplained = |name: &Name, declared: &Declared| match name.kind {
         Kind::Stream => {
-            let bound = kinds.stream(&name.namespace, &name.name).map(|guarded| {
-                let stream = guarded.0.as_ref().ok()?;
-                let reference = stream.spec.writer_ref.as_ref()?;
-                Some(WriterName::named(reference, &name.namespace))
-            });
+            let found = kinds.stream(&name.namespace, &name.name);
+            let bound = found.map(|guarded| WriterName::bound_to(guarded.0.as_ref().ok()?));
             // One that cannot be read, or is not bound yet, is there.
             let is_here = bound.is_some_and(|bound| bound.is_none_or(|one| one == writer.name));
             !is_here && !declared.is_closed()
@@ -113,7 +92,7 @@ pub(super) async fn settle(kinds: &Kinds, writer: &Founded, name: &Name) -> Resu
         Kind::Stream => live::<Stream>(kinds, name).await,
         Kind::Subscription => live::<Subscription>(kinds, name).await,
     };
-    let live = live.map_err(Error::Kube)?;
+    let live = live.map_err(Error::kube("check whether the object exists"))?;
     let declared_by = &declared.object.uid;
     let is_purged = name.kind == Kind::Stream
         && is_replaced(&live, declared_by)
@@ -122,9 +101,7 @@ pub(super) async fn settle(kinds: &Kinds, writer: &Founded, name: &Name) -> Resu
         return Ok(());
     }
     let full_name = name.to_string();
-    let WriterName { namespace, name: writer_name } = &writer.name;
-    let replica = kinds.context.writers.replica(namespace, writer_name, writer.ordinal);
-    let replica = replica.map_err(Error::Writer)?;
+    let replica = kinds.replica(writer)?;
     let (done, reason, note) = match name.kind {
         Kind::Stream if is_purged => {
             let id = declared.stream_id;
@@ -169,7 +146,7 @@ pub(super) async fn settle(kinds: &Kinds, writer: &Founded, name: &Name) -> Resu
         && let Ok(object) = &guarded.0
     {
         let gone = Some(reference(name));
-        kinds.tell_of(object, gone, EventType::Normal, reason, &note).await;
+        kinds.context.tell(&object.object_ref(&()), gone, EventType::Normal, reason, note).await;
     }
     Ok(())
 }

@@ -12,11 +12,11 @@ use serde_json::{Map, Value};
 use super::bind::{Binding, binding};
 use super::declaration::{rights, settings};
 use crate::controllers::bootstrap::no_entry;
-use crate::controllers::cache::declarations::{Declared, Known, Wanted};
+use crate::controllers::cache::declarations::{Declared, Wanted};
 use crate::controllers::cache::writers::{Founded, Service, WriterName, allows, approves};
+use crate::controllers::shell::{Asked, failure, with_summary};
 use crate::controllers::status::Verdict;
 use crate::settings::DefaultWriter;
-use crate::writer_client;
 
 /// All that matters.
 pub(super) struct Observed<'a> {
@@ -43,14 +43,6 @@ pub(super) struct Observed<'a> {
     pub(super) is_bootstrap_full: bool,
 }
 
-/// What the Writer has said in this pass.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Asked {
-    NotYet,
-    Known(Known),
-    Failed(writer_client::Error),
-}
-
 /// What is done next.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "there is one at a time")]
@@ -62,13 +54,12 @@ pub(super) enum Step {
     /// Try again, later each time.
     Retry,
     /// Write `spec.writerRef`.
-    Bind {
-        writer: WriterName,
-        ignored: Vec<String>,
-    },
+    Bind { writer: WriterName, ignored: Vec<String> },
     /// Make the default Writer.
     CreateDefault(Map<String, Value>),
+    /// Add the purge finalizer.
     AddFinalizer,
+    /// Remove the purge finalizer.
     RemoveFinalizer,
     /// Let it go, if this Writer is really gone.
     ReleaseWithout(WriterName),
@@ -77,26 +68,13 @@ pub(super) enum Step {
     /// Read the uid of the namespace.
     ReadNamespace,
     /// Declare it.
-    Put {
-        writer: Founded,
-        put: pb::PutStream,
-        is_drift: bool,
-    },
+    Put { writer: Founded, put: pb::PutStream, is_drift: bool },
     /// Let it take appends again.
-    Open {
-        writer: Founded,
-        stream_id: u64,
-    },
+    Open { writer: Founded, stream_id: u64 },
     /// Take all rights to a stream that a deleted namespace has left, or that its Writer no longer allows.
-    Close {
-        writer: Founded,
-        stream_id: u64,
-    },
+    Close { writer: Founded, stream_id: u64 },
     /// Delete its records.
-    Purge {
-        writer: Founded,
-        stream_id: u64,
-    },
+    Purge { writer: Founded, stream_id: u64 },
 }
 
 /// A step, and the status that goes with it.
@@ -394,15 +372,6 @@ fn put(
     })
 }
 
-/// How a failed call shows.
-pub(crate) fn failure(error: &writer_client::Error) -> (Truth, &'static str, String) {
-    if error.is_passing() {
-        (Truth::Unknown, reasons::ADMIN_UNREACHABLE, error.to_string())
-    } else {
-        (Truth::False, reasons::REJECTED_BY_WRITER, error.to_string())
-    }
-}
-
 fn refused(seen: &Observed<'_>, reason: &'static str, text: String) -> Vec<Verdict> {
     let accepted = Verdict::new(types::ACCEPTED, Truth::False, reason, text);
     conditions(seen, accepted, not_programmed())
@@ -413,31 +382,13 @@ fn not_programmed() -> Verdict {
     Verdict::new(types::PROGRAMMED, Truth::Unknown, reasons::PENDING, text)
 }
 
-/// All conditions: what is said of two, `Ready`, and `Stalled` if a person has to do something.
 fn conditions(seen: &Observed<'_>, accepted: Verdict, programmed: Verdict) -> Vec<Verdict> {
-    let failing = [&accepted, &programmed].into_iter().find(|one| one.truth != Truth::True);
-    let ready = if let Some(obstacle) = seen.service.obstacle(&accepted, &programmed) {
-        obstacle
-    } else if !seen.is_in_bootstrap {
-        no_entry(seen.is_bootstrap_full)
-    } else {
+    let ready = if seen.is_in_bootstrap {
         Verdict::new(types::READY, Truth::True, reasons::READY, "it takes appends")
+    } else {
+        no_entry(seen.is_bootstrap_full)
     };
-    let is_full = Some(&ready).filter(|one| one.reason == reasons::BOOTSTRAP_FULL);
-    let needs_person = failing.or(is_full).filter(|one| {
-        one.truth == Truth::False
-            && [
-                reasons::BOOTSTRAP_FULL,
-                reasons::NO_OBJECT_STORAGE,
-                reasons::NOT_ALLOWED_BY_WRITER,
-                reasons::NAMESPACE_REPLACED,
-                reasons::INVALID_SPEC,
-                reasons::REJECTED_BY_WRITER,
-            ]
-            .contains(&one.reason)
-    });
-    let stalled = needs_person.map(|one| Verdict { truth: Truth::True, ..one.of(types::STALLED) });
-    [ready, accepted, programmed].into_iter().chain(stalled).collect()
+    with_summary(seen.service, accepted, programmed, ready)
 }
 
 fn find<'a>(writers: &'a [Arc<Writer>], name: &WriterName) -> Option<&'a Writer> {

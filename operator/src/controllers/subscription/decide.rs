@@ -9,16 +9,12 @@ use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 
 use crate::controllers::bootstrap::no_entry;
-use crate::controllers::cache::declarations::{Known, Wanted};
+use crate::controllers::cache::declarations::Wanted;
 use crate::controllers::cache::writers::{Founded, Service, WriterName};
 use crate::controllers::resolve::Resolution;
+use crate::controllers::shell::{Asked, failure, with_summary};
 use crate::controllers::status::Verdict;
 use crate::controllers::stream::declaration::identity;
-use crate::controllers::stream::failure;
-use crate::writer_client;
-
-/// Unit: milliseconds per second.
-const MS_PER_SECOND: u32 = 1_000;
 
 /// All that matters.
 pub(super) struct Observed<'a> {
@@ -38,14 +34,6 @@ pub(super) struct Observed<'a> {
     pub(super) is_in_bootstrap: bool,
     /// `pyramid-bootstrap` has no room for more.
     pub(super) is_bootstrap_full: bool,
-}
-
-/// What the Writer has said in this pass.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Asked {
-    NotYet,
-    Known(Known),
-    Failed(writer_client::Error),
 }
 
 /// What is done next.
@@ -178,7 +166,7 @@ fn put(seen: &Observed<'_>, writer: &WriterName) -> Result<pb::PutSubscription, 
         start_from: start_from.into(),
         paused: is_paused(subscription),
         mode: mode.into(),
-        ack_timeout_ms: ack_timeout_seconds.saturating_mul(MS_PER_SECOND),
+        ack_timeout_ms: ack_timeout_seconds.saturating_mul(1_000),
         service_accounts,
     })
 }
@@ -226,32 +214,14 @@ fn resolved_refs(resolution: &Resolution) -> Verdict {
     }
 }
 
-/// What is said of two, `Ready`, and `Stalled` if a person has to do something.
 fn conditions(seen: &Observed<'_>, resolved: Verdict, programmed: Verdict) -> Vec<Verdict> {
-    let failing = [&resolved, &programmed].into_iter().find(|one| one.truth != Truth::True);
-    let ready = if let Some(obstacle) = seen.service.obstacle(&resolved, &programmed) {
-        obstacle
-    } else if !seen.is_in_bootstrap {
-        no_entry(seen.is_bootstrap_full)
+    let ready = if seen.is_in_bootstrap {
+        let ready = Verdict::new(types::READY, Truth::True, reasons::READY, "pushers can attach");
+        halted(seen.subscription).unwrap_or(ready)
     } else {
-        halted(seen.subscription).unwrap_or_else(|| {
-            Verdict::new(types::READY, Truth::True, reasons::READY, "pushers can attach")
-        })
+        no_entry(seen.is_bootstrap_full)
     };
-    let is_full = Some(&ready).filter(|one| one.reason == reasons::BOOTSTRAP_FULL);
-    let needs_person = failing.or(is_full).filter(|one| {
-        one.truth == Truth::False
-            && [
-                reasons::BOOTSTRAP_FULL,
-                reasons::REF_NOT_PERMITTED,
-                reasons::SEVERAL_WRITERS,
-                reasons::INVALID_SPEC,
-                reasons::REJECTED_BY_WRITER,
-            ]
-            .contains(&one.reason)
-    });
-    let stalled = needs_person.map(|one| Verdict { truth: Truth::True, ..one.of(types::STALLED) });
-    [ready, resolved, programmed].into_iter().chain(stalled).collect()
+    with_summary(seen.service, resolved, programmed, ready)
 }
 
 /// What pushers say that waits for a person. Without pushers it is ready: who installs it waits for
@@ -269,9 +239,10 @@ mod tests {
     use pyramid_crds::Writer;
 
     use super::*;
-    use crate::controllers::cache::declarations::Declared;
+    use crate::controllers::cache::declarations::{Declared, Known};
     use crate::controllers::resolve::resolve;
     use crate::controllers::resolve::tests::{Listed, stream, subscription};
+    use crate::writer_client;
 
     const BOUND: &str = "{writerRef: {name: w, namespace: a}}";
     const PROGRAMMED: &str = "conditions: [{type: Programmed, status: 'True', reason: Programmed,
@@ -366,13 +337,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     fn declared() -> Asked {
-        let wanted = Wanted::subscription(&declaration());
-        let declared = Declared {
-            object: wanted.object,
-            content_sha256: wanted.content_sha256,
-            stream_id: 0,
-            info: None,
-        };
+        let declared = Wanted::subscription(&declaration()).declared(0, None);
         Asked::Known(Known { declared: Some(declared), put: None })
     }
 

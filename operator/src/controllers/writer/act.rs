@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -14,6 +13,7 @@ use kube::api::{DeleteParams, EvictParams, Patch, PatchParams, PostParams, Preco
 use kube::core::PartialObjectMeta;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
+use parking_lot::Mutex;
 use pyramid_crds::writer::{Member, WriterStatus};
 use pyramid_crds::{Writer, annotation, finalizer};
 use pyramid_protocol::{Entropy, SystemClock, SystemEntropy};
@@ -211,25 +211,25 @@ impl Actor<'_> {
     /// In this order: a Pod whose Secret or account is missing is tried again only after a while.
     async fn apply_children(&self) -> Result<(), Error> {
         let Self { context, parent, live, .. } = *self;
-        let uid = |uid: Option<&Option<String>>| uid.cloned().flatten();
-        let account = uid(live.service_account.as_ref().map(|child| &child.metadata.uid));
-        let wanted = children::service_account(parent, account.as_deref());
-        self.apply(&wanted, live.service_account.as_ref()).await?;
+        let account = live.service_account.as_ref();
+        self.apply(&children::service_account(parent, uid(account)), account).await?;
         self.apply_tls().await?;
-        let service = uid(live.client_service.as_ref().map(|child| &child.metadata.uid));
-        let wanted = children::client_service(parent, service.as_deref());
-        self.apply(&wanted, live.client_service.as_ref()).await?;
-        let service = uid(live.peers_service.as_ref().map(|child| &child.metadata.uid));
-        let wanted = children::peers_service(parent, service.as_deref());
-        self.apply(&wanted, live.peers_service.as_ref()).await?;
-        let set = uid(live.set.as_ref().map(|child| &child.metadata.uid));
+        let service = live.client_service.as_ref();
+        self.apply(&children::client_service(parent, uid(service)), service).await?;
+        let service = live.peers_service.as_ref();
+        self.apply(&children::peers_service(parent, uid(service)), service).await?;
         let Some(volume) = live.volume(parent.writer) else {
             // The plan stops before: whatever runs is left as it is.
             return Ok(());
         };
         let replicas = parent.writer.spec.replicas;
-        let set =
-            children::stateful_set(parent, &context.settings, volume, replicas, set.as_deref());
+        let set = children::stateful_set(
+            parent,
+            &context.settings,
+            volume,
+            replicas,
+            uid(live.set.as_ref()),
+        );
         self.apply(&set, live.set.as_ref()).await
     }
 
@@ -313,8 +313,12 @@ impl Actor<'_> {
 
     async fn tell(&self, type_: EventType, reason: &str, note: &str) {
         let object = self.parent.writer.object_ref(&());
-        self.context.tell(&object, type_, reason, note.to_owned()).await;
+        self.context.tell(&object, None, type_, reason, note.to_owned()).await;
     }
+}
+
+fn uid(object: Option<&impl Resource>) -> Option<&str> {
+    object?.meta().uid.as_deref()
 }
 
 /// Deletes the object with this uid and no other of its name.
@@ -329,24 +333,9 @@ pub(crate) async fn write_status(
     parent: Parent<'_>,
     status: &WriterStatus,
 ) -> Result<(), Error> {
-    let metadata = &parent.writer.metadata;
     let status = WriterStatus { recovery_point: None, ..status.clone() };
-    let patch = json!({
-        "apiVersion": Writer::api_version(&()),
-        "kind": Writer::kind(&()),
-        "metadata": {
-            "name": parent.name,
-            "namespace": parent.namespace,
-            "uid": metadata.uid,
-            "resourceVersion": metadata.resource_version,
-        },
-        "status": status,
-    });
-    let api = Api::<Writer>::namespaced(context.client.clone(), parent.namespace);
-    let params = PatchParams::apply(MANAGER).force();
-    let written = api.patch_status(parent.name, &params, &Patch::Apply(patch)).await;
-    written.map_err(Error::kube("write the status of the Writer"))?;
-    Ok(())
+    apply_status(context, parent.namespace, parent.name, &parent.writer.metadata, json!(status))
+        .await
 }
 
 /// Changes only the conditions of a Writer that cannot be read, if they differ. The rest of its status
@@ -367,6 +356,16 @@ pub(crate) async fn refuse(
     let mut status = if let Value::Object(status) = there { status } else { Map::new() };
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.insert("conditions".to_owned(), json!(conditions));
+    apply_status(context, namespace, name, metadata, Value::Object(status)).await
+}
+
+async fn apply_status(
+    context: &Context,
+    namespace: &str,
+    name: &str,
+    metadata: &ObjectMeta,
+    status: Value,
+) -> Result<(), Error> {
     let patch = json!({
         "apiVersion": Writer::api_version(&()),
         "kind": Writer::kind(&()),
@@ -401,7 +400,7 @@ impl Applied {
     where
         K: Resource<DynamicType = ()> + Serialize,
     {
-        let known = self.lock().get(&name(wanted)).copied();
+        let known = self.0.lock().get(&name(wanted)).copied();
         let now =
             there.map(|there| Prints { wanted: print(wanted, true), there: print(there, false) });
         known.is_some() && known == now
@@ -413,11 +412,7 @@ impl Applied {
         K: Resource<DynamicType = ()> + Serialize,
     {
         let prints = Prints { wanted: print(wanted, true), there: print(there, false) };
-        self.lock().insert(name(wanted), prints);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Prints>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().insert(name(wanted), prints);
     }
 }
 

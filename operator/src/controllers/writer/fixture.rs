@@ -1,11 +1,14 @@
 //! Objects for tests.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use pyramid_crds::Writer;
+use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde_json::{Value, json};
 
 use super::children::Parent;
+use super::observe::Live;
+use super::plan::ClusterId;
 use crate::settings::Settings;
 
 pub(crate) const CLUSTER: &str = "00112233445566778899aabbccddeeff";
@@ -101,4 +104,30 @@ pub(crate) fn claim() -> PersistentVolumeClaim {
 
 pub(crate) fn from<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).expect("the fixture has the form of its kind")
+}
+
+pub(crate) fn info(shipping_error: &str) -> pb::GetInfoResponse {
+    let id: ClusterId = CLUSTER.parse().unwrap();
+    pb::GetInfoResponse {
+        cluster_id: id.0.to_vec().into(),
+        node_id: 1,
+        data_state: DataState::Member.into(),
+        leader: true,
+        shipping_error: shipping_error.to_owned(),
+        ..Default::default()
+    }
+}
+
+/// A Writer that runs.
+pub(crate) fn live() -> Live {
+    Live {
+        is_enabled: true,
+        kek: Some(Secret::default()),
+        set: Some(set()),
+        pod: Some(pod()),
+        claim: Some(claim()),
+        streams: 2,
+        answer: Some(Ok(info(""))),
+        ..Live::default()
+    }
 }

@@ -536,30 +536,8 @@ mod tests {
     use pyramid_crds::writer::{AllowedFrom, Fate};
     use serde_json::json;
 
-    use super::super::fixture::{self, CLUSTER, from, parent, writer};
+    use super::super::fixture::{self, CLUSTER, from, live, parent, writer};
     use super::*;
-
-    /// A Writer that runs.
-    fn live() -> Live {
-        let id: ClusterId = CLUSTER.parse().unwrap();
-        let info = pb::GetInfoResponse {
-            cluster_id: id.0.to_vec().into(),
-            node_id: 1,
-            data_state: DataState::Member.into(),
-            leader: true,
-            ..Default::default()
-        };
-        Live {
-            is_enabled: true,
-            kek: Some(Secret::default()),
-            set: Some(fixture::set()),
-            pod: Some(fixture::pod()),
-            claim: Some(fixture::claim()),
-            streams: 2,
-            answer: Some(Ok(info)),
-            ..Live::default()
-        }
-    }
 
     fn observed(live: &Live) -> Observed {
         live.observed(parent(&writer()), Pass::default()).unwrap()

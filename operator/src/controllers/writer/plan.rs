@@ -191,25 +191,22 @@ pub(crate) enum Step {
     Stable,
     /// Nothing: the Writer goes, and holds nobody up.
     Gone,
+    /// Add the finalizer that protects the volumes.
     AddFinalizer,
+    /// Remove the finalizer that protects the volumes.
     RemoveFinalizer,
     /// Write a cluster id into the status: that of a lost cluster, or one that is drawn.
-    NameCluster {
-        recover_from: Option<ClusterId>,
-    },
+    NameCluster { recover_from: Option<ClusterId> },
     /// Write the cluster id of a kept volume into the status, and the volume as its member.
-    AdoptCluster {
-        cluster_id: ClusterId,
-        volume_uid: String,
-    },
+    AdoptCluster { cluster_id: ClusterId, volume_uid: String },
+    /// Create the Secret with the key-encryption key.
     CreateKek,
     /// The Secret of the certificate only.
     ApplyTls,
     /// Account, certificate, Services, and then the `StatefulSet`.
     ApplyChildren,
-    Bootstrap {
-        cluster_id: ClusterId,
-    },
+    /// Bootstrap the Raft cluster on the empty replica.
+    Bootstrap { cluster_id: ClusterId },
     /// Have the replica get the data of the cluster from the bucket.
     Recover {
         cluster_id: ClusterId,
@@ -219,27 +216,17 @@ pub(crate) enum Step {
     /// Remove the approval, which is for one loss.
     EndRecovery,
     /// Write the member into the status. From then on the Writer is founded.
-    RecordMember {
-        node_id: u64,
-        volume_uid: String,
-    },
+    RecordMember { node_id: u64, volume_uid: String },
     /// Mark the volume with the cluster id.
-    StampClaim {
-        uid: String,
-        cluster_id: ClusterId,
-    },
-    GrowClaim {
-        uid: String,
-    },
-    EvictPod {
-        uid: String,
-    },
-    DeleteSet {
-        uid: String,
-    },
-    DeleteClaim {
-        uid: String,
-    },
+    StampClaim { uid: String, cluster_id: ClusterId },
+    /// Request the size from the spec for the volume claim.
+    GrowClaim { uid: String },
+    /// Evict the Pod, so that the `StatefulSet` replaces it.
+    EvictPod { uid: String },
+    /// Delete the `StatefulSet`.
+    DeleteSet { uid: String },
+    /// Delete the volume claim.
+    DeleteClaim { uid: String },
 }
 
 /// Why a person has to act.

@@ -7,6 +7,7 @@ use pyramid_crds::annotation;
 use pyramid_crds::condition::{Observation, Truth, find, reasons, types};
 use pyramid_crds::writer::{Recovered, RecoveredStream, WriterStatus};
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::text::truncate;
 
 use super::children::{self, Parent};
 use super::observe::{self, Input, Live};
@@ -449,13 +450,8 @@ fn last_words(log: &str) -> String {
     if words.is_empty() { last.to_owned() } else { words.join(": ") }
 }
 
-/// The beginning of a long text.
 fn shortened(text: &str) -> &str {
-    let mut end = TROUBLE_BYTES_MAX.min(text.len());
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.get(..end).unwrap_or_default()
+    truncate(text, TROUBLE_BYTES_MAX)
 }
 
 /// A change of the status that a person should hear of.
@@ -503,12 +499,11 @@ pub(crate) fn news(before: &WriterStatus, after: &WriterStatus) -> Vec<News> {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::Secret;
     use pyramid_crds::Writer;
     use pyramid_protocol::pb::v1::DataState;
     use serde_json::json;
 
-    use super::super::fixture::{self, CLUSTER, from, parent, settings, writer};
+    use super::super::fixture::{CLUSTER, from, info, live, parent, settings, writer};
     use super::super::observe::{Missing, Pass};
     use super::super::plan::ForeignChild;
     use super::*;
@@ -516,32 +511,6 @@ mod tests {
     use crate::writer_client;
 
     const NOW: &str = "2026-03-01T00:00:00Z";
-
-    fn info(leader: bool, shipping_error: &str) -> pb::GetInfoResponse {
-        let id: super::super::plan::ClusterId = CLUSTER.parse().unwrap();
-        pb::GetInfoResponse {
-            cluster_id: id.0.to_vec().into(),
-            node_id: 1,
-            data_state: DataState::Member.into(),
-            leader,
-            shipping_error: shipping_error.to_owned(),
-            ..Default::default()
-        }
-    }
-
-    /// A Writer that runs.
-    fn live() -> Live {
-        Live {
-            is_enabled: true,
-            kek: Some(Secret::default()),
-            set: Some(fixture::set()),
-            pod: Some(fixture::pod()),
-            claim: Some(fixture::claim()),
-            streams: 2,
-            answer: Some(Ok(info(true, ""))),
-            ..Live::default()
-        }
-    }
 
     fn status_of(writer: &Writer, live: &Live, step: &Step) -> WriterStatus {
         let parent = parent(writer);
@@ -734,7 +703,7 @@ mod tests {
             let info = pb::GetInfoResponse {
                 data_state: data.into(),
                 recovery: Some(recovery),
-                ..info(true, "")
+                ..info("")
             };
             Live { answer: Some(Ok(info)), ..live() }
         };
@@ -779,7 +748,7 @@ mod tests {
 
     #[test]
     fn trouble_with_the_bucket_is_told_and_leaves_the_writer_ready() {
-        let live = Live { answer: Some(Ok(info(true, "connection refused"))), ..live() };
+        let live = Live { answer: Some(Ok(info("connection refused"))), ..live() };
         let status = status_of(&writer(), &live, &Step::Stable);
         assert_eq!(
             verdicts(&status)[..4],
@@ -937,14 +906,5 @@ mod tests {
         ] {
             assert_eq!(last_words(&log), expected, "{log}");
         }
-    }
-
-    #[test]
-    fn a_long_text_is_cut_between_characters() {
-        let long = "ä".repeat(TROUBLE_BYTES_MAX);
-        assert_eq!(shortened(&long).len(), TROUBLE_BYTES_MAX);
-        let odd = format!("x{long}");
-        assert_eq!(shortened(&odd).len(), TROUBLE_BYTES_MAX - 1);
-        assert_eq!(shortened("short"), "short");
     }
 }

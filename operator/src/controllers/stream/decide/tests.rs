@@ -5,7 +5,8 @@ use pyramid_crds::condition::Truth;
 use serde_json::json;
 
 use super::*;
-use crate::controllers::cache::declarations::StreamNumbers;
+use crate::controllers::cache::declarations::{Known, StreamNumbers};
+use crate::writer_client;
 
 const WRITER: &str = "
 metadata: {name: w, namespace: pyramid-system}
@@ -100,12 +101,8 @@ fn declaration() -> pb::PutStream {
 
 fn declared(uid: &str, generation: u64, closed: bool) -> Asked {
     let wanted = Wanted::stream(&declaration());
-    let declared = Declared {
-        object: object(uid, generation),
-        content_sha256: wanted.content_sha256,
-        stream_id: 7,
-        info: Some(StreamNumbers { closed, ..StreamNumbers::default() }),
-    };
+    let info = Some(StreamNumbers { closed, ..StreamNumbers::default() });
+    let declared = Declared { object: object(uid, generation), ..wanted.declared(7, info) };
     Asked::Known(Known { declared: Some(declared), put: None })
 }
 
@@ -249,12 +246,9 @@ fn a_writer_that_is_absent_elsewhere_or_not_founded_is_told_apart() {
         scene.writers = writers;
         let decision = scene.decide(&bound);
         let all = said(&decision);
-        let failing = all.iter().find(|(one, ..)| *one != "Ready" && !all[0].2.is_empty()).copied();
-        assert_eq!((all[0].1, all[0].2), {
-            let failing = all[1..].iter().find(|(_, status, _)| *status != "True").unwrap();
-            (failing.1, failing.2)
-        });
-        assert!(failing.is_some());
+        let (_, status, reason) =
+            *all[1..].iter().find(|(_, status, _)| *status != "True").unwrap();
+        assert_eq!(all[0], ("Ready", status, reason));
         let stalled = all.iter().any(|(one, ..)| *one == "Stalled");
         (all[0].2, stalled, decision.step)
     };
