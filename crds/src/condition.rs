@@ -139,7 +139,7 @@ pub mod reasons {
     /// `ResolvedRefs`: a Stream of another namespace does not list this one's service accounts.
     pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
     /// `ResolvedRefs`: the Streams lie in more than one Writer.
-    pub const SEVERAL_WRITERS: &str = "SeveralWriters";
+    pub const MULTIPLE_WRITERS: &str = "MultipleWriters";
 
     /// `Delivering`.
     pub const DELIVERING: &str = "Delivering";
@@ -168,7 +168,7 @@ pub mod reasons {
 
 /// Whether a condition holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Truth {
+pub enum ConditionStatus {
     /// It does.
     True,
     /// It does not.
@@ -177,7 +177,7 @@ pub enum Truth {
     Unknown,
 }
 
-impl Truth {
+impl ConditionStatus {
     /// As Kubernetes writes it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -189,7 +189,7 @@ impl Truth {
     }
 }
 
-impl From<bool> for Truth {
+impl From<bool> for ConditionStatus {
     fn from(holds: bool) -> Self {
         if holds { Self::True } else { Self::False }
     }
@@ -213,7 +213,7 @@ impl Observation<'_> {
     pub fn condition(
         &self,
         r#type: &str,
-        status: Truth,
+        status: ConditionStatus,
         reason: &str,
         message: impl Into<String>,
     ) -> Condition {
@@ -239,5 +239,6 @@ pub fn find<'a>(conditions: &'a [Condition], r#type: &str) -> Option<&'a Conditi
 /// Whether the condition of a type is `True`, for whatever generation.
 #[must_use]
 pub fn is_true(conditions: &[Condition], r#type: &str) -> bool {
-    find(conditions, r#type).is_some_and(|condition| condition.status == Truth::True.as_str())
+    find(conditions, r#type)
+        .is_some_and(|condition| condition.status == ConditionStatus::True.as_str())
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kube::CustomResourceExt;
 use serde_json::{Map, Number, Value, json};
 
-use crate::condition::{Truth, reasons, types};
+use crate::condition::{ConditionStatus, reasons, types};
 use crate::{Stream, Subscription, Writer, stream, subscription, writer};
 
 /// Message of the condition that a new object has.
@@ -61,21 +61,21 @@ pub fn all() -> Vec<Definition> {
     let stream_name = json!({"type": "string", "maxLength": stream::NAME_LEN_MAX});
     let subscription_name = json!({"type": "string", "maxLength": subscription::NAME_LEN_MAX});
     let mut subscriptions = define::<Subscription>(&subscription_name, false);
-    bound_selector(&mut subscriptions.object);
+    limit_selector(&mut subscriptions.object);
     let mut definitions = vec![
         define::<Writer>(&writer_name, false),
         define::<Stream>(&stream_name, true),
         subscriptions,
     ];
     for Definition { object, .. } in &mut definitions {
-        bound_texts(object.pointer_mut(SPEC).expect("each kind has a spec"));
+        limit_strings(object.pointer_mut(SPEC).expect("each kind has a spec"));
         *object = canonical(std::mem::take(object));
     }
     definitions
 }
 
 /// Bounds what Kubernetes leaves open in a selector.
-fn bound_selector(subscriptions: &mut Value) {
+fn limit_selector(subscriptions: &mut Value) {
     for (place, value) in [
         ("matchExpressions/maxItems", json!(SELECTOR_LEN_MAX)),
         (
@@ -118,7 +118,7 @@ fn define<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> Defin
 fn pending() -> Value {
     json!({
         "type": types::READY,
-        "status": Truth::Unknown.as_str(),
+        "status": ConditionStatus::Unknown.as_str(),
         "reason": reasons::PENDING,
         "message": PENDING_MESSAGE,
         "lastTransitionTime": "1970-01-01T00:00:00Z",
@@ -140,11 +140,11 @@ fn simplify(schema: &mut Value) {
     if let Some(Value::String(text)) = schema.get_mut("description") {
         *text = unwrapped(text);
     }
-    for_each_inner(schema, simplify);
+    for_each_child(schema, simplify);
 }
 
 /// Gives a greatest length to texts that have none, and to the keys of maps, at every level of a schema.
-fn bound_texts(schema: &mut Value) {
+fn limit_strings(schema: &mut Value) {
     let Some(schema) = schema.as_object_mut() else { return };
     let is_text = schema.get("type").is_some_and(|kind| kind == "string");
     if is_text && !schema.contains_key("enum") {
@@ -158,11 +158,11 @@ fn bound_texts(schema: &mut Value) {
         }]);
         schema.insert("x-kubernetes-validations".to_owned(), rule);
     }
-    for_each_inner(schema, bound_texts);
+    for_each_child(schema, limit_strings);
 }
 
 /// Changes the schemas directly inside of this one.
-fn for_each_inner(schema: &mut Map<String, Value>, change: fn(&mut Value)) {
+fn for_each_child(schema: &mut Map<String, Value>, change: fn(&mut Value)) {
     for keyword in ["items", "additionalProperties"] {
         if let Some(inner) = schema.get_mut(keyword) {
             change(inner);
@@ -185,7 +185,7 @@ fn unwrapped(text: &str) -> String {
 /// bounds are floating point in the derived form.
 fn canonical(value: Value) -> Value {
     match value {
-        Value::Number(number) => whole(&number).map_or(Value::Number(number), Value::from),
+        Value::Number(number) => as_integer(&number).map_or(Value::Number(number), Value::from),
         Value::Array(items) => Value::Array(items.into_iter().map(canonical).collect()),
         Value::Object(fields) => {
             let sorted: BTreeMap<String, Value> =
@@ -197,7 +197,7 @@ fn canonical(value: Value) -> Value {
 }
 
 /// The integer that a number is, if it is one.
-fn whole(number: &Number) -> Option<i64> {
+fn as_integer(number: &Number) -> Option<i64> {
     let float = number.as_f64()?;
     let integer: i64 = format!("{float:.0}").parse().ok()?;
     (number.as_i64() == Some(integer) || integer.to_string().parse() == Ok(float))

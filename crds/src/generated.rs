@@ -16,7 +16,7 @@ pub const CHART: &str = "helm/pyramid/templates/crds";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
     /// [`PLAIN`] or [`CHART`].
-    pub folder: &'static str,
+    pub dir: &'static str,
     /// Name in the folder.
     pub name: String,
     /// All of it.
@@ -33,8 +33,8 @@ pub fn files() -> Result<Vec<File>, serde_saphyr::ser::Error> {
     for definition in definition::all() {
         let name = format!("{}.yaml", definition.plural);
         let text = format!("# {NOTE}\n{}", serde_saphyr::to_string(&definition.object)?);
-        files.push(File { folder: PLAIN, name: name.clone(), text });
-        files.push(File { folder: CHART, name, text: template(&definition)? });
+        files.push(File { dir: PLAIN, name: name.clone(), text });
+        files.push(File { dir: CHART, name, text: template(&definition)? });
     }
     Ok(files)
 }

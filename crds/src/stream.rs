@@ -14,7 +14,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::writer::Fate;
+use crate::writer::DeletionPolicy;
 
 /// Longest name of a Stream.
 pub const NAME_LEN_MAX: usize = 63;
@@ -129,7 +129,7 @@ pub struct StreamSpec {
     /// appends: a new Stream of the same name goes on with them. Delete erases them from the Writer
     /// and the bucket before the Stream goes.
     #[serde(default)]
-    pub deletion_policy: Fate,
+    pub deletion_policy: DeletionPolicy,
 }
 
 /// How long records are kept. Of two limits the one that is reached first counts.

@@ -218,12 +218,16 @@ pub struct Storage {
     /// What happens to the volumes when the Writer is deleted. Retain keeps them: a new Writer of
     /// the same name goes on with them. Delete removes them, once no Stream is bound any more.
     #[serde(default)]
-    pub when_deleted: Fate,
+    pub when_deleted: DeletionPolicy,
 }
 
 impl Default for Storage {
     fn default() -> Self {
-        Self { size: default_size(), storage_class_name: None, when_deleted: Fate::default() }
+        Self {
+            size: default_size(),
+            storage_class_name: None,
+            when_deleted: DeletionPolicy::default(),
+        }
     }
 }
 
@@ -233,7 +237,7 @@ fn default_size() -> String {
 
 /// What happens to data when the object that stands for it is deleted.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Fate {
+pub enum DeletionPolicy {
     /// It is kept.
     #[default]
     Retain,

@@ -38,7 +38,7 @@ pub(crate) struct Context {
 impl Context {
     /// The same, if it is about another object, too. Events that come again within minutes are
     /// counted, and the first note stays: what it names beside `object` must be `related`.
-    pub(crate) async fn tell(
+    pub(crate) async fn publish_event(
         &self,
         object: &ObjectReference,
         related: Option<ObjectReference>,

@@ -16,14 +16,14 @@ use futures::FutureExt;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::cache::Caches;
-use self::cache::writers::Bound;
+use self::cache::Stores;
+use self::cache::writers::StreamBindings;
 use crate::context::Context;
 use crate::metrics::objects;
 
 /// Spawns all controllers, which run until `shutdown`. Each task returns its name.
 pub(crate) fn spawn(context: &Arc<Context>, shutdown: &CancellationToken) -> JoinSet<&'static str> {
-    let bound = Arc::<Bound>::default();
+    let bound = Arc::<StreamBindings>::default();
     let mut tasks = JoinSet::new();
     let writers = writer::run(Arc::clone(context), Arc::clone(&bound), shutdown.clone());
     tasks.spawn(writers.map(|()| "writers"));
@@ -37,29 +37,33 @@ pub(crate) fn spawn(context: &Arc<Context>, shutdown: &CancellationToken) -> Joi
 ///
 /// No controller starts before the cache has synced, because an object that is missing from a
 /// partial cache looks like a deleted one.
-async fn run_cached(context: Arc<Context>, bound: Arc<Bound>, shutdown: CancellationToken) {
+async fn run_cached(
+    context: Arc<Context>,
+    bound: Arc<StreamBindings>,
+    shutdown: CancellationToken,
+) {
     let mut tasks = JoinSet::new();
-    let kinds = cache::watch::start(context, bound, &mut tasks, &shutdown);
+    let cache = cache::watch::start(context, bound, &mut tasks, &shutdown);
     let stop = || shutdown.clone();
     // Once for all: of several that wait for one store, kube wakes only the last.
     let is_full = tokio::select! {
         biased;
-        is_full = kinds.caches_are_full(&shutdown) => is_full,
+        is_full = cache.wait_for_sync(&shutdown) => is_full,
         _ended = tasks.join_next() => false,
     };
     if !is_full {
         return;
     }
-    let Caches { writers, streams, subscriptions, .. } = &kinds.caches;
-    kinds.context.metrics.show(objects::Caches {
+    let Stores { writers, streams, subscriptions, .. } = &cache.stores;
+    cache.context.metrics.show(objects::Caches {
         writers: writers.clone(),
         streams: streams.clone(),
         subscriptions: subscriptions.clone(),
     });
-    tasks.spawn(stream::run(Arc::clone(&kinds), stop()));
-    tasks.spawn(subscription::run(Arc::clone(&kinds), stop()));
-    tasks.spawn(bootstrap::run(Arc::clone(&kinds), stop()));
-    tasks.spawn(stats::run(Arc::clone(&kinds), stop()));
+    tasks.spawn(stream::run(Arc::clone(&cache), stop()));
+    tasks.spawn(subscription::run(Arc::clone(&cache), stop()));
+    tasks.spawn(bootstrap::run(Arc::clone(&cache), stop()));
+    tasks.spawn(stats::run(Arc::clone(&cache), stop()));
     // One that ends, ends all: a part that is missing would not be noticed.
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {

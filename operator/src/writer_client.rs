@@ -35,7 +35,7 @@ pub(crate) const ADMIN_PORT: u16 = 7402;
 /// One call, connecting included.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest answer, except that of `WatchStats`. Unit: bytes.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Objects that one call of `ListConfig` asks for. As many with the longest names that Kubernetes allows have
 /// less than [`ANSWER_BYTES_MAX`].
 const PAGE_OBJECTS: u32 = 100;
@@ -92,7 +92,7 @@ pub(crate) struct Replica {
 
 /// A stream that was declared.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct PutStreamDone {
+pub(crate) struct PutStreamOutcome {
     /// As it is now.
     pub(crate) stream: pb::StreamInfo,
     /// Made by this call.
@@ -134,8 +134,11 @@ impl Writers {
         namespace: &str,
         writer: &str,
         ordinal: u32,
-    ) -> Result<Replica, Error> {
-        let name = || Error::Name { namespace: namespace.to_owned(), writer: writer.to_owned() };
+    ) -> Result<Replica, AdminError> {
+        let name = || AdminError::InvalidName {
+            namespace: namespace.to_owned(),
+            writer: writer.to_owned(),
+        };
         let host = self.peers_host(namespace, writer);
         let address = format!("{writer}-writer-{ordinal}.{host}:{ADMIN_PORT}");
         let mut channels = self.shared.channels.lock();
@@ -150,7 +153,7 @@ impl Writers {
         };
         drop(channels);
         let calls = AdminClient::with_interceptor(channel, self.shared.term.clone())
-            .max_decoding_message_size(ANSWER_BYTES_MAX)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         Ok(Replica { writers: self.clone(), calls, address })
     }
@@ -184,12 +187,12 @@ impl Writers {
 
 impl Replica {
     /// What it is and does; answered in every state.
-    pub(crate) async fn get_info(&self) -> Result<pb::GetInfoResponse, Error> {
+    pub(crate) async fn get_info(&self) -> Result<pb::GetInfoResponse, AdminError> {
         self.call(AdminCall::GetInfo, self.calls.clone().get_info(pb::GetInfoRequest {})).await
     }
 
     /// Founds a cluster of one voter; its node id. Again with the same id changes nothing.
-    pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, Error> {
+    pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, AdminError> {
         let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
         Ok(self.call(AdminCall::Bootstrap, self.calls.clone().bootstrap(request)).await?.node_id)
     }
@@ -201,7 +204,7 @@ impl Replica {
         &self,
         cluster_id: [u8; 16],
         release_streams: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::RecoverRequest { cluster_id, release_streams };
         let pb::RecoverResponse {} =
@@ -214,21 +217,21 @@ impl Replica {
         &self,
         cluster_id: [u8; 16],
         streams: Vec<pb::PutStream>,
-    ) -> Result<Vec<Result<PutStreamDone, Error>>, Error> {
-        let asked = streams.len();
+    ) -> Result<Vec<Result<PutStreamOutcome, AdminError>>, AdminError> {
+        let requested = streams.len();
         let request = pb::PutStreamsRequest { cluster_id: cluster_id.to_vec().into(), streams };
         let results = self
             .call(AdminCall::PutStreams, self.calls.clone().put_streams(request))
             .await?
             .results;
-        if results.len() != asked {
-            return Err(Error::broken("the Writer answered for another number of streams"));
+        if results.len() != requested {
+            return Err(AdminError::internal("the Writer answered for another number of streams"));
         }
         let results =
             results.into_iter().map(|pb::PutStreamResult { result, created }| match result {
-                Some(PutResult::Stream(stream)) => Ok(PutStreamDone { stream, created }),
-                Some(PutResult::Refused(refusal)) => Err(Error::from_refusal(refusal)),
-                None => Err(Error::broken("the Writer answered nothing about a stream")),
+                Some(PutResult::Stream(stream)) => Ok(PutStreamOutcome { stream, created }),
+                Some(PutResult::Refused(refusal)) => Err(AdminError::from_refusal(refusal)),
+                None => Err(AdminError::internal("the Writer answered nothing about a stream")),
             });
         Ok(results.collect())
     }
@@ -240,7 +243,7 @@ impl Replica {
         cluster_id: [u8; 16],
         name: &str,
         stream_id: u64,
-    ) -> Result<u64, Error> {
+    ) -> Result<u64, AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_owned(), stream_id };
         Ok(self
@@ -256,7 +259,7 @@ impl Replica {
         name: &str,
         stream_id: u64,
         closed: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let name = name.to_owned();
         let request = pb::SetClosedRequest { cluster_id, name, stream_id, closed };
@@ -270,19 +273,21 @@ impl Replica {
         &self,
         cluster_id: [u8; 16],
         subscriptions: Vec<pb::PutSubscription>,
-    ) -> Result<Vec<Result<(), Error>>, Error> {
-        let asked = subscriptions.len();
+    ) -> Result<Vec<Result<(), AdminError>>, AdminError> {
+        let requested = subscriptions.len();
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::PutSubscriptionsRequest { cluster_id, subscriptions };
         let results = self
             .call(AdminCall::PutSubscriptions, self.calls.clone().put_subscriptions(request))
             .await?
             .results;
-        if results.len() != asked {
-            return Err(Error::broken("the Writer answered for another number of subscriptions"));
+        if results.len() != requested {
+            return Err(AdminError::internal(
+                "the Writer answered for another number of subscriptions",
+            ));
         }
         let results = results.into_iter().map(|pb::PutSubscriptionResult { refused }| {
-            refused.map_or(Ok(()), |refusal| Err(Error::from_refusal(refusal)))
+            refused.map_or(Ok(()), |refusal| Err(AdminError::from_refusal(refusal)))
         });
         Ok(results.collect())
     }
@@ -291,13 +296,13 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// As [`Error`] says; [`Error::Conflict`] if another object has declared the name since.
+    /// As [`AdminError`] says; [`AdminError::Conflict`] if another object has declared the name since.
     pub(crate) async fn delete_subscription(
         &self,
         cluster_id: [u8; 16],
         name: &str,
         object: pb::ObjectRef,
-    ) -> Result<(), Error> {
+    ) -> Result<(), AdminError> {
         let request = pb::DeleteSubscriptionRequest {
             cluster_id: cluster_id.to_vec().into(),
             name: name.to_owned(),
@@ -313,22 +318,22 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// As [`Error`] says. The pages before the error were taken in; what is absent in them may be there.
+    /// As [`AdminError`] says. The pages before the error were taken in; what is absent in them may be there.
     pub(crate) async fn list_config(
         &self,
-        take_in: impl FnMut(Vec<pb::ConfiguredObject>),
-    ) -> Result<(), Error> {
-        let listed = timeout(LISTING_TIMEOUT, Box::pin(self.list_pages(take_in))).await;
+        on_page: impl FnMut(Vec<pb::ConfiguredObject>),
+    ) -> Result<(), AdminError> {
+        let listed = timeout(LISTING_TIMEOUT, Box::pin(self.list_pages(on_page))).await;
         listed.unwrap_or_else(|_elapsed| {
             let message = format!("its listing did not end within {LISTING_TIMEOUT:?}");
-            Err(Error::Unreachable { address: self.address.clone(), message })
+            Err(AdminError::Unreachable { address: self.address.clone(), message })
         })
     }
 
     async fn list_pages(
         &self,
-        mut take_in: impl FnMut(Vec<pb::ConfiguredObject>),
-    ) -> Result<(), Error> {
+        mut on_page: impl FnMut(Vec<pb::ConfiguredObject>),
+    ) -> Result<(), AdminError> {
         let mut count = 0;
         let mut after = String::new();
         loop {
@@ -337,9 +342,9 @@ impl Replica {
             let page = self.call(AdminCall::ListConfig, calls.list_config(request)).await?;
             count += page.objects.len();
             if count > OBJECTS_MAX {
-                return Err(Error::broken("the Writer lists more than 200,000 objects"));
+                return Err(AdminError::internal("the Writer lists more than 200,000 objects"));
             }
-            take_in(page.objects);
+            on_page(page.objects);
             if page.next.is_empty() {
                 return Ok(());
             }
@@ -348,7 +353,7 @@ impl Replica {
     }
 
     /// Numbers of the Writer and what attached pushers say, once.
-    pub(crate) async fn stats(&self) -> Result<pb::WatchStatsResponse, Error> {
+    pub(crate) async fn stats(&self) -> Result<pb::WatchStatsResponse, AdminError> {
         let mut calls = self.calls.clone().max_decoding_message_size(STATS_BYTES_MAX);
         let first = async move {
             let mut stats = calls.watch_stats(pb::WatchStatsRequest::default()).await?.into_inner();
@@ -356,27 +361,27 @@ impl Replica {
             Ok(Response::new(first))
         };
         let first = self.call(AdminCall::WatchStats, first).await?;
-        first.ok_or_else(|| Error::broken("the Writer ended its numbers before the first"))
+        first.ok_or_else(|| AdminError::internal("the Writer ended its numbers before the first"))
     }
 
     async fn call<T>(
         &self,
         call: AdminCall,
-        answer: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, Error> {
+        response: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, AdminError> {
         let start = Instant::now();
-        let answered = self.answered(answer).await;
-        self.writers.shared.metrics.admin_called(call, answered.is_ok(), start.elapsed());
-        answered
+        let result = self.send(response).await;
+        self.writers.shared.metrics.admin_called(call, result.is_ok(), start.elapsed());
+        result
     }
 
-    async fn answered<T>(
+    async fn send<T>(
         &self,
-        answer: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, Error> {
+        response: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, AdminError> {
         let unreachable =
-            |message: String| Error::Unreachable { address: self.address.clone(), message };
-        let status = match timeout(CALL_TIMEOUT, answer).await {
+            |message: String| AdminError::Unreachable { address: self.address.clone(), message };
+        let status = match timeout(CALL_TIMEOUT, response).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => status,
             Err(_elapsed) => {
@@ -385,7 +390,7 @@ impl Replica {
             }
         };
         if status.metadata().get_bin(TRAILER).is_some() {
-            return Err(Error::from_refusal(Refusal::from_status(&status)));
+            return Err(AdminError::from_refusal(Refusal::from_status(&status)));
         }
         // The network, or a program that is not a Writer of ours.
         self.drop_connection();
@@ -394,7 +399,7 @@ impl Replica {
             let cause = pyramid_protocol::text::error_chain(&status);
             return Err(unreachable(cause));
         }
-        Err(Error::from_refusal(refusal))
+        Err(AdminError::from_refusal(refusal))
     }
 
     /// The next call opens a new connection: it resolves the name again, and shows our newest
@@ -415,17 +420,17 @@ mod tests;
 
 /// Why a call did not do what was asked; each says what its caller does next.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Error {
+pub(crate) enum AdminError {
     /// The names make no identity or address: nobody can have a Writer of this name.
     #[error("{namespace}/{writer} is not the name of a Writer")]
-    Name { namespace: String, writer: String },
+    InvalidName { namespace: String, writer: String },
     /// No answer. It may have had its effect all the same. Ask again later.
     #[error("no answer from {address}: {message}")]
     Unreachable { address: String, message: String },
     /// It starts, has no leader, has too much to do, or was called by a later leader of the operator:
     /// then this process learns soon that it does not lead. Ask again later.
     #[error("the Writer cannot do it now: {message}")]
-    Later { message: String, retry_after: Duration },
+    Unavailable { message: String, retry_after: Duration },
     /// There is no such stream, subscription or object.
     #[error("{message}")]
     NotFound { message: String },
@@ -440,23 +445,23 @@ pub(crate) enum Error {
     Invalid { message: String },
     /// The build of this Writer does not know the call.
     #[error("{message}")]
-    Unserved { message: String },
+    Unimplemented { message: String },
     /// The operator may not call it: its certificate is not believed.
     #[error("{message}")]
     Denied { message: String },
     /// The Writer or its data are broken, or it breaks the rules of the calls. A person looks.
     #[error("{message}")]
-    Broken { message: String },
+    Internal { message: String },
 }
 
-impl Error {
+impl AdminError {
     /// Whether the same call may succeed later, without anybody changing anything.
-    pub(crate) fn is_passing(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Later { .. })
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Unavailable { .. })
     }
 
-    fn broken(message: &str) -> Self {
-        Self::Broken { message: message.to_owned() }
+    fn internal(message: &str) -> Self {
+        Self::Internal { message: message.to_owned() }
     }
 
     fn from_refusal(refusal: Refusal) -> Self {
@@ -470,7 +475,7 @@ impl Error {
             | Reason::Fenced
             | Reason::Dropped => {
                 let retry_after = Duration::from_millis(refusal.retry_after_ms.into());
-                Self::Later { message, retry_after }
+                Self::Unavailable { message, retry_after }
             }
             Reason::NotFound => Self::NotFound { message },
             Reason::AlreadyExists | Reason::StreamRecreated | Reason::StaleRevision => {
@@ -483,7 +488,7 @@ impl Error {
             | Reason::Trimmed
             | Reason::BeyondNext
             | Reason::EpochChanged => Self::Invalid { message },
-            Reason::Unimplemented => Self::Unserved { message },
+            Reason::Unimplemented => Self::Unimplemented { message },
             Reason::Denied => Self::Denied { message },
             Reason::Unspecified
             | Reason::WrongOffset
@@ -491,7 +496,7 @@ impl Error {
             | Reason::UnknownProducer
             | Reason::SessionBroken
             | Reason::Damaged
-            | Reason::Internal => Self::Broken { message },
+            | Reason::Internal => Self::Internal { message },
         }
     }
 }

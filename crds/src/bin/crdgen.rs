@@ -8,16 +8,16 @@ use pyramid_crds::generated::{CHART, PLAIN, files};
 
 fn main() -> anyhow::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for folder in [PLAIN, CHART] {
-        let folder = root.join(folder);
+    for dir in [PLAIN, CHART] {
+        let dir = root.join(dir);
         // Files of kinds that are gone go too.
-        if folder.exists() {
-            fs::remove_dir_all(&folder).with_context(|| format!("empty {}", folder.display()))?;
+        if dir.exists() {
+            fs::remove_dir_all(&dir).with_context(|| format!("empty {}", dir.display()))?;
         }
-        fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     }
     for file in files()? {
-        let path = root.join(file.folder).join(file.name);
+        let path = root.join(file.dir).join(file.name);
         fs::write(&path, file.text).with_context(|| format!("write {}", path.display()))?;
     }
     Ok(())

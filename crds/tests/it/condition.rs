@@ -1,7 +1,7 @@
 //! Conditions keep their time as long as their status stays.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use pyramid_crds::condition::{Observation, Truth, is_true, reasons, types};
+use pyramid_crds::condition::{ConditionStatus, Observation, is_true, reasons, types};
 use serde_json::json;
 
 fn time(text: &str) -> Time {
@@ -24,7 +24,7 @@ fn ready_now(previous: &[Condition]) -> Condition {
     let now = time("2030-01-02T12:00:00Z");
     Observation { previous, generation: 2, now }.condition(
         types::READY,
-        Truth::True,
+        ConditionStatus::True,
         reasons::READY,
         "serves",
     )

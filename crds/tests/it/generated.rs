@@ -12,9 +12,9 @@ use serde_json::Value;
 const FILE_LEN_MAX: usize = 100_000;
 
 /// Texts by name of the files in a folder of the checkout.
-fn on_disk(folder: &str) -> BTreeMap<String, String> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder);
-    fs::read_dir(folder)
+fn on_disk(dir: &str) -> BTreeMap<String, String> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir);
+    fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_file())
@@ -27,15 +27,15 @@ fn on_disk(folder: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn files_match_the_types() {
-    for folder in [PLAIN, CHART] {
+    for dir in [PLAIN, CHART] {
         let expected: BTreeMap<String, String> = files()
             .unwrap()
             .into_iter()
-            .filter(|file| file.folder == folder)
+            .filter(|file| file.dir == dir)
             .map(|file| (file.name, file.text))
             .collect();
         assert_eq!(expected.len(), 3);
-        assert!(on_disk(folder) == expected, "{folder} is out of date: cargo run --bin crdgen");
+        assert!(on_disk(dir) == expected, "{dir} is out of date: cargo run --bin crdgen");
     }
 }
 

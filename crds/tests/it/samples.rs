@@ -25,14 +25,14 @@ struct Sample {
 
 impl Sample {
     /// What the first line says behind a mark.
-    fn marked(&self, mark: &str) -> Option<&str> {
-        self.text.lines().next().and_then(|line| line.strip_prefix(mark))
+    fn header(&self, prefix: &str) -> Option<&str> {
+        self.text.lines().next().and_then(|line| line.strip_prefix(prefix))
     }
 }
 
-fn samples(folder: &str) -> Vec<Sample> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(folder);
-    let mut samples: Vec<Sample> = fs::read_dir(&folder)
+fn samples(dir: &str) -> Vec<Sample> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(dir);
+    let mut samples: Vec<Sample> = fs::read_dir(&dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .map(|path| {
@@ -43,7 +43,7 @@ fn samples(folder: &str) -> Vec<Sample> {
         })
         .collect();
     samples.sort_by(|a, b| a.name.cmp(&b.name));
-    assert!(samples.len() > 5, "{}: too few samples", folder.display());
+    assert!(samples.len() > 5, "{}: too few samples", dir.display());
     samples
 }
 
@@ -60,7 +60,7 @@ fn schemas() -> BTreeMap<String, Value> {
 }
 
 /// The messages of the rules that refuse the last object of a sample, after what came before it.
-fn refusals(sample: &Sample) -> Vec<String> {
+fn violations(sample: &Sample) -> Vec<String> {
     let (new, old) = sample.objects.split_last().unwrap();
     let schema = &schemas()[new["kind"].as_str().unwrap()];
     match Validator::new().validate(schema, new, old.last()) {
@@ -71,21 +71,21 @@ fn refusals(sample: &Sample) -> Vec<String> {
 
 #[test]
 fn rules_accept_what_is_right() {
-    for folder in ["accept", "accept-update"] {
-        for sample in samples(folder) {
-            assert_eq!(refusals(&sample), Vec::<String>::new(), "{folder}/{}", sample.name);
+    for dir in ["accept", "accept-update"] {
+        for sample in samples(dir) {
+            assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
         }
     }
 }
 
 #[test]
 fn rules_refuse_what_is_wrong_and_say_why() {
-    for folder in ["reject", "reject-update"] {
-        for sample in samples(folder) {
-            let expected: Vec<&str> = sample.marked(BY_RULE).into_iter().collect();
-            let by_schema = sample.marked(BY_SCHEMA).is_some();
+    for dir in ["reject", "reject-update"] {
+        for sample in samples(dir) {
+            let expected: Vec<&str> = sample.header(BY_RULE).into_iter().collect();
+            let by_schema = sample.header(BY_SCHEMA).is_some();
             assert_ne!(by_schema, !expected.is_empty(), "{}: who refuses it?", sample.name);
-            assert_eq!(refusals(&sample), expected, "{folder}/{}", sample.name);
+            assert_eq!(violations(&sample), expected, "{dir}/{}", sample.name);
         }
     }
 }
@@ -93,11 +93,11 @@ fn rules_refuse_what_is_wrong_and_say_why() {
 /// The control of each refused update: the object before it is right.
 #[test]
 fn what_is_updated_was_right_before() {
-    for folder in ["accept-update", "reject-update"] {
-        for mut sample in samples(folder) {
+    for dir in ["accept-update", "reject-update"] {
+        for mut sample in samples(dir) {
             assert_eq!(sample.objects.len(), 2, "{}", sample.name);
             sample.objects.truncate(1);
-            assert_eq!(refusals(&sample), Vec::<String>::new(), "{folder}/{}", sample.name);
+            assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
         }
     }
 }
@@ -122,7 +122,7 @@ fn every_rule_has_a_sample_that_it_refuses() {
     let sampled: BTreeSet<String> = ["reject", "reject-update"]
         .into_iter()
         .flat_map(samples)
-        .filter_map(|sample| sample.marked(BY_RULE).map(ToOwned::to_owned))
+        .filter_map(|sample| sample.header(BY_RULE).map(ToOwned::to_owned))
         .collect();
     assert_eq!(rules.len(), 26);
     assert_eq!(sampled, rules);
@@ -149,22 +149,22 @@ fn accepted_samples_are_read_by_the_types() {
             other => panic!("no kind {other}"),
         }
         .unwrap();
-        holds(&read["spec"], &object["spec"], &sample.name);
+        assert_contains(&read["spec"], &object["spec"], &sample.name);
     }
 }
 
 /// Fails if something of `part` is missing in `whole`. A number may have become its text.
-fn holds(whole: &Value, part: &Value, place: &str) {
+fn assert_contains(whole: &Value, part: &Value, place: &str) {
     match part {
         Value::Object(fields) => {
             for (key, inner) in fields {
-                holds(&whole[key], inner, &format!("{place}.{key}"));
+                assert_contains(&whole[key], inner, &format!("{place}.{key}"));
             }
         }
         Value::Array(items) => {
             assert_eq!(whole.as_array().unwrap().len(), items.len(), "{place}");
             for (index, inner) in items.iter().enumerate() {
-                holds(&whole[index], inner, &format!("{place}[{index}]"));
+                assert_contains(&whole[index], inner, &format!("{place}[{index}]"));
             }
         }
         Value::Number(_) if whole.is_string() => assert_eq!(whole, &part.to_string(), "{place}"),

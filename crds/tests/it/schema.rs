@@ -26,27 +26,27 @@ fn schemas() -> Vec<(String, Value)> {
 }
 
 /// Everything that is wrong, one line each; and how many schemas were looked at.
-fn problems(wrong: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec<String>) {
+fn problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec<String>) {
     let (mut count, mut found) = (0, Vec::new());
     for (plural, schema) in schemas() {
         each(&plural, &schema, &mut |path, schema| {
             count += 1;
-            found.extend(wrong(path, schema).map(|what| format!("{path}: {what}")));
+            found.extend(check(path, schema).map(|what| format!("{path}: {what}")));
         });
     }
     (count, found)
 }
 
 #[track_caller]
-fn nothing_wrong(wrong: impl Fn(&str, &Value) -> Option<&'static str>) {
-    let (count, found) = problems(wrong);
+fn assert_no_problems(check: impl Fn(&str, &Value) -> Option<&'static str>) {
+    let (count, found) = problems(check);
     assert!(count > 100, "only {count} schemas were looked at");
     assert_eq!(found, Vec::<String>::new());
 }
 
 #[test]
 fn every_field_is_explained() {
-    nothing_wrong(|path, schema| {
+    assert_no_problems(|path, schema| {
         let is_field = path.contains(".spec") || path.contains(".status");
         let explained = schema.get("description").is_some_and(|text| text != "");
         (is_field && !path.ends_with("[]") && !explained).then_some("has no description")
@@ -55,7 +55,7 @@ fn every_field_is_explained() {
 
 #[test]
 fn nothing_is_nullable() {
-    nothing_wrong(|_, schema| {
+    assert_no_problems(|_, schema| {
         let text = json!({"enum": schema.get("enum"), "nullable": schema.get("nullable")});
         (text["nullable"] != Value::Null
             || text["enum"].as_array().is_some_and(|values| values.contains(&Value::Null)))
@@ -67,7 +67,7 @@ fn nothing_is_nullable() {
 fn lists_of_specs_are_bounded_and_merged_by_key() {
     // Lists of kinds that Kubernetes itself has declared.
     let foreign = |path: &str| path.contains(".selector.") || path.contains(".tolerations[]");
-    nothing_wrong(|path, schema| {
+    assert_no_problems(|path, schema| {
         let ours = schema["type"] == "array" && !foreign(path);
         let bounded = schema["maxItems"].is_u64();
         let merged = schema["x-kubernetes-list-type"].is_string();
@@ -78,7 +78,7 @@ fn lists_of_specs_are_bounded_and_merged_by_key() {
 /// The operator keeps all objects in memory.
 #[test]
 fn everything_in_a_spec_has_a_greatest_size() {
-    nothing_wrong(|path, schema| {
+    assert_no_problems(|path, schema| {
         let is_text = schema["type"] == "string" || schema["x-kubernetes-int-or-string"] == true;
         let is_unbounded = (is_text && schema["enum"].is_null() && !schema["maxLength"].is_u64())
             || (schema["type"] == "array" && !schema["maxItems"].is_u64())

@@ -233,7 +233,7 @@ async fn try_stream(
 /// Nothing is to be left of it.
 fn stream() -> Stream {
     let mut stream = Stream::new(NAME, pyramid_crds::stream::StreamSpec::default());
-    stream.spec.deletion_policy = pyramid_crds::writer::Fate::Delete;
+    stream.spec.deletion_policy = pyramid_crds::writer::DeletionPolicy::Delete;
     stream
 }
 

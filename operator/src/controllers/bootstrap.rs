@@ -16,7 +16,8 @@ use kube::runtime::controller::Action;
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt};
 use parking_lot::Mutex;
-use pyramid_crds::condition::{Truth, reasons, types};
+use pyramid_crds::condition::ConditionStatus::False;
+use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::writer::{CA_KEY, LocalRef};
 use pyramid_crds::{Stream, Subscription, Writer, label};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
@@ -24,14 +25,14 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::render::{Doubts, Issuer, Known, concerns, fit, keep, render};
+use self::render::{Issuer, Unresolved, WriterInfo, carry_over, fit_into, is_visible_in, render};
 use crate::context::{Context, MANAGER};
-use crate::controllers::cache::Kinds;
-use crate::controllers::cache::retries::{retry_key, spread};
+use crate::controllers::cache::Cache;
+use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::WriterName;
 use crate::controllers::resolve::resolve;
 use crate::controllers::shell::{self, Error};
-use crate::controllers::status::Verdict;
+use crate::controllers::status::DesiredCondition;
 use crate::metrics::Controller;
 use crate::settings::Settings;
 
@@ -40,115 +41,124 @@ pub(crate) use render::place;
 /// ConfigMaps that are written at the same time.
 const CONCURRENCY: u16 = 2;
 /// What is known of an object store's authorities is read again after this long.
-const AUTHORITIES_HOLD: Duration = Duration::from_secs(60);
+const CA_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Most that is written: the API server takes 1 MiB, with the names of the keys. Unit: bytes.
 const DATA_BYTES_MAX: usize = (1 << 20) - 1024;
 
 /// What the controller works with.
-struct Work {
-    kinds: Arc<Kinds>,
-    authorities: Mutex<HashMap<WriterName, Read>>,
+struct Reconciler {
+    cache: Arc<Cache>,
+    object_store_cas: Mutex<HashMap<WriterName, CachedCa>>,
     throttle: Throttle,
 }
 
 /// What a Writer's ConfigMap said.
 #[derive(Clone)]
-struct Read {
-    at: Instant,
+struct CachedCa {
+    read_at: Instant,
     config_map: String,
     pem: Option<String>,
 }
 
 /// Runs until `shutdown`.
-pub(crate) async fn run(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    let (queue, store) = (Arc::clone(&kinds.queues.namespaces), kinds.caches.namespaces.clone());
-    let work = Arc::new(Work {
-        kinds: Arc::clone(&kinds),
-        authorities: Mutex::default(),
+pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
+    let (queue, store) = (Arc::clone(&cache.queues.namespaces), cache.stores.namespaces.clone());
+    let reconciler = Arc::new(Reconciler {
+        cache: Arc::clone(&cache),
+        object_store_cas: Mutex::default(),
         throttle: Throttle::default(),
     });
-    let reconcile = move |namespace, _| reconcile(namespace, Arc::clone(&work)).boxed();
-    shell::run(kinds, queue, store, CONCURRENCY, shutdown, reconcile).await;
+    let reconcile = move |namespace, _| reconcile(namespace, Arc::clone(&reconciler)).boxed();
+    shell::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
     namespace: Arc<PartialObjectMeta<Namespace>>,
-    work: Arc<Work>,
+    reconciler: Arc<Reconciler>,
 ) -> Result<Action, Error> {
-    if let Some(wait) = work.throttle.wait(&namespace.name_any()) {
+    if let Some(wait) = reconciler.throttle.wait(&namespace.name_any()) {
         return Ok(Action::requeue(wait));
     }
-    shell::track(&work.kinds, Controller::Bootstrap, &*namespace, work.write(&namespace)).await
+    shell::track(
+        &reconciler.cache,
+        Controller::Bootstrap,
+        &*namespace,
+        reconciler.write(&namespace),
+    )
+    .await
 }
 
-impl Work {
+impl Reconciler {
     async fn write(&self, object: &PartialObjectMeta<Namespace>) -> Result<Action, Error> {
         if object.metadata.deletion_timestamp.is_some() {
             return Ok(Action::await_change());
         }
         let namespace = &*object.name_any();
-        let kinds = &self.kinds;
-        let before = kinds.bootstrap_of(namespace).unwrap_or_default();
-        let mut doubts = Doubts::default();
+        let cache = &self.cache;
+        let before = cache.bootstrap_of(namespace).unwrap_or_default();
+        let mut unresolved = Unresolved::default();
         // Held, not copied: there may be thousands.
-        let all_streams = kinds.caches.streams.state();
+        let all_streams = cache.stores.streams.state();
         let mut streams: Vec<&Stream> = Vec::new();
         for guarded in &all_streams {
             let full_name =
                 || format!("{}/{}", guarded.namespace().unwrap_or_default(), guarded.name_any());
             let Ok(stream) = &guarded.0 else {
-                doubts.streams.insert(full_name());
+                unresolved.streams.insert(full_name());
                 continue;
             };
-            if concerns(stream, namespace)
+            if is_visible_in(stream, namespace)
                 && let Some(writer) = WriterName::bound_to(stream)
             {
                 // It may not be readable, or not take the Stream any more.
-                if kinds.writer(&writer).is_some() {
-                    doubts.streams.insert(full_name());
+                if cache.writer(&writer).is_some() {
+                    unresolved.streams.insert(full_name());
                 }
                 streams.push(stream);
             }
         }
-        let all_subscriptions = kinds.caches.subscriptions.state();
+        let all_subscriptions = cache.stores.subscriptions.state();
         let mut subscriptions: Vec<(&Subscription, WriterName)> = Vec::new();
         for guarded in &all_subscriptions {
             if guarded.namespace().as_deref() != Some(namespace) {
                 continue;
             }
-            let resolution = guarded.0.as_ref().ok().map(|found| (found, resolve(found, &**kinds)));
-            let is_in_doubt = resolution.as_ref().is_none_or(|(_, one)| one.is_in_doubt());
-            let writer = resolution.and_then(|(found, one)| Some((found, one.writer()?.clone())));
-            let is_there = writer.as_ref().is_some_and(|(_, name)| kinds.writer(name).is_some());
-            if is_in_doubt || is_there {
-                doubts.subscriptions.insert(guarded.name_any());
+            let resolution = guarded.0.as_ref().ok().map(|found| (found, resolve(found, &**cache)));
+            let is_ambiguous =
+                resolution.as_ref().is_none_or(|(_, resolution)| resolution.is_ambiguous());
+            let writer = resolution
+                .and_then(|(found, resolution)| Some((found, resolution.writer()?.clone())));
+            let writer_exists =
+                writer.as_ref().is_some_and(|(_, name)| cache.writer(name).is_some());
+            if is_ambiguous || writer_exists {
+                unresolved.subscriptions.insert(guarded.name_any());
             }
             // What is in doubt stays with the Writer in which it is declared.
-            let is_told = before.subscriptions.contains_key(&guarded.name_any());
-            subscriptions.extend(writer.filter(|_| !is_in_doubt || !is_told));
+            let is_published = before.subscriptions.contains_key(&guarded.name_any());
+            subscriptions.extend(writer.filter(|_| !is_ambiguous || !is_published));
         }
         let map_ref = ObjectRef::<ConfigMap>::new(CONFIG_MAP).within(namespace);
-        let present = kinds.caches.bootstraps.get(&map_ref);
-        if streams.is_empty() && subscriptions.is_empty() && present.is_none() {
+        let existing = cache.stores.bootstraps.get(&map_ref);
+        if streams.is_empty() && subscriptions.is_empty() && existing.is_none() {
             return Ok(Action::await_change());
         }
         self.throttle.record(namespace);
         let mut bootstrap = self.render(&streams, &subscriptions).await?;
-        keep(&mut bootstrap, &before, &doubts);
-        let bundle = kinds.context.trust.borrow().bundle_pem.clone();
+        carry_over(&mut bootstrap, &before, &unresolved);
+        let bundle = cache.context.trust.borrow().bundle_pem.clone();
         // The trust bundle always has its room: without it no pusher of the namespace gets far.
-        let bootstrap = fit(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
+        let bootstrap = fit_into(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
         if bootstrap.omitted > before.omitted {
             let omitted = bootstrap.omitted;
             tracing::warn!(namespace, omitted, "the ConfigMap {CONFIG_MAP} is full");
         }
         let data = [(TRUST_BUNDLE_KEY, bundle), (BOOTSTRAP_KEY, bootstrap.to_json())];
         let data = data.map(|(key, text)| (key.to_owned(), text)).into();
-        if present.as_ref().and_then(|map| map.data.as_ref()) != Some(&data) {
+        if existing.as_ref().and_then(|map| map.data.as_ref()) != Some(&data) {
             self.apply(namespace, &data).await?;
         }
-        let wait = kinds.context.settings.waits.resync();
-        Ok(Action::requeue(spread(&retry_key(object), 0, wait)))
+        let wait = cache.context.settings.waits.resync();
+        Ok(Action::requeue(with_jitter(&retry_key(object), 0, wait)))
     }
 
     /// What the objects say; the same ones give the same.
@@ -157,18 +167,18 @@ impl Work {
         streams: &[&Stream],
         subscriptions: &[(&Subscription, WriterName)],
     ) -> Result<Bootstrap, Error> {
-        let all = self.kinds.caches.writers.state();
+        let all = self.cache.stores.writers.state();
         let readable = || all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
         let mut used: Vec<WriterName> =
             subscriptions.iter().map(|(_, writer)| writer.clone()).collect();
         used.extend(streams.iter().copied().filter_map(WriterName::bound_to));
         let mut writers = BTreeMap::new();
         for writer in readable().filter(|writer| used.contains(&WriterName::of(writer))) {
-            let object_store_ca = self.authorities(writer).await?;
-            writers.insert(WriterName::of(writer), Known { writer, object_store_ca });
+            let object_store_ca = self.object_store_ca(writer).await?;
+            writers.insert(WriterName::of(writer), WriterInfo { writer, object_store_ca });
         }
-        let trust_domain = self.kinds.trust_domain();
-        let Context { namespace, settings, .. } = &*self.kinds.context;
+        let trust_domain = self.cache.trust_domain();
+        let Context { namespace, settings, .. } = &*self.cache.context;
         let cluster_domain = &settings.cluster_domain;
         let issuer = Issuer { trust_domain: &trust_domain, namespace, cluster_domain };
         Ok(render(streams, subscriptions, &writers, issuer))
@@ -187,36 +197,40 @@ impl Work {
             },
             "data": data,
         });
-        let api = Api::<ConfigMap>::namespaced(self.kinds.context.client.clone(), namespace);
+        let api = Api::<ConfigMap>::namespaced(self.cache.context.client.clone(), namespace);
         let params = PatchParams::apply(MANAGER).force();
         match api.patch(CONFIG_MAP, &params, &Patch::Apply(&map)).await {
             Ok(_) => Ok(()),
-            Err(kube::Error::Api(status)) if is_namespace_gone(&status) => Ok(()),
+            Err(kube::Error::Api(status)) if is_namespace_deleted(&status) => Ok(()),
             Err(source) => Err(Error::kube(format!("apply ConfigMap {CONFIG_MAP}"))(source)),
         }
     }
 
     /// The authorities of the object store. A ConfigMap that is not there is the Writer's trouble
     /// and no reason to tell a namespace nothing at all.
-    async fn authorities(&self, writer: &Writer) -> Result<Option<String>, Error> {
+    async fn object_store_ca(&self, writer: &Writer) -> Result<Option<String>, Error> {
         let name = WriterName::of(writer);
-        let Some(reference) = readable_authorities(writer, &self.kinds.context.settings) else {
+        let Some(reference) = readable_ca_ref(writer, &self.cache.context.settings) else {
             return Ok(None);
         };
-        let known = self.authorities.lock().get(&name).cloned();
-        let is_fresh =
-            |one: &Read| one.at.elapsed() < AUTHORITIES_HOLD && one.config_map == reference.name;
-        if let Some(known) = known.filter(is_fresh) {
-            return Ok(known.pem);
+        let entry = self.object_store_cas.lock().get(&name).cloned();
+        let is_fresh = |entry: &CachedCa| {
+            entry.read_at.elapsed() < CA_CACHE_TTL && entry.config_map == reference.name
+        };
+        if let Some(entry) = entry.filter(is_fresh) {
+            return Ok(entry.pem);
         }
-        let client = self.kinds.context.client.clone();
+        let client = self.cache.context.client.clone();
         let api = Api::<ConfigMap>::namespaced(client, &name.namespace);
         let map = api.get_opt(&reference.name).await;
         let map = map.map_err(Error::kube(format!("read the object store CA of Writer {name}")))?;
         let pem = map.and_then(|map| map.data).and_then(|mut data| data.remove(CA_KEY));
-        let read =
-            Read { at: Instant::now(), config_map: reference.name.clone(), pem: pem.clone() };
-        self.authorities.lock().insert(name, read);
+        let cached = CachedCa {
+            read_at: Instant::now(),
+            config_map: reference.name.clone(),
+            pem: pem.clone(),
+        };
+        self.object_store_cas.lock().insert(name, cached);
         Ok(pem)
     }
 }
@@ -224,34 +238,34 @@ impl Work {
 /// The ConfigMap with the authorities of a Writer's object store. Where no Writer may be, we may not
 /// read it: a Stream that names such a Writer, and lists the accounts of another namespace, would
 /// keep that one from being told anything.
-fn readable_authorities<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a LocalRef> {
+fn readable_ca_ref<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a LocalRef> {
     let reference = writer.spec.object_storage.ca_config_map_ref.as_ref()?;
     settings.enables(writer.namespace().as_deref()?).then_some(reference)
 }
 
 /// What keeps an object from being `Ready` that pushers of its namespace do not find: it has no entry
 /// in the ConfigMap, which may be full.
-pub(crate) fn no_entry(is_full: bool) -> Verdict {
+pub(crate) fn no_entry(is_full: bool) -> DesiredCondition {
     if is_full {
         let text = format!(
             "the ConfigMap {CONFIG_MAP} of this namespace is full: it holds at most 1 MiB; move \
              Subscriptions to other namespaces, or bind the Streams of a namespace to one Writer"
         );
-        Verdict::new(types::READY, Truth::False, reasons::BOOTSTRAP_FULL, text)
+        DesiredCondition::new(types::READY, False, reasons::BOOTSTRAP_FULL, text)
     } else {
         let text = format!("the ConfigMap {CONFIG_MAP} does not name it yet");
-        Verdict::new(types::READY, Truth::False, reasons::PENDING, text)
+        DesiredCondition::new(types::READY, False, reasons::PENDING, text)
     }
 }
 
 /// Nothing can be created in a namespace that goes, and nothing needs to be.
-fn is_namespace_gone(status: &kube::core::Status) -> bool {
+fn is_namespace_deleted(status: &kube::core::Status) -> bool {
     status.is_not_found() || (status.is_forbidden() && status.message.contains("being terminated"))
 }
 
 /// Shortest time between two passes over one namespace. Each pass reads all Streams, and may write
 /// the whole ConfigMap.
-const PERIOD: Duration = Duration::from_secs(1);
+const THROTTLE_PERIOD: Duration = Duration::from_secs(1);
 
 /// When each namespace had its last pass.
 #[derive(Debug, Default)]
@@ -261,14 +275,14 @@ impl Throttle {
     /// Counts a pass over the namespace.
     pub(super) fn record(&self, namespace: &str) {
         let mut passes = self.0.lock();
-        passes.retain(|_, at| at.elapsed() < PERIOD);
+        passes.retain(|_, read_at| read_at.elapsed() < THROTTLE_PERIOD);
         passes.insert(namespace.to_owned(), Instant::now());
     }
 
     /// How long the next pass has to wait.
     pub(super) fn wait(&self, namespace: &str) -> Option<Duration> {
         let passes = self.0.lock();
-        let wait = PERIOD.saturating_sub(passes.get(namespace)?.elapsed());
+        let wait = THROTTLE_PERIOD.saturating_sub(passes.get(namespace)?.elapsed());
         (!wait.is_zero()).then_some(wait)
     }
 }
@@ -289,7 +303,7 @@ mod tests {
 spec: {{objectStorage: {{bucket: abc {storage}}}}}"
             ))
             .unwrap();
-            readable_authorities(&writer, &settings).map(|one| one.name.clone())
+            readable_ca_ref(&writer, &settings).map(|other| other.name.clone())
         };
         let named = ", caConfigMapRef: {name: ca}";
         assert_eq!(name("pyramid-system", named), Some("ca".to_owned()));

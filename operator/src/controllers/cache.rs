@@ -26,30 +26,30 @@ use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::declarations::{Configured, Name};
+use self::declarations::{DeclarationCache, ObjectKey};
 use self::retries::Retries;
-use self::writers::{Bound, Founded, Service, WriterName};
+use self::writers::{Availability, StreamBindings, WriterName, WriterTarget};
 use crate::context::Context;
 use crate::controllers::{stream, subscription};
-use crate::writer_client::{self, Replica};
+use crate::writer_client::{AdminError, Replica};
 
 /// What every controller here works with.
-pub(crate) struct Kinds {
+pub(crate) struct Cache {
     pub(crate) context: Arc<Context>,
-    pub(crate) caches: Caches,
+    pub(crate) stores: Stores,
     pub(crate) queues: Queues,
     /// What Writers are known to hold.
-    pub(crate) configured: Configured,
+    pub(crate) declarations: DeclarationCache,
     /// How often in a row what has failed.
     pub(crate) retries: Retries,
     /// Objects that were deleted: Writers may still hold them.
-    pub(crate) gone: Gone,
-    bound: Arc<Bound>,
-    bootstraps: Mutex<Parsed>,
+    pub(crate) deleted: DeletedObjects,
+    bound: Arc<StreamBindings>,
+    bootstraps: Mutex<ParsedBootstraps>,
 }
 
 /// Newest state of the cluster.
-pub(crate) struct Caches {
+pub(crate) struct Stores {
     pub(crate) streams: Store<DeserializeGuard<Stream>>,
     pub(crate) subscriptions: Store<DeserializeGuard<Subscription>>,
     pub(crate) writers: Store<DeserializeGuard<Writer>>,
@@ -69,33 +69,33 @@ pub(crate) struct Queues {
 
 /// Names of deleted objects, each once, until [`stats`] has taken them.
 #[derive(Default)]
-pub(crate) struct Gone {
-    names: Mutex<BTreeSet<Name>>,
+pub(crate) struct DeletedObjects {
+    names: Mutex<BTreeSet<ObjectKey>>,
     added: Notify,
-    again: Notify,
+    retry: Notify,
 }
 
 /// `bootstrap.json` of each namespace, read once per version of its ConfigMap.
-type Parsed = std::collections::HashMap<String, (Option<String>, Arc<Bootstrap>)>;
+type ParsedBootstraps = std::collections::HashMap<String, (Option<String>, Arc<Bootstrap>)>;
 
-impl Gone {
-    pub(crate) fn add(&self, name: Name) {
+impl DeletedObjects {
+    pub(crate) fn add(&self, name: ObjectKey) {
         self.names.lock().insert(name);
         self.added.notify_one();
     }
 
     /// What failed before is tried again at once.
-    pub(crate) fn try_again(&self) {
-        self.again.notify_one();
+    pub(crate) fn retry_now(&self) {
+        self.retry.notify_one();
     }
 
     /// Waits for [`Gone::try_again`].
-    pub(crate) async fn tried_again(&self) {
-        self.again.notified().await;
+    pub(crate) async fn retry_requested(&self) {
+        self.retry.notified().await;
     }
 
     /// Takes all, as soon as there is one.
-    pub(crate) async fn take(&self) -> Vec<Name> {
+    pub(crate) async fn take(&self) -> Vec<ObjectKey> {
         loop {
             let names = std::mem::take(&mut *self.names.lock());
             if !names.is_empty() {
@@ -106,31 +106,31 @@ impl Gone {
     }
 }
 
-impl Kinds {
-    pub(crate) fn new(context: Arc<Context>, caches: Caches, bound: Arc<Bound>) -> Self {
+impl Cache {
+    pub(crate) fn new(context: Arc<Context>, stores: Stores, bound: Arc<StreamBindings>) -> Self {
         Self {
             context,
             bound,
-            caches,
+            stores,
             queues: Queues::default(),
-            configured: Configured::default(),
+            declarations: DeclarationCache::default(),
             retries: Retries::default(),
-            gone: Gone::default(),
+            deleted: DeletedObjects::default(),
             bootstraps: Mutex::default(),
         }
     }
 
     /// Waits until every cache holds the whole cluster; false if it is shut down before.
-    pub(crate) async fn caches_are_full(&self, shutdown: &CancellationToken) -> bool {
-        let Caches { streams, subscriptions, writers, namespaces, bootstraps } = &self.caches;
-        let full = async {
+    pub(crate) async fn wait_for_sync(&self, shutdown: &CancellationToken) -> bool {
+        let Stores { streams, subscriptions, writers, namespaces, bootstraps } = &self.stores;
+        let synced = async {
             streams.wait_until_ready().await.is_ok()
                 && subscriptions.wait_until_ready().await.is_ok()
                 && writers.wait_until_ready().await.is_ok()
                 && namespaces.wait_until_ready().await.is_ok()
                 && bootstraps.wait_until_ready().await.is_ok()
         };
-        !shutdown.is_cancelled() && shutdown.run_until_cancelled(full).await == Some(true)
+        !shutdown.is_cancelled() && shutdown.run_until_cancelled(synced).await == Some(true)
     }
 
     pub(crate) fn stream(
@@ -138,7 +138,7 @@ impl Kinds {
         namespace: &str,
         name: &str,
     ) -> Option<Arc<DeserializeGuard<Stream>>> {
-        self.caches.streams.get(&ObjectRef::new(name).within(namespace))
+        self.stores.streams.get(&ObjectRef::new(name).within(namespace))
     }
 
     pub(crate) fn subscription(
@@ -146,37 +146,37 @@ impl Kinds {
         namespace: &str,
         name: &str,
     ) -> Option<Arc<DeserializeGuard<Subscription>>> {
-        self.caches.subscriptions.get(&ObjectRef::new(name).within(namespace))
+        self.stores.subscriptions.get(&ObjectRef::new(name).within(namespace))
     }
 
     pub(crate) fn writer(&self, name: &WriterName) -> Option<Arc<DeserializeGuard<Writer>>> {
-        self.caches.writers.get(&ObjectRef::new(&name.name).within(&name.namespace))
+        self.stores.writers.get(&ObjectRef::new(&name.name).within(&name.namespace))
     }
 
     /// Whether the Writer takes appends. One that is not there is spoken of elsewhere.
-    pub(crate) fn service(&self, writer: Option<&WriterName>) -> Service {
+    pub(crate) fn availability(&self, writer: Option<&WriterName>) -> Availability {
         let found = writer.and_then(|name| self.writer(name));
         let found = found.as_ref().and_then(|guarded| guarded.0.as_ref().ok());
-        found.map_or(Service::Up, |writer| Service::of(writer, jiff::Timestamp::now()))
+        found.map_or(Availability::Up, |writer| Availability::of(writer, jiff::Timestamp::now()))
     }
 
     /// Whether nothing can be created in the namespace any more.
     pub(crate) fn is_terminating(&self, namespace: &str) -> bool {
-        let found = self.caches.namespaces.get(&ObjectRef::new(namespace));
+        let found = self.stores.namespaces.get(&ObjectRef::new(namespace));
         found.is_some_and(|found| found.metadata.deletion_timestamp.is_some())
     }
 
     /// The uid of a namespace. Empty: the cache does not have it yet. Its arrival brings another look at all
     /// that is in it.
     pub(crate) fn namespace_uid(&self, namespace: &str) -> String {
-        let found = self.caches.namespaces.get(&ObjectRef::new(namespace));
+        let found = self.stores.namespaces.get(&ObjectRef::new(namespace));
         found.and_then(|found| found.metadata.uid.clone()).unwrap_or_default()
     }
 
     /// What the ConfigMap of a namespace says now.
     pub(crate) fn bootstrap_of(&self, namespace: &str) -> Option<Arc<Bootstrap>> {
         let key = ObjectRef::new(pyramid_protocol::bootstrap::CONFIG_MAP).within(namespace);
-        let map = self.caches.bootstraps.get(&key);
+        let map = self.stores.bootstraps.get(&key);
         let mut parsed = self.bootstraps.lock();
         let Some(map) = map else {
             parsed.remove(namespace);
@@ -194,13 +194,13 @@ impl Kinds {
     }
 
     /// The Writers that take declarations.
-    pub(crate) fn founded(&self) -> Vec<Founded> {
-        let writers = self.caches.writers.state();
+    pub(crate) fn bootstrapped(&self) -> Vec<WriterTarget> {
+        let writers = self.stores.writers.state();
         let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-        readable.filter_map(Founded::of).collect()
+        readable.filter_map(WriterTarget::of).collect()
     }
 
-    pub(crate) fn replica(&self, writer: &Founded) -> Result<Replica, writer_client::Error> {
+    pub(crate) fn replica(&self, writer: &WriterTarget) -> Result<Replica, AdminError> {
         writer.replica(&self.context.writers)
     }
 
@@ -209,14 +209,16 @@ impl Kinds {
     }
 
     /// Publishes a Kubernetes event about `object`.
-    pub(crate) async fn tell(
+    pub(crate) async fn publish_event(
         &self,
         object: &impl Resource<DynamicType = ()>,
         type_: EventType,
         reason: &str,
         note: &str,
     ) {
-        self.context.tell(&object.object_ref(&()), None, type_, reason, note.to_owned()).await;
+        self.context
+            .publish_event(&object.object_ref(&()), None, type_, reason, note.to_owned())
+            .await;
     }
 }
 
@@ -270,8 +272,11 @@ pub(crate) fn namespaces_of(stream: &Stream) -> BTreeSet<String> {
     let own = stream.namespace().unwrap_or_default();
     let spec = &stream.spec;
     let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
-    let named =
-        lists.into_iter().flatten().flatten().map(|one| one.namespace_from(&own).to_owned());
+    let named = lists
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|reference| reference.namespace_from(&own).to_owned());
     named.chain([own.clone()]).collect()
 }
 

@@ -9,7 +9,7 @@ use pyramid_crds::condition::{is_true, types};
 use pyramid_crds::stream::ANY_ACCOUNT;
 use pyramid_crds::{Stream, Subscription};
 
-use crate::controllers::cache::Kinds;
+use crate::controllers::cache::Cache;
 use crate::controllers::cache::writers::WriterName;
 
 /// Where the Streams come from. They are shared, not copied: there may be thousands. One that cannot be read
@@ -46,12 +46,12 @@ pub(crate) struct Resolution {
 impl Resolution {
     /// The Writers in which the Streams lie.
     pub(crate) fn writers(&self) -> BTreeSet<&WriterName> {
-        self.streams.values().filter_map(|one| one.writer.as_ref()).collect()
+        self.streams.values().filter_map(|stream| stream.writer.as_ref()).collect()
     }
 
     /// Nobody can say which Streams are meant, or in which Writer it shall be. Who delivers already
     /// goes on as declared, so that a slip in the spec stops no deliveries.
-    pub(crate) fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_ambiguous(&self) -> bool {
         self.bad_selector.is_some() || self.writers().len() > 1
     }
 
@@ -68,8 +68,9 @@ pub(crate) fn resolve(subscription: &Subscription, streams: &impl Streams) -> Re
     let own = subscription.namespace().unwrap_or_default();
     let mut resolution = Resolution::default();
     let named = subscription.spec.streams.iter().flatten();
-    let named: BTreeSet<(String, String)> =
-        named.map(|one| (one.namespace_from(&own).to_owned(), one.name.clone())).collect();
+    let named: BTreeSet<(String, String)> = named
+        .map(|reference| (reference.namespace_from(&own).to_owned(), reference.name.clone()))
+        .collect();
     for (namespace, name) in named {
         let found = streams.find(&namespace, &name);
         match found.as_ref().and_then(|guarded| guarded.0.as_ref().ok()) {
@@ -101,7 +102,7 @@ pub(crate) fn resolve(subscription: &Subscription, streams: &impl Streams) -> Re
 
 fn resolved(stream: &Stream) -> Resolved {
     let writer = WriterName::bound_to(stream);
-    let conditions = stream.status.as_ref().map(|one| &*one.conditions).unwrap_or_default();
+    let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
     Resolved { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
 }
 
@@ -128,13 +129,13 @@ fn permits(stream: &Stream, subscription: &Subscription) -> bool {
 }
 
 /// The Streams of the caches.
-impl Streams for Kinds {
+impl Streams for Cache {
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
         self.stream(namespace, name)
     }
 
     fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
-        self.caches.streams.state_filter(|one| one.namespace().as_deref() == Some(namespace))
+        self.stores.streams.state_filter(|object| object.namespace().as_deref() == Some(namespace))
     }
 }
 

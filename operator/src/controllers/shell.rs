@@ -12,20 +12,21 @@ use kube::runtime::events::EventType;
 use kube::runtime::reflector::Store;
 use kube::runtime::{Config, applier};
 use kube::{Resource, ResourceExt};
-use pyramid_crds::condition::{Truth, reasons, types};
+use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
+use pyramid_crds::condition::{reasons, types};
 use pyramid_protocol::text::error_chain;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::MANAGER;
-use crate::controllers::cache::declarations::{Known, Name};
+use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
 use crate::controllers::cache::retries::{Failure, retry_key};
-use crate::controllers::cache::writers::{Founded, Service};
-use crate::controllers::cache::{Kinds, Queue};
-use crate::controllers::status::{self, Present, Set, Verdict};
+use crate::controllers::cache::writers::{Availability, WriterTarget};
+use crate::controllers::cache::{Cache, Queue};
+use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::metrics::Controller;
-use crate::writer_client;
+use crate::writer_client::AdminError;
 
 /// The reasons that set the `Stalled` condition, because only a user can resolve them.
 const STALLED_REASONS: [&str; 8] = [
@@ -36,7 +37,7 @@ const STALLED_REASONS: [&str; 8] = [
     reasons::NO_OBJECT_STORAGE,
     reasons::REF_NOT_PERMITTED,
     reasons::REJECTED_BY_WRITER,
-    reasons::SEVERAL_WRITERS,
+    reasons::MULTIPLE_WRITERS,
 ];
 
 /// The reason why a reconciliation failed. It is retried with backoff.
@@ -45,7 +46,7 @@ pub(super) enum Error {
     #[error("{action}")]
     Kube { action: Cow<'static, str>, source: Box<kube::Error> },
     #[error("call the Writer")]
-    Writer(#[from] writer_client::Error),
+    Writer(#[from] AdminError),
 }
 
 impl Error {
@@ -55,125 +56,127 @@ impl Error {
 
     pub(super) fn failure(&self) -> Failure {
         match self {
-            Self::Kube { source, .. } => Failure::of_server(source),
-            Self::Writer(error) => Failure::of_writer(error),
+            Self::Kube { source, .. } => Failure::from_api_error(source),
+            Self::Writer(error) => Failure::from_writer_error(error),
         }
     }
 }
 
 /// Reconciles the objects in `queue` until `shutdown`, and requeues failed ones with backoff.
 pub(super) async fn run<K>(
-    kinds: Arc<Kinds>,
+    cache: Arc<Cache>,
     queue: Arc<Queue<K>>,
     store: Store<K>,
     concurrency: u16,
     shutdown: CancellationToken,
-    reconcile: impl Fn(Arc<K>, Arc<Kinds>) -> BoxFuture<'static, Result<Action, Error>>,
+    reconcile: impl Fn(Arc<K>, Arc<Cache>) -> BoxFuture<'static, Result<Action, Error>>,
 ) where
     K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
 {
     let queue = queue.stream().take_until(shutdown.cancelled_owned().boxed());
     let config = Config::default().concurrency(concurrency);
-    applier(reconcile, error_policy, kinds, store, queue, config)
+    applier(reconcile, error_policy, cache, store, queue, config)
         .for_each(|_result| std::future::ready(()))
         .await;
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
-fn error_policy<K>(object: Arc<K>, error: &Error, kinds: Arc<Kinds>) -> Action
+fn error_policy<K>(object: Arc<K>, error: &Error, cache: Arc<Cache>) -> Action
 where
     K: Resource<DynamicType = ()>,
 {
     let name = retry_key(&*object);
-    let wait = kinds.retries.failed(&name, error.failure());
+    let wait = cache.retries.failed(&name, error.failure());
     tracing::warn!(name, ?wait, error = error_chain(error), "reconciliation failed, retrying");
     Action::requeue(wait)
 }
 
 /// Runs one reconciliation, records its metrics, and resets the object's backoff if it succeeds.
 pub(super) async fn track(
-    kinds: &Kinds,
+    cache: &Cache,
     controller: Controller,
     object: &impl Resource<DynamicType = ()>,
     reconciliation: impl Future<Output = Result<Action, Error>>,
 ) -> Result<Action, Error> {
     let start = Instant::now();
     let result = reconciliation.await;
-    kinds.context.metrics.reconciled(controller, result.is_ok(), start.elapsed());
+    cache.context.metrics.reconciled(controller, result.is_ok(), start.elapsed());
     if result.is_ok() {
-        kinds.retries.reset(&retry_key(object));
+        cache.retries.reset(&retry_key(object));
     }
     result
 }
 
 /// The result of looking up an object's declaration in its Writer during this reconciliation.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Asked {
-    NotYet,
-    Known(Known),
-    Failed(writer_client::Error),
+pub(super) enum Lookup {
+    Pending,
+    Done(DeclarationState),
+    Failed(AdminError),
 }
 
-pub(super) async fn look_up(kinds: &Kinds, writer: &Founded, name: &Name) -> Asked {
-    let known = kinds.configured.known(&kinds.context.writers, writer, name).await;
-    known.map_or_else(Asked::Failed, Asked::Known)
+pub(super) async fn look_up(cache: &Cache, writer: &WriterTarget, name: &ObjectKey) -> Lookup {
+    let known = cache.declarations.known(&cache.context.writers, writer, name).await;
+    known.map_or_else(Lookup::Failed, Lookup::Done)
 }
 
-pub(super) async fn report_drift(kinds: &Kinds, object: &impl Resource<DynamicType = ()>) {
-    kinds.context.metrics.drift_corrected.inc();
+pub(super) async fn report_drift(cache: &Cache, object: &impl Resource<DynamicType = ()>) {
+    cache.context.metrics.drift_corrected.inc();
     let note = "Restored the configuration in the Writer, which had drifted from the spec";
-    kinds.tell(object, EventType::Warning, "DriftCorrected", note).await;
+    cache.publish_event(object, EventType::Warning, "DriftCorrected", note).await;
 }
 
 /// Reports in the status of `object` that its spec cannot be decoded. `accepted_type` is the
 /// condition that reports the validity of the spec, and `owned` lists all of the controller's.
 pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
-    kinds: &Kinds,
+    cache: &Cache,
     object: &DeserializeGuard<K>,
     error: &str,
     accepted_type: &'static str,
     owned: &[&'static str],
 ) -> Result<Action, Error> {
     let text = format!("Invalid spec: {error}");
-    let accepted = Verdict::new(accepted_type, Truth::False, reasons::INVALID_SPEC, text);
+    let accepted = DesiredCondition::new(accepted_type, False, reasons::INVALID_SPEC, text);
     let verdicts = [
         accepted.of(types::READY),
-        Verdict { truth: Truth::True, ..accepted.of(types::STALLED) },
-        Verdict::new(types::PROGRAMMED, Truth::Unknown, reasons::PENDING, "The spec is invalid"),
+        DesiredCondition { status: True, ..accepted.of(types::STALLED) },
+        DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, "The spec is invalid"),
         accepted,
     ];
-    let client = &kinds.context.client;
+    let client = &cache.context.client;
     let namespace = object.namespace().unwrap_or_default();
     let current = status::read::<K>(client, &namespace, &object.name_any()).await;
     let (status, conditions) = current.map_err(Error::kube("read status"))?;
-    let present = Present { object, status, conditions: &conditions };
+    let present = CurrentStatus { object, status, conditions: &conditions };
     let fields = vec![("observedGeneration", json!(object.meta().generation))];
-    let set = Set { manager: MANAGER, fields, types: owned, verdicts: &verdicts };
-    status::write(client, &present, &set).await.map_err(Error::kube("update status"))?;
-    Ok(Action::requeue(kinds.context.settings.waits.resync()))
+    let update = StatusUpdate { manager: MANAGER, fields, types: owned, verdicts: &verdicts };
+    status::write(client, &present, &update).await.map_err(Error::kube("update status"))?;
+    Ok(Action::requeue(cache.context.settings.waits.resync()))
 }
 
 /// Returns the status, reason and message of `Programmed` after a failed call to the Writer.
-pub(super) fn failure(error: &writer_client::Error) -> (Truth, &'static str, String) {
-    if error.is_passing() {
-        (Truth::Unknown, reasons::ADMIN_UNREACHABLE, error.to_string())
+pub(super) fn failure(error: &AdminError) -> (ConditionStatus, &'static str, String) {
+    if error.is_transient() {
+        (Unknown, reasons::ADMIN_UNREACHABLE, error.to_string())
     } else {
-        (Truth::False, reasons::REJECTED_BY_WRITER, error.to_string())
+        (False, reasons::REJECTED_BY_WRITER, error.to_string())
     }
 }
 
 /// Returns `Ready`, `accepted`, `programmed` and, if a user has to intervene, `Stalled`. The value
 /// of `ready` applies unless one of the other two conditions or the Writer blocks readiness.
 pub(super) fn with_summary(
-    service: &Service,
-    accepted: Verdict,
-    programmed: Verdict,
-    ready: Verdict,
-) -> Vec<Verdict> {
-    let failing = [&accepted, &programmed].into_iter().find(|one| one.truth != Truth::True);
-    let ready = service.obstacle(&accepted, &programmed).unwrap_or(ready);
+    availability: &Availability,
+    accepted: DesiredCondition,
+    programmed: DesiredCondition,
+    ready: DesiredCondition,
+) -> Vec<DesiredCondition> {
+    let failing = [&accepted, &programmed].into_iter().find(|condition| condition.status != True);
+    let ready = availability.ready_blocker(&accepted, &programmed).unwrap_or(ready);
     let stalled = Some(failing.unwrap_or(&ready))
-        .filter(|one| one.truth == Truth::False && STALLED_REASONS.contains(&one.reason))
-        .map(|one| Verdict { truth: Truth::True, ..one.of(types::STALLED) });
+        .filter(|condition| {
+            condition.status == False && STALLED_REASONS.contains(&condition.reason)
+        })
+        .map(|condition| DesiredCondition { status: True, ..condition.of(types::STALLED) });
     [ready, accepted, programmed].into_iter().chain(stalled).collect()
 }

@@ -18,7 +18,8 @@ use futures::{FutureExt, StreamExt};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
-use pyramid_crds::condition::{Truth, find, reasons, types};
+use pyramid_crds::condition::ConditionStatus::Unknown;
+use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::{Stream, Subscription};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
@@ -27,31 +28,31 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::delivery::{Delivery, delivery, number};
+use self::delivery::{Delivery, delivery, to_i64};
 use crate::context::STATS_MANAGER;
-use crate::controllers::cache::Kinds;
-use crate::controllers::cache::declarations::{Kind, Name, StreamNumbers};
+use crate::controllers::cache::Cache;
+use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
 use crate::controllers::cache::retries::Failure;
-use crate::controllers::cache::writers::{Founded, WriterName};
+use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::resolve::resolve;
-use crate::controllers::status::{self, Present, Set, Verdict, log_time};
+use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate, log_time};
 use crate::controllers::subscription::is_paused;
 use crate::metrics::Controller;
 
 /// Writers whose names are settled at the same time.
 const CONCURRENCY: usize = 8;
 /// A Writer that needs more time is asked apart from the others.
-const QUICK: Duration = Duration::from_secs(5);
+const QUICK_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// For how long it is.
-const SLOW_FOR: Duration = Duration::from_secs(300);
+const SLOW_LANE_PERIOD: Duration = Duration::from_secs(300);
 /// Writers are asked at least this often. Unit: seconds.
-const ASK_SECONDS_MAX: u32 = 10;
+const POLL_SECONDS_MAX: u32 = 10;
 
 /// What the pushers of one Writer say.
 type Pushers = Arc<Vec<pb::AttachedPusher>>;
 
 /// What pushers say, by Writer; `None`: the Writer did not answer.
-type Said = BTreeMap<WriterName, Option<Pushers>>;
+type PusherReports = BTreeMap<WriterName, Option<Pushers>>;
 
 /// The Writers that a loop asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,146 +73,152 @@ impl Lane {
 
 /// How a Writer has answered.
 #[derive(Clone, Copy, Debug, Default)]
-struct History {
+struct PollState {
     /// When it was too slow for the others.
     slow: Option<Instant>,
-    is_silent: bool,
+    is_unreachable: bool,
     /// When its names were compared with the objects.
     checked: Option<Instant>,
 }
 
-impl History {
+impl PollState {
     fn lane(&self) -> Lane {
-        let is_slow = self.slow.is_some_and(|at| at.elapsed() < SLOW_FOR);
+        let is_slow = self.slow.is_some_and(|at| at.elapsed() < SLOW_LANE_PERIOD);
         if is_slow { Lane::Slow } else { Lane::Quick }
     }
 }
 
 /// By Writer.
 #[derive(Default)]
-struct Histories(Mutex<HashMap<Founded, History>>);
+struct PollStates(Mutex<HashMap<WriterTarget, PollState>>);
 
-impl Histories {
+impl PollStates {
     /// The Writers of a lane, among all.
-    fn of_lane(&self, lane: Lane, mut founded: Vec<Founded>) -> Vec<Founded> {
-        let mut histories = self.0.lock();
-        histories.retain(|writer, _| founded.contains(writer));
-        founded.retain(|writer| histories.get(writer).map_or(Lane::Quick, History::lane) == lane);
-        founded
+    fn of_lane(&self, lane: Lane, mut bootstrapped: Vec<WriterTarget>) -> Vec<WriterTarget> {
+        let mut states = self.0.lock();
+        states.retain(|writer, _| bootstrapped.contains(writer));
+        bootstrapped
+            .retain(|writer| states.get(writer).map_or(Lane::Quick, PollState::lane) == lane);
+        bootstrapped
     }
 
     /// Changes the history of a Writer.
-    fn change<T>(&self, writer: &Founded, change: impl FnOnce(&mut History) -> T) -> T {
-        let mut histories = self.0.lock();
-        change(histories.entry(writer.clone()).or_default())
+    fn change<T>(&self, writer: &WriterTarget, change: impl FnOnce(&mut PollState) -> T) -> T {
+        let mut states = self.0.lock();
+        change(states.entry(writer.clone()).or_default())
     }
 }
 
 /// Runs until `shutdown`.
-pub(crate) async fn run(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    let (tell, told) = watch::channel(Arc::default());
-    let histories = Histories::default();
+pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
+    let (sender, receiver) = watch::channel(Arc::default());
+    let states = PollStates::default();
     tokio::select! {
         biased;
         () = shutdown.cancelled() => {}
-        () = ask(&kinds, &histories, Lane::Quick, &tell) => {}
-        () = ask(&kinds, &histories, Lane::Slow, &tell) => {}
-        () = settle(&kinds) => {}
-        () = write_subscriptions(&kinds, told.clone()) => {}
-        () = write_writers(&kinds, told.clone()) => {}
-        () = write_streams(&kinds, told) => {}
+        () = poll_writers(&cache, &states, Lane::Quick, &sender) => {}
+        () = poll_writers(&cache, &states, Lane::Slow, &sender) => {}
+        () = clean_up(&cache) => {}
+        () = write_subscriptions(&cache, receiver.clone()) => {}
+        () = write_writers(&cache, receiver.clone()) => {}
+        () = write_streams(&cache, receiver) => {}
     }
 }
 
-async fn ask(kinds: &Kinds, histories: &Histories, lane: Lane, tell: &watch::Sender<Arc<Said>>) {
-    let waits = kinds.context.settings.waits;
-    let seconds = waits.stats_seconds.clamp(1, ASK_SECONDS_MAX);
+async fn poll_writers(
+    cache: &Cache,
+    states: &PollStates,
+    lane: Lane,
+    sender: &watch::Sender<Arc<PusherReports>>,
+) {
+    let waits = cache.context.settings.waits;
+    let seconds = waits.stats_seconds.clamp(1, POLL_SECONDS_MAX);
     let mut ticks = interval(Duration::from_secs(seconds.into()));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let founded = kinds.founded();
-        kinds.configured.retain(&founded);
-        let writers = histories.of_lane(lane, founded.clone());
+        let bootstrapped = cache.bootstrapped();
+        cache.declarations.retain(&bootstrapped);
+        let writers = states.of_lane(lane, bootstrapped.clone());
         if writers.is_empty() && lane == Lane::Slow {
             continue;
         }
-        let answers: Vec<(Founded, Option<_>)> = futures::stream::iter(writers)
+        let responses: Vec<(WriterTarget, Option<_>)> = futures::stream::iter(writers)
             .map(|writer| async move {
-                let said = ask_in_time(kinds, histories, lane, &writer).await.ok()?;
-                note(kinds, histories, &writer, said.is_some());
-                Some((writer, said))
+                let reports = poll_with_timeout(cache, states, lane, &writer).await.ok()?;
+                record_poll(cache, states, &writer, reports.is_some());
+                Some((writer, reports))
             })
             .buffer_unordered(lane.concurrency())
             .filter_map(std::future::ready)
             .collect()
             .await;
-        tell.send_modify(|said| {
-            let said = Arc::make_mut(said);
-            said.retain(|name, _| founded.iter().any(|writer| writer.name == *name));
-            said.extend(answers.into_iter().map(|(writer, answer)| (writer.name, answer)));
+        sender.send_modify(|reports| {
+            let reports = Arc::make_mut(reports);
+            reports.retain(|name, _| bootstrapped.iter().any(|writer| writer.name == *name));
+            reports.extend(responses.into_iter().map(|(writer, response)| (writer.name, response)));
         });
     }
 }
 
 /// [`ask_one`], unless the Writer is too slow for its lane: then it is asked in the other one.
-async fn ask_in_time(
-    kinds: &Kinds,
-    histories: &Histories,
+async fn poll_with_timeout(
+    cache: &Cache,
+    states: &PollStates,
     lane: Lane,
-    writer: &Founded,
+    writer: &WriterTarget,
 ) -> Result<Option<Pushers>, Elapsed> {
     match lane {
-        Lane::Slow => Ok(ask_one(kinds, writer).await),
+        Lane::Slow => Ok(poll_writer(cache, writer).await),
         Lane::Quick => {
-            let asked = timeout(QUICK, Box::pin(ask_one(kinds, writer))).await;
-            asked.inspect_err(|_elapsed| {
-                histories.change(writer, |history| history.slow = Some(Instant::now()));
+            let polled = timeout(QUICK_POLL_TIMEOUT, Box::pin(poll_writer(cache, writer))).await;
+            polled.inspect_err(|_elapsed| {
+                states.change(writer, |state| state.slow = Some(Instant::now()));
             })
         }
     }
 }
 
 /// Draws the consequences of an answer, or of none.
-fn note(kinds: &Kinds, histories: &Histories, writer: &Founded, has_answered: bool) {
-    let drift = Duration::from_secs(kinds.context.settings.waits.drift_seconds.into());
-    let (is_due, is_back) = histories.change(writer, |history| {
-        let is_due = has_answered && history.checked.is_none_or(|at| at.elapsed() >= drift);
+fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_responded: bool) {
+    let drift = Duration::from_secs(cache.context.settings.waits.drift_seconds.into());
+    let (is_due, has_recovered) = states.change(writer, |state| {
+        let is_due = has_responded && state.checked.is_none_or(|at| at.elapsed() >= drift);
         if is_due {
-            history.checked = Some(Instant::now());
+            state.checked = Some(Instant::now());
         }
-        (is_due, std::mem::replace(&mut history.is_silent, !has_answered) && has_answered)
+        (is_due, std::mem::replace(&mut state.is_unreachable, !has_responded) && has_responded)
     });
     if is_due {
-        for name in orphans::suspects(kinds, writer) {
-            kinds.gone.add(name);
+        for name in orphans::orphan_candidates(cache, writer) {
+            cache.deleted.add(name);
         }
     }
-    if has_answered {
-        for name in orphans::to_purge(kinds, writer) {
-            kinds.gone.add(name);
+    if has_responded {
+        for name in orphans::to_purge(cache, writer) {
+            cache.deleted.add(name);
         }
     }
-    if is_back {
-        kinds.answers(&writer.name);
+    if has_recovered {
+        cache.on_writer_reachable(&writer.name);
     }
 }
 
 /// One Writer: what it holds, and what its pushers say. `None`: it did not answer.
-async fn ask_one(kinds: &Kinds, writer: &Founded) -> Option<Pushers> {
-    let begun = Instant::now();
-    let writers = &kinds.context.writers;
-    let asked = async {
-        let differs = kinds.configured.read(writers, writer).await?;
+async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Pushers> {
+    let start = Instant::now();
+    let writers = &cache.context.writers;
+    let polled = async {
+        let differs = cache.declarations.read(writers, writer).await?;
         let stats = writer.replica(writers)?.stats().await?;
-        Ok::<_, crate::writer_client::Error>((differs, stats))
+        Ok::<_, crate::AdminError>((differs, stats))
     };
-    let asked = asked.await;
-    kinds.context.metrics.reconciled(Controller::Stats, asked.is_ok(), begun.elapsed());
-    match asked {
+    let polled = polled.await;
+    cache.context.metrics.reconciled(Controller::Stats, polled.is_ok(), start.elapsed());
+    match polled {
         Ok((differs, stats)) => {
             for name in differs {
-                look_again(kinds, &name);
+                enqueue(cache, &name);
             }
             Some(Arc::new(stats.pushers))
         }
@@ -223,59 +230,63 @@ async fn ask_one(kinds: &Kinds, writer: &Founded) -> Option<Pushers> {
     }
 }
 
-fn look_again(kinds: &Kinds, name: &Name) {
-    let Name { kind, namespace, name } = name;
+fn enqueue(cache: &Cache, name: &ObjectKey) {
+    let ObjectKey { kind, namespace, name } = name;
     match kind {
-        Kind::Stream => kinds.queues.streams.push(ObjectRef::new(name).within(namespace)),
-        Kind::Subscription => {
-            kinds.queues.subscriptions.push(ObjectRef::new(name).within(namespace));
+        ObjectKind::Stream => cache.queues.streams.push(ObjectRef::new(name).within(namespace)),
+        ObjectKind::Subscription => {
+            cache.queues.subscriptions.push(ObjectRef::new(name).within(namespace));
         }
     }
 }
 
-async fn settle(kinds: &Kinds) {
-    let mut late = Late::default();
+async fn clean_up(cache: &Cache) {
+    let mut retry_queue = RetryQueue::default();
     loop {
         let names = tokio::select! {
-            names = kinds.gone.take() => names,
-            names = late.due() => names,
-            () = kinds.gone.tried_again() => {
-                let names = late.all();
+            names = cache.deleted.take() => names,
+            names = retry_queue.due() => names,
+            () = cache.deleted.retry_requested() => {
+                let names = retry_queue.all();
                 for name in &names {
-                    kinds.retries.reset(&gone_key(name));
+                    cache.retries.reset(&cleanup_key(name));
                 }
                 names
             }
         };
-        settle_all(kinds, names, &mut late).await;
+        clean_up_all(cache, names, &mut retry_queue).await;
     }
 }
 
 /// Writer by Writer, side by side: one that is silent holds up its own names only.
-async fn settle_all(kinds: &Kinds, names: Vec<Name>, late: &mut Late) {
-    let founded = kinds.founded();
-    let mut by_writer: Vec<BoxFuture<'_, Vec<(Name, Duration)>>> = Vec::new();
-    for writer in &founded {
-        let held = names.iter().filter(|name| kinds.configured.holds(writer, name));
-        let settle = move |name| settle_in(kinds, writer, name).boxed();
-        by_writer.push(in_order(held.cloned().collect(), settle).boxed());
+async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut RetryQueue) {
+    let bootstrapped = cache.bootstrapped();
+    let mut by_writer: Vec<BoxFuture<'_, Vec<(ObjectKey, Duration)>>> = Vec::new();
+    for writer in &bootstrapped {
+        let held = names.iter().filter(|name| cache.declarations.holds(writer, name));
+        let clean_up = move |name| clean_up_in(cache, writer, name).boxed();
+        by_writer.push(in_order(held.cloned().collect(), clean_up).boxed());
     }
-    let left: Vec<_> =
+    let pending: Vec<_> =
         futures::stream::iter(by_writer).buffer_unordered(CONCURRENCY).collect().await;
-    let mut left: BTreeMap<Name, Duration> = left.into_iter().flatten().collect();
+    let mut pending: BTreeMap<ObjectKey, Duration> = pending.into_iter().flatten().collect();
     for name in names {
-        match left.remove(&name) {
-            Some(wait) => late.add(name, wait),
-            None => kinds.retries.reset(&gone_key(&name)),
+        match pending.remove(&name) {
+            Some(wait) => retry_queue.add(name, wait),
+            None => cache.retries.reset(&cleanup_key(&name)),
         }
     }
 }
 
 /// What kind of failure it was, and how long the name waits now.
-async fn settle_in(kinds: &Kinds, writer: &Founded, name: Name) -> Result<(), (Failure, Duration)> {
-    orphans::settle(kinds, writer, &name).await.map_err(|error| {
+async fn clean_up_in(
+    cache: &Cache,
+    writer: &WriterTarget,
+    name: ObjectKey,
+) -> Result<(), (Failure, Duration)> {
+    orphans::clean_up(cache, writer, &name).await.map_err(|error| {
         let failure = error.failure();
-        let wait = kinds.retries.failed(&gone_key(&name), failure);
+        let wait = cache.retries.failed(&cleanup_key(&name), failure);
         let error = &error as &dyn std::error::Error;
         tracing::warn!(%name, ?wait, error, "settle what is gone");
         (failure, wait)
@@ -285,93 +296,96 @@ async fn settle_in(kinds: &Kinds, writer: &Founded, name: Name) -> Result<(), (F
 /// Tries one name after the other; answers with those that are left, and how long each waits. The
 /// first that fails in passing is the last that is tried: whoever is silent is so for all of them.
 async fn in_order<'a>(
-    names: Vec<Name>,
-    settle: impl Fn(Name) -> BoxFuture<'a, Result<(), (Failure, Duration)>>,
-) -> Vec<(Name, Duration)> {
-    let mut left = Vec::new();
+    names: Vec<ObjectKey>,
+    clean_up: impl Fn(ObjectKey) -> BoxFuture<'a, Result<(), (Failure, Duration)>>,
+) -> Vec<(ObjectKey, Duration)> {
+    let mut pending = Vec::new();
     let mut names = names.into_iter();
     while let Some(name) = names.next() {
-        let Err((failure, wait)) = settle(name.clone()).await else { continue };
-        left.push((name, wait));
-        if failure == Failure::Passing {
-            left.extend(names.map(|name| (name, wait)));
+        let Err((failure, wait)) = clean_up(name.clone()).await else { continue };
+        pending.push((name, wait));
+        if failure == Failure::Transient {
+            pending.extend(names.map(|name| (name, wait)));
             break;
         }
     }
-    left
+    pending
 }
 
-fn gone_key(name: &Name) -> String {
+fn cleanup_key(name: &ObjectKey) -> String {
     format!("gone {:?} {name}", name.kind)
 }
 
 /// The pace of one loop that writes.
-fn new_pace(kinds: &Kinds) -> Pace {
-    Pace::new(Duration::from_secs(kinds.context.settings.waits.stats_seconds.into()))
+fn new_throttle(cache: &Cache) -> WriteThrottle {
+    WriteThrottle::new(Duration::from_secs(cache.context.settings.waits.stats_seconds.into()))
 }
 
-async fn write_subscriptions(kinds: &Kinds, mut told: watch::Receiver<Arc<Said>>) {
-    let mut pace = new_pace(kinds);
-    while told.changed().await.is_ok() {
-        let said = Arc::clone(&told.borrow_and_update());
-        pace.tidy();
-        for guarded in kinds.caches.subscriptions.state() {
+async fn write_subscriptions(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
+    let mut throttle = new_throttle(cache);
+    while receiver.changed().await.is_ok() {
+        let reports = Arc::clone(&receiver.borrow_and_update());
+        throttle.prune();
+        for guarded in cache.stores.subscriptions.state() {
             let Ok(subscription) = &guarded.0 else { continue };
-            write_subscription(kinds, &mut pace, subscription, &said).await;
+            write_subscription(cache, &mut throttle, subscription, &reports).await;
         }
     }
 }
 
-async fn write_writers(kinds: &Kinds, mut told: watch::Receiver<Arc<Said>>) {
-    let mut pace = new_pace(kinds);
-    while told.changed().await.is_ok() {
-        pace.tidy();
-        for founded in kinds.founded() {
-            let Some(guarded) = kinds.writer(&founded.name) else { continue };
+async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
+    let mut throttle = new_throttle(cache);
+    while receiver.changed().await.is_ok() {
+        throttle.prune();
+        for bootstrapped in cache.bootstrapped() {
+            let Some(guarded) = cache.writer(&bootstrapped.name) else { continue };
             let Ok(writer) = &guarded.0 else { continue };
-            let Some(since_ms) = kinds.configured.unshipped_since_ms(&founded) else { continue };
+            let Some(since_ms) = cache.declarations.unshipped_since_ms(&bootstrapped) else {
+                continue;
+            };
             let status = json!(writer.status);
             let fields = vec![("recoveryPoint", json!(log_time(since_ms)))];
-            write_numbers(kinds, &mut pace, writer, status, fields).await;
+            write_stats(cache, &mut throttle, writer, status, fields).await;
         }
     }
 }
 
-async fn write_streams(kinds: &Kinds, mut told: watch::Receiver<Arc<Said>>) {
-    let mut pace = new_pace(kinds);
-    while told.changed().await.is_ok() {
-        told.mark_unchanged();
-        pace.tidy();
-        let founded = kinds.founded().into_iter().map(|writer| (writer.name.clone(), writer));
-        let founded: BTreeMap<WriterName, Founded> = founded.collect();
-        for guarded in kinds.caches.streams.state() {
+async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
+    let mut throttle = new_throttle(cache);
+    while receiver.changed().await.is_ok() {
+        receiver.mark_unchanged();
+        throttle.prune();
+        let bootstrapped =
+            cache.bootstrapped().into_iter().map(|writer| (writer.name.clone(), writer));
+        let bootstrapped: BTreeMap<WriterName, WriterTarget> = bootstrapped.collect();
+        for guarded in cache.stores.streams.state() {
             let Ok(stream) = &guarded.0 else { continue };
-            write_stream(kinds, &mut pace, stream, &founded).await;
+            write_stream(cache, &mut throttle, stream, &bootstrapped).await;
         }
     }
 }
 
 async fn write_stream(
-    kinds: &Kinds,
-    pace: &mut Pace,
+    cache: &Cache,
+    throttle: &mut WriteThrottle,
     stream: &Stream,
-    founded: &BTreeMap<WriterName, Founded>,
+    bootstrapped: &BTreeMap<WriterName, WriterTarget>,
 ) {
     let own = stream.namespace().unwrap_or_default();
     let uid = stream.uid().unwrap_or_default();
-    let Some(writer) = WriterName::bound_to(stream).and_then(|name| founded.get(&name)) else {
+    let Some(writer) = WriterName::bound_to(stream).and_then(|name| bootstrapped.get(&name)) else {
         return;
     };
-    let name = Name::stream(&own, &stream.name_any());
-    let Some(numbers) = kinds.configured.numbers(writer, &name, &uid) else { return };
+    let name = ObjectKey::stream(&own, &stream.name_any());
+    let Some(numbers) = cache.declarations.numbers(writer, &name, &uid) else { return };
     let status = json!(stream.status);
-    write_numbers(kinds, pace, stream, status, stream_fields(numbers)).await;
+    write_stats(cache, throttle, stream, status, stream_fields(numbers)).await;
 }
 
 /// Writes numbers into the status of an object, if they differ and it is time.
-async fn write_numbers<K>(
-    kinds: &Kinds,
-    pace: &mut Pace,
+async fn write_stats<K>(
+    cache: &Cache,
+    throttle: &mut WriteThrottle,
     object: &K,
     status: Value,
     fields: Vec<(&'static str, Value)>,
@@ -379,41 +393,41 @@ async fn write_numbers<K>(
     K: Resource<DynamicType = ()>,
 {
     let uid = object.uid().unwrap_or_default();
-    if object.meta().deletion_timestamp.is_some() || !pace.is_due(&uid) {
+    if object.meta().deletion_timestamp.is_some() || !throttle.is_due(&uid) {
         return;
     }
-    let present = Present { object, status, conditions: &[] };
-    let set = Set { manager: STATS_MANAGER, fields, types: &[], verdicts: &[] };
-    if status::differs(&present, &set) {
-        pace.take(&uid).await;
-        let written = status::write(&kinds.context.client, &present, &set).await;
-        note_failure(written, &object.namespace().unwrap_or_default(), &object.name_any());
+    let present = CurrentStatus { object, status, conditions: &[] };
+    let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &[], verdicts: &[] };
+    if status::differs(&present, &update) {
+        throttle.take(&uid).await;
+        let written = status::write(&cache.context.client, &present, &update).await;
+        log_failure(written, &object.namespace().unwrap_or_default(), &object.name_any());
     }
 }
 
-fn stream_fields(numbers: StreamNumbers) -> Vec<(&'static str, Value)> {
+fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
     vec![
-        ("firstOffset", json!(number(numbers.first_offset))),
-        ("nextOffset", json!(number(numbers.next_offset))),
-        ("sizeBytes", json!(number(numbers.size_bytes))),
+        ("firstOffset", json!(to_i64(numbers.first_offset))),
+        ("nextOffset", json!(to_i64(numbers.next_offset))),
+        ("sizeBytes", json!(to_i64(numbers.size_bytes))),
         ("recoveryPoint", json!(log_time(numbers.unshipped_since_ms))),
     ]
 }
 
 async fn write_subscription(
-    kinds: &Kinds,
-    pace: &mut Pace,
+    cache: &Cache,
+    throttle: &mut WriteThrottle,
     subscription: &Subscription,
-    said: &Said,
+    reports: &PusherReports,
 ) {
     let own = subscription.namespace().unwrap_or_default();
     let uid = subscription.uid().unwrap_or_default();
     let status = subscription.status.as_ref();
-    let conditions = status.map(|one| &*one.conditions).unwrap_or_default();
-    let present = Present { object: subscription, status: json!(status), conditions };
+    let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
+    let present = CurrentStatus { object: subscription, status: json!(status), conditions };
     let full_name = format!("{own}/{}", subscription.name_any());
-    let resolution = resolve(subscription, kinds);
-    let (fields, verdict) = match resolution.writer().map(|writer| said.get(writer)) {
+    let resolution = resolve(subscription, cache);
+    let (fields, verdict) = match resolution.writer().map(|writer| reports.get(writer)) {
         Some(Some(Some(pushers))) => {
             let delivery = delivery(&full_name, is_paused(subscription), pushers);
             (delivery_fields(&delivery), delivery.delivering)
@@ -422,29 +436,29 @@ async fn write_subscription(
         Some(Some(None)) => {
             let text = "the Writer does not answer";
             let reason = reasons::ADMIN_UNREACHABLE;
-            let verdict = Verdict::new(types::DELIVERING, Truth::Unknown, reason, text);
-            (kept_fields(&present.status), verdict)
+            let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reason, text);
+            (previous_fields(&present.status), verdict)
         }
         Some(None) | None => {
             let text = "nothing was heard of pushers yet";
-            let verdict = Verdict::new(types::DELIVERING, Truth::Unknown, reasons::PENDING, text);
-            (kept_fields(&Value::Null), verdict)
+            let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
+            (previous_fields(&Value::Null), verdict)
         }
     };
     let old = find(conditions, types::DELIVERING);
-    let is_turn = old.is_none_or(|old| {
-        old.status != verdict.truth.as_str()
+    let is_transition = old.is_none_or(|old| {
+        old.status != verdict.status.as_str()
             || old.reason != verdict.reason
             || old.observed_generation != subscription.metadata.generation
     });
     let verdicts = [verdict];
     let types = &[types::DELIVERING];
-    let set = Set { manager: STATS_MANAGER, fields, types, verdicts: &verdicts };
+    let update = StatusUpdate { manager: STATS_MANAGER, fields, types, verdicts: &verdicts };
     // A turn of things is told at once, numbers when it is their time.
-    if (is_turn || pace.is_due(&uid)) && status::differs(&present, &set) {
-        pace.take(&uid).await;
-        let written = status::write(&kinds.context.client, &present, &set).await;
-        note_failure(written, &own, &subscription.name_any());
+    if (is_transition || throttle.is_due(&uid)) && status::differs(&present, &update) {
+        throttle.take(&uid).await;
+        let written = status::write(&cache.context.client, &present, &update).await;
+        log_failure(written, &own, &subscription.name_any());
     }
 }
 
@@ -456,13 +470,13 @@ fn delivery_fields(delivery: &Delivery) -> Vec<(&'static str, Value)> {
     DELIVERY_FIELDS.into_iter().zip(values).collect()
 }
 
-fn kept_fields(status: &Value) -> Vec<(&'static str, Value)> {
+fn previous_fields(status: &Value) -> Vec<(&'static str, Value)> {
     let value = |name| status.get(name).cloned().unwrap_or(Value::Null);
     DELIVERY_FIELDS.into_iter().map(|name| (name, value(name))).collect()
 }
 
 /// Numbers are written again anyway.
-fn note_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) {
+fn log_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) {
     if let Err(error) = written {
         let error = &error as &dyn std::error::Error;
         tracing::warn!(namespace, name, error, "write numbers");
@@ -471,15 +485,15 @@ fn note_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str)
 
 /// Names, and when they are due.
 #[derive(Debug, Default)]
-struct Late(BTreeMap<Name, Instant>);
+struct RetryQueue(BTreeMap<ObjectKey, Instant>);
 
-impl Late {
-    fn add(&mut self, name: Name, wait: Duration) {
+impl RetryQueue {
+    fn add(&mut self, name: ObjectKey, wait: Duration) {
         self.0.insert(name, Instant::now() + wait);
     }
 
     /// Takes what is due, as soon as there is something. Nothing is lost if it is dropped before.
-    async fn due(&mut self) -> Vec<Name> {
+    async fn due(&mut self) -> Vec<ObjectKey> {
         let Some(first) = self.0.values().min().copied() else {
             return std::future::pending().await;
         };
@@ -489,7 +503,7 @@ impl Late {
     }
 
     /// Takes all.
-    fn all(&mut self) -> Vec<Name> {
+    fn all(&mut self) -> Vec<ObjectKey> {
         std::mem::take(&mut self.0).into_keys().collect()
     }
 }
@@ -499,7 +513,7 @@ const WRITES_PER_SECOND_MAX: u32 = 10;
 
 /// When which object was written last, and when the next one may be.
 #[derive(Debug)]
-struct Pace {
+struct WriteThrottle {
     /// Between two writes of one object.
     interval: Duration,
     /// By uid.
@@ -507,7 +521,7 @@ struct Pace {
     next: Instant,
 }
 
-impl Pace {
+impl WriteThrottle {
     fn new(interval: Duration) -> Self {
         Self { interval, written: HashMap::new(), next: Instant::now() }
     }
@@ -526,7 +540,7 @@ impl Pace {
     }
 
     /// Forgets objects that may be written anyway.
-    fn tidy(&mut self) {
+    fn prune(&mut self) {
         self.written.retain(|_, at| at.elapsed() < self.interval);
     }
 }
@@ -546,8 +560,8 @@ mod tests {
 
     use super::*;
     use crate::context::Context;
-    use crate::controllers::cache::Caches;
-    use crate::controllers::cache::declarations::Wanted;
+    use crate::controllers::cache::Stores;
+    use crate::controllers::cache::declarations::DesiredState;
     use crate::settings::Settings;
 
     fn store<K>(objects: Vec<Value>) -> Store<K>
@@ -571,7 +585,7 @@ mod tests {
     }
 
     /// The Writer shop/w with these Streams, and a Subscription of the first one.
-    fn kinds(client: kube::Client, names: &[String]) -> Kinds {
+    fn cache(client: kube::Client, names: &[String]) -> Cache {
         let mut writer = object("Writer", "w", &json!({"objectStorage": {"bucket": "abc"}}));
         writer["status"] = json!({
             "clusterID": "00112233445566778899aabbccddeeff",
@@ -580,7 +594,7 @@ mod tests {
         let bound = json!({"writerRef": {"name": "w"}});
         let streams = names.iter().map(|name| object("Stream", name, &bound));
         let spec = json!({"streams": [{"name": names[0]}]});
-        let caches = Caches {
+        let stores = Stores {
             streams: store(streams.collect()),
             subscriptions: store(vec![object("Subscription", "projector", &spec)]),
             writers: store(vec![writer]),
@@ -588,18 +602,23 @@ mod tests {
             bootstraps: store(Vec::new()),
         };
         let context = Context::for_tests(client, Settings::for_tests());
-        let kinds = Kinds::new(Arc::new(context), caches, Arc::default());
-        let founded = kinds.founded().remove(0);
+        let cache = Cache::new(Arc::new(context), stores, Arc::default());
+        let bootstrapped = cache.bootstrapped().remove(0);
         for name in names {
             let put = pb::PutStream {
                 object: Some(pb::ObjectRef { uid: name.clone(), ..pb::ObjectRef::default() }),
                 ..pb::PutStream::default()
             };
-            let wanted = Wanted::stream(&put);
-            let declared = wanted.declared(1, Some(StreamNumbers::default()));
-            kinds.configured.put(&founded, &Name::stream("shop", name), wanted, declared);
+            let wanted = DesiredState::stream(&put);
+            let declared = wanted.declared(1, Some(StreamStats::default()));
+            cache.declarations.put(
+                &bootstrapped,
+                &ObjectKey::stream("shop", name),
+                wanted,
+                declared,
+            );
         }
-        kinds
+        cache
     }
 
     #[tokio::test(start_paused = true)]
@@ -610,13 +629,13 @@ mod tests {
             // The answer has the form of the object that was sent.
             async move { Ok::<_, kube::Error>(Response::new(request.into_body())) }
         });
-        let names: Vec<String> = (0..1_000).map(|number| format!("s{number}")).collect();
-        let kinds = kinds(kube::Client::new(service, "shop"), &names);
+        let names: Vec<String> = (0..1_000).map(|index| format!("s{index}")).collect();
+        let cache = cache(kube::Client::new(service, "shop"), &names);
         let writer = WriterName { namespace: "shop".to_owned(), name: "w".to_owned() };
-        let (tell, told) = watch::channel(Arc::<Said>::default());
+        let (sender, receiver) = watch::channel(Arc::<PusherReports>::default());
         let test = async {
             for _ in 0..2 {
-                tell.send(Arc::new([(writer.clone(), Some(Arc::default()))].into())).unwrap();
+                sender.send(Arc::new([(writer.clone(), Some(Arc::default()))].into())).unwrap();
                 let start = Instant::now();
                 for kind in ["/subscriptions/", "/streams/"] {
                     while !written.recv().await.unwrap().contains(kind) {}
@@ -627,8 +646,8 @@ mod tests {
         };
         tokio::select! {
             () = test => {}
-            () = write_subscriptions(&kinds, told.clone()) => panic!("it ends"),
-            () = write_streams(&kinds, told) => panic!("it ends"),
+            () = write_subscriptions(&cache, receiver.clone()) => panic!("it ends"),
+            () = write_streams(&cache, receiver) => panic!("it ends"),
         }
     }
 
@@ -648,46 +667,46 @@ mod tests {
             ("sizeBytes", json!(120)),
             ("recoveryPoint", json!("2030-01-01T00:00:00Z")),
         ];
-        assert_eq!(stream_fields(StreamNumbers::from(&info)), expected);
+        assert_eq!(stream_fields(StreamStats::from(&info)), expected);
         let most = pb::StreamInfo { chunk_bytes: u64::MAX, live_bytes: 1, ..info };
-        let most = StreamNumbers::from(&most);
+        let most = StreamStats::from(&most);
         assert_eq!(stream_fields(most)[2], ("sizeBytes", json!(i64::MAX)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_writer_is_asked_apart_from_the_others_for_a_while() {
-        let writer = |name: &str| Founded {
+        let writer = |name: &str| WriterTarget {
             name: WriterName { namespace: "shop".to_owned(), name: name.to_owned() },
             cluster_id: [7; 16],
             ordinal: 0,
         };
-        let histories = Histories::default();
+        let states = PollStates::default();
         let all = || vec![writer("quick"), writer("slow")];
-        histories.change(&writer("slow"), |history| history.slow = Some(Instant::now()));
-        let lanes = || [Lane::Quick, Lane::Slow].map(|lane| histories.of_lane(lane, all()));
+        states.change(&writer("slow"), |state| state.slow = Some(Instant::now()));
+        let lanes = || [Lane::Quick, Lane::Slow].map(|lane| states.of_lane(lane, all()));
         assert_eq!(lanes(), [vec![writer("quick")], vec![writer("slow")]]);
-        tokio::time::advance(SLOW_FOR).await;
+        tokio::time::advance(SLOW_LANE_PERIOD).await;
         assert_eq!(lanes(), [all(), vec![]]);
     }
 
     #[tokio::test]
     async fn one_call_that_fails_in_passing_is_the_last_for_its_writer() {
         const WAIT: Duration = Duration::from_secs(7);
-        let names = ["a", "b", "c"].map(|name| Name::stream("shop", name));
+        let names = ["a", "b", "c"].map(|name| ObjectKey::stream("shop", name));
         let tried = async |failure: Failure| {
             let tried = Mutex::new(Vec::new());
-            let left = in_order(names.to_vec(), |name| {
-                let answer = if name == names[1] { Err((failure, WAIT)) } else { Ok(()) };
+            let pending = in_order(names.to_vec(), |name| {
+                let response = if name == names[1] { Err((failure, WAIT)) } else { Ok(()) };
                 tried.lock().push(name);
-                ready(answer).boxed()
+                ready(response).boxed()
             })
             .await;
-            (tried.into_inner(), left)
+            (tried.into_inner(), pending)
         };
         let [_, b, c] = &names;
-        let waits = |names: &[&Name]| names.iter().map(|&name| (name.clone(), WAIT)).collect();
-        assert_eq!(tried(Failure::Passing).await, (names[..2].to_vec(), waits(&[b, c])));
-        assert_eq!(tried(Failure::Lasting).await, (names.to_vec(), waits(&[b])));
+        let waits = |names: &[&ObjectKey]| names.iter().map(|&name| (name.clone(), WAIT)).collect();
+        assert_eq!(tried(Failure::Transient).await, (names[..2].to_vec(), waits(&[b, c])));
+        assert_eq!(tried(Failure::Permanent).await, (names.to_vec(), waits(&[b])));
     }
 
     #[test]
@@ -698,47 +717,47 @@ mod tests {
             ("lagRecords", json!(7)),
             ("streams", Value::Null),
         ];
-        assert_eq!(kept_fields(&status), expected);
+        assert_eq!(previous_fields(&status), expected);
     }
 
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
     async fn each_name_is_due_at_its_own_time() {
-        let [a, b] = ["a", "b"].map(|name| Name::stream("shop", name));
-        let mut late = Late::default();
-        late.add(a.clone(), 300 * SECOND);
-        late.add(b.clone(), SECOND);
+        let [a, b] = ["a", "b"].map(|name| ObjectKey::stream("shop", name));
+        let mut retry_queue = RetryQueue::default();
+        retry_queue.add(a.clone(), 300 * SECOND);
+        retry_queue.add(b.clone(), SECOND);
         advance(SECOND - Duration::from_millis(1)).await;
-        assert_eq!(late.due().now_or_never(), None);
-        let begun = Instant::now();
-        assert_eq!(late.due().await, [b]);
-        assert_eq!(begun.elapsed(), Duration::from_millis(1));
-        assert_eq!(late.due().now_or_never(), None);
-        assert_eq!(late.all(), [a]);
-        assert_eq!(late.due().now_or_never(), None);
+        assert_eq!(retry_queue.due().now_or_never(), None);
+        let start = Instant::now();
+        assert_eq!(retry_queue.due().await, [b]);
+        assert_eq!(start.elapsed(), Duration::from_millis(1));
+        assert_eq!(retry_queue.due().now_or_never(), None);
+        assert_eq!(retry_queue.all(), [a]);
+        assert_eq!(retry_queue.due().now_or_never(), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn ten_writes_a_second_are_made_and_no_more() {
-        let mut pace = Pace::new(Duration::from_secs(30));
-        let begun = Instant::now();
+        let mut throttle = WriteThrottle::new(Duration::from_secs(30));
+        let start = Instant::now();
         for n in 0..11 {
-            pace.take(&n.to_string()).await;
+            throttle.take(&n.to_string()).await;
         }
-        let took = begun.elapsed();
+        let took = start.elapsed();
         assert!(took >= Duration::from_secs(1) && took < Duration::from_millis(1_050), "{took:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_object_is_due_again_after_the_interval() {
-        let mut pace = Pace::new(Duration::from_secs(30));
-        assert!(pace.is_due("a"));
-        pace.take("a").await;
+        let mut throttle = WriteThrottle::new(Duration::from_secs(30));
+        assert!(throttle.is_due("a"));
+        throttle.take("a").await;
         advance(Duration::from_millis(29_999)).await;
-        pace.tidy();
-        assert!(!pace.is_due("a") && pace.is_due("b"));
+        throttle.prune();
+        assert!(!throttle.is_due("a") && throttle.is_due("b"));
         advance(Duration::from_millis(1)).await;
-        assert!(pace.is_due("a"));
+        assert!(throttle.is_due("a"));
     }
 }

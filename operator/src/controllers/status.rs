@@ -3,26 +3,26 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Resource, ResourceExt};
-use pyramid_crds::condition::{Observation, Truth, find};
+use pyramid_crds::condition::{ConditionStatus, Observation, find};
 use serde_json::{Map, Value, json};
 
 /// What a condition shall say.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct DesiredCondition {
     pub(crate) r#type: &'static str,
-    pub(crate) truth: Truth,
+    pub(crate) status: ConditionStatus,
     pub(crate) reason: &'static str,
     pub(crate) message: String,
 }
 
-impl Verdict {
+impl DesiredCondition {
     pub(crate) fn new(
         r#type: &'static str,
-        truth: Truth,
+        status: ConditionStatus,
         reason: &'static str,
         message: impl Into<String>,
     ) -> Self {
-        Self { r#type, truth, reason, message: message.into() }
+        Self { r#type, status, reason, message: message.into() }
     }
 
     /// The same said of another condition.
@@ -33,18 +33,18 @@ impl Verdict {
 
 /// All that one field manager has in the status of one object.
 #[derive(Debug)]
-pub(crate) struct Set<'a> {
+pub(crate) struct StatusUpdate<'a> {
     pub(crate) manager: &'static str,
     /// The fields that are the manager's, and what they shall be; `Null`: absent.
     pub(crate) fields: Vec<(&'static str, Value)>,
     /// The conditions that are the manager's.
     pub(crate) types: &'a [&'static str],
     /// What they shall say; those of `types` that are not here shall be absent.
-    pub(crate) verdicts: &'a [Verdict],
+    pub(crate) verdicts: &'a [DesiredCondition],
 }
 
 /// The object, and what its status says now.
-pub(crate) struct Present<'a, K> {
+pub(crate) struct CurrentStatus<'a, K> {
     pub(crate) object: &'a K,
     /// As JSON; `Null`: none, or it could not be read.
     pub(crate) status: Value,
@@ -58,13 +58,13 @@ pub(crate) struct Present<'a, K> {
 /// The server did not take it. An object that is gone, or another one by now, is no error.
 pub(crate) async fn write<K>(
     client: &kube::Client,
-    present: &Present<'_, K>,
-    set: &Set<'_>,
+    present: &CurrentStatus<'_, K>,
+    update: &StatusUpdate<'_>,
 ) -> Result<bool, kube::Error>
 where
     K: Resource<DynamicType = ()>,
 {
-    let Some(status) = changed(present, set, now()) else { return Ok(false) };
+    let Some(status) = changed(present, update, now()) else { return Ok(false) };
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -72,7 +72,7 @@ where
         "status": status,
     });
     let api = api::<K>(client, &present.object.namespace().unwrap_or_default());
-    let params = PatchParams::apply(set.manager).force();
+    let params = PatchParams::apply(update.manager).force();
     let done = api.patch_status(&present.object.name_any(), &params, &Patch::Apply(&patch)).await;
     done.map(|_| true).or_else(ignore_gone)
 }
@@ -92,21 +92,21 @@ where
     K: Resource<DynamicType = ()>,
 {
     let found = api::<K>(client, namespace).get_opt(name).await?;
-    Ok(found.map(said).unwrap_or_default())
+    Ok(found.map(split_status).unwrap_or_default())
 }
 
-fn said(mut found: DynamicObject) -> (Value, Vec<Condition>) {
+fn split_status(mut found: DynamicObject) -> (Value, Vec<Condition>) {
     let status = found.data.get_mut("status").map(Value::take).unwrap_or_default();
     let conditions = status.get("conditions").cloned().unwrap_or_default();
     (status, serde_json::from_value(conditions).unwrap_or_default())
 }
 
 /// Whether writing the set would change anything.
-pub(crate) fn differs<K>(present: &Present<'_, K>, set: &Set<'_>) -> bool
+pub(crate) fn differs<K>(present: &CurrentStatus<'_, K>, update: &StatusUpdate<'_>) -> bool
 where
     K: Resource<DynamicType = ()>,
 {
-    changed(present, set, now()).is_some()
+    changed(present, update, now()).is_some()
 }
 
 fn now() -> Time {
@@ -120,20 +120,29 @@ pub(crate) fn log_time(ms: u64) -> Option<Time> {
 }
 
 /// The status to apply, if it changes anything.
-fn changed<K>(present: &Present<'_, K>, set: &Set<'_>, now: Time) -> Option<Value>
+fn changed<K>(present: &CurrentStatus<'_, K>, update: &StatusUpdate<'_>, now: Time) -> Option<Value>
 where
     K: Resource<DynamicType = ()>,
 {
     let generation = present.object.meta().generation.unwrap_or_default();
     let observation = Observation { previous: present.conditions, generation, now };
-    let conditions: Vec<Condition> = set
+    let conditions: Vec<Condition> = update
         .verdicts
         .iter()
-        .map(|one| observation.condition(one.r#type, one.truth, one.reason, one.message.clone()))
+        .map(|condition| {
+            observation.condition(
+                condition.r#type,
+                condition.status,
+                condition.reason,
+                condition.message.clone(),
+            )
+        })
         .collect();
-    let same_conditions =
-        set.types.iter().all(|one| find(present.conditions, one) == find(&conditions, one));
-    let same_fields = set
+    let same_conditions = update
+        .types
+        .iter()
+        .all(|r#type| find(present.conditions, r#type) == find(&conditions, r#type));
+    let same_fields = update
         .fields
         .iter()
         .all(|(name, value)| present.status.get(name).unwrap_or(&Value::Null) == value);
@@ -141,7 +150,7 @@ where
         return None;
     }
     // What is left out is removed; a null would be kept, as ours.
-    let mut status: Map<String, Value> = set
+    let mut status: Map<String, Value> = update
         .fields
         .iter()
         .filter(|(_, value)| !value.is_null())
@@ -179,6 +188,7 @@ pub(crate) fn is_other_uid(status: &kube::core::Status) -> bool {
 #[cfg(test)]
 mod tests {
     use pyramid_crds::Stream;
+    use pyramid_crds::condition::ConditionStatus::{False, True};
     use pyramid_crds::condition::{reasons, types};
 
     use super::*;
@@ -209,20 +219,20 @@ status:
         stream: &Stream,
         fields: Vec<(&'static str, Value)>,
         owned: &[&'static str],
-        verdicts: &[Verdict],
+        verdicts: &[DesiredCondition],
     ) -> Option<Value> {
         let status = stream.status.as_ref().unwrap();
-        let present = Present {
+        let present = CurrentStatus {
             object: stream,
             status: serde_json::to_value(status).unwrap(),
             conditions: &status.conditions,
         };
-        let set = Set { manager: "m", fields, types: owned, verdicts };
-        changed(&present, &set, time("2030-02-02T00:00:00Z"))
+        let update = StatusUpdate { manager: "m", fields, types: owned, verdicts };
+        changed(&present, &update, time("2030-02-02T00:00:00Z"))
     }
 
-    fn ready(truth: Truth) -> Verdict {
-        Verdict::new(types::READY, truth, reasons::READY, "")
+    fn ready(status: ConditionStatus) -> DesiredCondition {
+        DesiredCondition::new(types::READY, status, reasons::READY, "")
     }
 
     #[test]
@@ -237,7 +247,7 @@ status:
     fn nothing_is_written_while_the_managers_part_is_as_it_shall_be() {
         let fields = || vec![("observedGeneration", json!(3)), ("streamID", json!("7"))];
         let owned = [types::READY, types::STALLED];
-        assert_eq!(status(&stream(), fields(), &owned, &[ready(Truth::True)]), None);
+        assert_eq!(status(&stream(), fields(), &owned, &[ready(True)]), None);
     }
 
     #[test]
@@ -249,12 +259,12 @@ status:
         };
         let owned = [types::READY];
         assert_eq!(
-            status(&stream(), fields(json!("8")), &owned, &[ready(Truth::True)]),
+            status(&stream(), fields(json!("8")), &owned, &[ready(True)]),
             Some(json!({"observedGeneration": 3, "streamID": "8",
                 "conditions": condition("True", "2030-01-01T00:00:00Z")}))
         );
         assert_eq!(
-            status(&stream(), fields(Value::Null), &owned, &[ready(Truth::False)]),
+            status(&stream(), fields(Value::Null), &owned, &[ready(False)]),
             Some(json!({"observedGeneration": 3,
                 "conditions": condition("False", "2030-02-02T00:00:00Z")}))
         );
@@ -272,24 +282,24 @@ status:
             "spec": {"retention": "a word"},
             "status": {"observedGeneration": 3, "conditions": [condition]},
         });
-        let (status, conditions) = said(serde_json::from_value(found).unwrap());
-        let again = |truth| {
+        let (status, conditions) = split_status(serde_json::from_value(found).unwrap());
+        let again = |status| {
             let object = &stream();
-            let present = Present { object, status: status.clone(), conditions: &conditions };
-            let verdicts = &[ready(truth)];
+            let present = CurrentStatus { object, status: status.clone(), conditions: &conditions };
+            let verdicts = &[ready(status)];
             let fields = vec![("observedGeneration", json!(3))];
-            let set = Set { manager: "m", fields, types: &[types::READY], verdicts };
-            changed(&present, &set, time("2030-02-02T00:00:00Z"))
+            let update = StatusUpdate { manager: "m", fields, types: &[types::READY], verdicts };
+            changed(&present, &update, time("2030-02-02T00:00:00Z"))
         };
-        assert_eq!(again(Truth::False), None);
-        assert!(again(Truth::True).is_some());
+        assert_eq!(again(False), None);
+        assert!(again(True).is_some());
     }
 
     #[test]
     fn a_condition_that_shall_go_is_left_out() {
         let owned = [types::READY, types::DELETING];
-        let written = status(&stream(), vec![], &owned, &[ready(Truth::True)]).unwrap();
+        let written = status(&stream(), vec![], &owned, &[ready(True)]).unwrap();
         assert_eq!(written["conditions"].as_array().unwrap().len(), 1);
-        assert_eq!(status(&stream(), vec![], &[types::READY], &[ready(Truth::True)]), None);
+        assert_eq!(status(&stream(), vec![], &[types::READY], &[ready(True)]), None);
     }
 }

@@ -24,14 +24,14 @@ use tokio_util::sync::CancellationToken;
 
 use self::decide::{Decision, Observed, Step, decide, known_id};
 use crate::context::{BIND_MANAGER, MANAGER};
-use crate::controllers::cache::Kinds;
-use crate::controllers::cache::declarations::{Name, StreamNumbers, Wanted};
-use crate::controllers::cache::retries::{retry_key, spread};
-use crate::controllers::cache::writers::{Founded, Service, WriterName};
-use crate::controllers::shell::{self, Asked, Error};
-use crate::controllers::status::{self, Present, Set};
+use crate::controllers::cache::Cache;
+use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
+use crate::controllers::cache::retries::{retry_key, with_jitter};
+use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
+use crate::controllers::shell::{self, Error, Lookup};
+use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::metrics::Controller;
-use crate::writer_client;
+use crate::writer_client::AdminError;
 
 /// Streams that are looked at at the same time.
 const CONCURRENCY: u16 = 16;
@@ -42,51 +42,57 @@ const TYPES: [&str; 5] =
     [types::READY, types::ACCEPTED, types::PROGRAMMED, types::DELETING, types::STALLED];
 
 /// Runs until `shutdown`.
-pub(crate) async fn run(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    let (queue, store) = (Arc::clone(&kinds.queues.streams), kinds.caches.streams.clone());
-    let reconcile = |object, kinds| reconcile(object, kinds).boxed();
-    shell::run(kinds, queue, store, CONCURRENCY, shutdown, reconcile).await;
+pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
+    let (queue, store) = (Arc::clone(&cache.queues.streams), cache.stores.streams.clone());
+    let reconcile = |object, cache| reconcile(object, cache).boxed();
+    shell::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
     guarded: Arc<DeserializeGuard<Stream>>,
-    kinds: Arc<Kinds>,
+    cache: Arc<Cache>,
 ) -> Result<Action, Error> {
     match &guarded.0 {
         Ok(stream) => {
-            shell::track(&kinds, Controller::Stream, stream, Look::new(&kinds, stream).run()).await
+            shell::track(
+                &cache,
+                Controller::Stream,
+                stream,
+                Reconciliation::new(&cache, stream).run(),
+            )
+            .await
         }
-        Err(bad) => {
-            shell::report_invalid(&kinds, &guarded, &bad.error, types::ACCEPTED, &TYPES).await
+        Err(invalid) => {
+            shell::report_invalid(&cache, &guarded, &invalid.error, types::ACCEPTED, &TYPES).await
         }
     }
 }
 
 /// One look at one Stream.
-struct Look<'a> {
-    kinds: &'a Kinds,
+struct Reconciliation<'a> {
+    cache: &'a Cache,
     stream: &'a Stream,
     namespace: String,
-    name: Name,
+    name: ObjectKey,
     /// Of the Writer that it is bound to.
-    service: Service,
-    asked: Asked,
+    availability: Availability,
+    lookup: Lookup,
     namespace_uid: Option<String>,
     objects_left: Option<u64>,
 }
 
-impl<'a> Look<'a> {
-    fn new(kinds: &'a Kinds, stream: &'a Stream) -> Self {
+impl<'a> Reconciliation<'a> {
+    fn new(cache: &'a Cache, stream: &'a Stream) -> Self {
         let namespace = stream.namespace().unwrap_or_default();
-        let name = Name::stream(&namespace, &stream.name_any());
-        let service = kinds.service(WriterName::bound_to(stream).as_ref());
+        let name = ObjectKey::stream(&namespace, &stream.name_any());
+        let availability = cache.availability(WriterName::bound_to(stream).as_ref());
         Self {
-            kinds,
+            cache,
             stream,
-            service,
+            availability,
             namespace,
             name,
-            asked: Asked::NotYet,
+            lookup: Lookup::Pending,
             namespace_uid: None,
             objects_left: None,
         }
@@ -95,12 +101,12 @@ impl<'a> Look<'a> {
     /// What concerns the Writer is done at once, what concerns Kubernetes ends the look: its watch
     /// brings the next one.
     async fn run(mut self) -> Result<Action, Error> {
-        let waits = self.kinds.context.settings.waits;
+        let waits = self.cache.context.settings.waits;
         for _ in 0..STEPS_MAX {
             let decision = self.decide();
             match &decision.step {
-                Step::Ask(writer) => {
-                    self.asked = shell::look_up(self.kinds, writer, &self.name).await;
+                Step::LookUp(writer) => {
+                    self.lookup = shell::look_up(self.cache, writer, &self.name).await;
                     continue;
                 }
                 Step::ReadNamespace => {
@@ -109,13 +115,13 @@ impl<'a> Look<'a> {
                 }
                 Step::Put { writer, put, is_drift } => {
                     let done = self.put(writer, put, *is_drift).await;
-                    self.asked_again(writer, done).await;
+                    self.refresh_lookup(writer, done).await;
                     continue;
                 }
                 Step::Open { writer, stream_id } | Step::Close { writer, stream_id } => {
                     let closed = matches!(decision.step, Step::Close { .. });
                     let done = self.set_closed(writer, *stream_id, closed).await;
-                    self.asked_again(writer, done).await;
+                    self.refresh_lookup(writer, done).await;
                     continue;
                 }
                 Step::Purge { writer, stream_id } => {
@@ -125,11 +131,11 @@ impl<'a> Look<'a> {
                         self.write(&decision).await?;
                     }
                     let done = self.purge(writer, *stream_id).await;
-                    self.asked_again(writer, done).await;
+                    self.refresh_lookup(writer, done).await;
                     continue;
                 }
-                Step::Rest
-                | Step::Look
+                Step::Idle
+                | Step::Requeue
                 | Step::Retry
                 | Step::Bind { .. }
                 | Step::CreateDefault(_)
@@ -139,8 +145,12 @@ impl<'a> Look<'a> {
             }
             self.write(&decision).await?;
             // What a Stream at rest waits for is watched.
-            let wait = if decision.step == Step::Rest {
-                self.service.rest(spread(&retry_key(self.stream), 0, waits.resync()))
+            let wait = if decision.step == Step::Idle {
+                self.availability.requeue_after(with_jitter(
+                    &retry_key(self.stream),
+                    0,
+                    waits.resync(),
+                ))
             } else {
                 waits.progress()
             };
@@ -151,9 +161,9 @@ impl<'a> Look<'a> {
     }
 
     fn decide(&self) -> Decision {
-        let Self { kinds, stream, namespace, .. } = self;
-        let writers: Vec<Arc<Writer>> = kinds
-            .caches
+        let Self { cache, stream, namespace, .. } = self;
+        let writers: Vec<Arc<Writer>> = cache
+            .stores
             .writers
             .state()
             .iter()
@@ -161,90 +171,90 @@ impl<'a> Look<'a> {
             .collect();
         let full_name = self.name.to_string();
         let bound = WriterName::bound_to(stream).map(|name| name.to_string());
-        let bootstrap = kinds.bootstrap_of(namespace);
-        let named = bootstrap.as_ref().and_then(|one| one.writer_of(&full_name));
+        let bootstrap = cache.bootstrap_of(namespace);
+        let named = bootstrap.as_ref().and_then(|bootstrap| bootstrap.writer_of(&full_name));
         decide(&Observed {
             stream,
-            is_terminating: kinds.is_terminating(namespace),
+            is_terminating: cache.is_terminating(namespace),
             namespace_uid: self.namespace_uid.as_deref(),
             writers: &writers,
-            service: &self.service,
-            operators: &kinds.context.namespace,
-            default_writer: &kinds.context.settings.default_writer,
-            trust_domain: &kinds.trust_domain(),
-            asked: &self.asked,
+            availability: &self.availability,
+            operator_namespace: &cache.context.namespace,
+            default_writer: &cache.context.settings.default_writer,
+            trust_domain: &cache.trust_domain(),
+            lookup: &self.lookup,
             objects_left: self.objects_left,
-            is_reattached: kinds
-                .configured
+            is_reattached: cache
+                .declarations
                 .is_reattached(&self.name, stream.metadata.uid.as_deref()),
             is_in_bootstrap: named.is_some() && named == bound.as_deref(),
-            is_bootstrap_full: bootstrap.as_ref().is_some_and(|one| one.omitted > 0),
+            is_bootstrap_full: bootstrap.as_ref().is_some_and(|bootstrap| bootstrap.omitted > 0),
         })
     }
 
     /// After a change, what the Writer holds is what we have just put there.
-    async fn asked_again(&mut self, writer: &Founded, done: Result<(), writer_client::Error>) {
-        self.asked = match done {
-            Ok(()) => shell::look_up(self.kinds, writer, &self.name).await,
-            Err(error) => Asked::Failed(error),
+    async fn refresh_lookup(&mut self, writer: &WriterTarget, done: Result<(), AdminError>) {
+        self.lookup = match done {
+            Ok(()) => shell::look_up(self.cache, writer, &self.name).await,
+            Err(error) => Lookup::Failed(error),
         };
     }
 
     async fn put(
         &mut self,
-        writer: &Founded,
+        writer: &WriterTarget,
         put: &pb::PutStream,
         is_drift: bool,
-    ) -> Result<(), writer_client::Error> {
-        let before = match &self.asked {
-            Asked::Known(known) => known.declared.as_ref().map(|one| one.object.uid.clone()),
-            Asked::NotYet | Asked::Failed(_) => None,
+    ) -> Result<(), AdminError> {
+        let before = match &self.lookup {
+            Lookup::Done(known) => {
+                known.declared.as_ref().map(|declared| declared.object.uid.clone())
+            }
+            Lookup::Pending | Lookup::Failed(_) => None,
         };
-        let replica = self.kinds.replica(writer)?;
+        let replica = self.cache.replica(writer)?;
         let results = replica.put_streams(writer.cluster_id, vec![put.clone()]).await?;
         let Some(result) = results.into_iter().next() else { return Ok(()) };
         let done = result?;
-        let wanted = Wanted::stream(put);
+        let wanted = DesiredState::stream(put);
         let uid = wanted.object.uid.clone();
         let declared =
-            wanted.declared(done.stream.stream_id, Some(StreamNumbers::from(&done.stream)));
-        self.kinds.configured.put(writer, &self.name, wanted, declared);
+            wanted.declared(done.stream.stream_id, Some(StreamStats::from(&done.stream)));
+        self.cache.declarations.put(writer, &self.name, wanted, declared);
         if is_drift {
-            shell::report_drift(self.kinds, self.stream).await;
+            shell::report_drift(self.cache, self.stream).await;
         }
         if !done.created && before.is_some_and(|before| before != uid) {
-            self.kinds.configured.reattached(writer, &self.name, uid);
+            self.cache.declarations.reattached(writer, &self.name, uid);
             let note = "records of an earlier Stream of this name were found and are kept";
-            self.kinds.tell(self.stream, EventType::Normal, "StreamReattached", note).await;
+            self.cache
+                .publish_event(self.stream, EventType::Normal, "StreamReattached", note)
+                .await;
         }
         Ok(())
     }
 
     async fn set_closed(
         &self,
-        writer: &Founded,
+        writer: &WriterTarget,
         stream_id: u64,
         closed: bool,
-    ) -> Result<(), writer_client::Error> {
+    ) -> Result<(), AdminError> {
         let name = self.name.to_string();
-        self.kinds.replica(writer)?.set_closed(writer.cluster_id, &name, stream_id, closed).await?;
-        self.kinds.configured.set_closed(writer, &self.name, closed);
+        self.cache.replica(writer)?.set_closed(writer.cluster_id, &name, stream_id, closed).await?;
+        self.cache.declarations.set_closed(writer, &self.name, closed);
         Ok(())
     }
 
-    async fn purge(
-        &mut self,
-        writer: &Founded,
-        stream_id: u64,
-    ) -> Result<(), writer_client::Error> {
+    async fn purge(&mut self, writer: &WriterTarget, stream_id: u64) -> Result<(), AdminError> {
         let name = self.name.to_string();
-        let replica = self.kinds.replica(writer)?;
+        let replica = self.cache.replica(writer)?;
         let left = replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
-        self.kinds.configured.removed(writer, &self.name);
+        self.cache.declarations.removed(writer, &self.name);
         self.objects_left = Some(left);
         if left == 0 {
             let note = "its records are gone from the Writer and the bucket";
-            self.kinds.tell(self.stream, EventType::Normal, "StreamPurged", note).await;
+            self.cache.publish_event(self.stream, EventType::Normal, "StreamPurged", note).await;
         }
         Ok(())
     }
@@ -252,17 +262,18 @@ impl<'a> Look<'a> {
     async fn write(&self, decision: &Decision) -> Result<(), Error> {
         let stream = self.stream;
         let status = stream.status.as_ref();
-        let present = Present {
+        let present = CurrentStatus {
             object: stream,
             status: json!(status),
-            conditions: status.map(|one| &*one.conditions).unwrap_or_default(),
+            conditions: status.map(|status| &*status.conditions).unwrap_or_default(),
         };
         let fields = vec![
             ("observedGeneration", json!(stream.metadata.generation)),
             ("streamID", decision.stream_id.map_or(Value::Null, |id| json!(id.to_string()))),
         ];
-        let set = Set { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
-        let written = status::write(&self.kinds.context.client, &present, &set).await;
+        let update =
+            StatusUpdate { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
+        let written = status::write(&self.cache.context.client, &present, &update).await;
         written.map(|_| ()).map_err(Error::kube("write a status"))
     }
 
@@ -279,13 +290,13 @@ impl<'a> Look<'a> {
                     self.patch_finalizers(false).await
                 }
             }
-            Step::Retry => match &self.asked {
-                Asked::Failed(error) => Err(Error::Writer(error.clone())),
-                Asked::NotYet | Asked::Known(_) => Ok(()),
+            Step::Retry => match &self.lookup {
+                Lookup::Failed(error) => Err(Error::Writer(error.clone())),
+                Lookup::Pending | Lookup::Done(_) => Ok(()),
             },
-            Step::Rest
-            | Step::Look
-            | Step::Ask(_)
+            Step::Idle
+            | Step::Requeue
+            | Step::LookUp(_)
             | Step::ReadNamespace
             | Step::Put { .. }
             | Step::Open { .. }
@@ -296,7 +307,7 @@ impl<'a> Look<'a> {
 
     /// The server is asked: the cache may still hold a deleted namespace of this name.
     async fn read_namespace_uid(&self) -> Result<String, Error> {
-        let api = Api::<Namespace>::all(self.kinds.context.client.clone());
+        let api = Api::<Namespace>::all(self.cache.context.client.clone());
         let found = api.get_metadata(&self.namespace).await;
         let found = found.map_err(Error::kube("read the namespace of the Stream"))?;
         Ok(found.metadata.uid.unwrap_or_default())
@@ -304,7 +315,7 @@ impl<'a> Look<'a> {
 
     /// Asked of the server, not of the cache: what follows cannot be taken back.
     async fn exists(&self, writer: &WriterName) -> Result<bool, Error> {
-        let api = status::api::<Writer>(&self.kinds.context.client, &writer.namespace);
+        let api = status::api::<Writer>(&self.cache.context.client, &writer.namespace);
         let found = api.get_metadata_opt(&writer.name).await;
         let found = found.map_err(Error::kube("read a Writer"))?;
         Ok(found.is_some())
@@ -321,12 +332,12 @@ impl<'a> Look<'a> {
             "metadata": { "name": metadata.name, "uid": metadata.uid },
             "spec": { "writerRef": { "name": writer.name, "namespace": writer.namespace } },
         });
-        let api = status::api::<Stream>(&self.kinds.context.client, &self.namespace);
+        let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
         let params = PatchParams::apply(BIND_MANAGER).force();
         let bound = api.patch(&self.stream.name_any(), &params, &Patch::Apply(&patch)).await;
         bound.map_err(Error::kube("bind a Stream"))?;
         let note = format!("bound to Writer {writer}");
-        self.kinds.tell(self.stream, EventType::Normal, "StreamBound", &note).await;
+        self.cache.publish_event(self.stream, EventType::Normal, "StreamBound", &note).await;
         if !ignored.is_empty() {
             let note = format!(
                 "namespace {} has several default Writers; {} was taken as the oldest, not {}",
@@ -334,15 +345,17 @@ impl<'a> Look<'a> {
                 writer.name,
                 ignored.join(", ")
             );
-            self.kinds.tell(self.stream, EventType::Warning, "SeveralDefaultWriters", &note).await;
+            self.cache
+                .publish_event(self.stream, EventType::Warning, "MultipleDefaultWriters", &note)
+                .await;
         }
         Ok(())
     }
 
     /// Made, not applied: a Writer that is there already is left as it is.
     async fn create_default(&self, spec: Map<String, Value>) -> Result<(), Error> {
-        let namespace = &self.kinds.context.namespace;
-        let made = json!({
+        let namespace = &self.cache.context.namespace;
+        let default = json!({
             "apiVersion": Writer::api_version(&()),
             "kind": Writer::kind(&()),
             "metadata": {
@@ -352,12 +365,12 @@ impl<'a> Look<'a> {
             },
             "spec": spec,
         });
-        let made: kube::api::DynamicObject = serde_json::from_value(made)
+        let default: kube::api::DynamicObject = serde_json::from_value(default)
             .map_err(kube::Error::SerdeError)
             .map_err(Error::kube("build the default Writer from the chart values"))?;
-        let api = status::api::<Writer>(&self.kinds.context.client, namespace);
+        let api = status::api::<Writer>(&self.cache.context.client, namespace);
         let params = PostParams { field_manager: Some(MANAGER.to_owned()), dry_run: false };
-        match api.create(&params, &made).await {
+        match api.create(&params, &default).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
             Err(source) => Err(Error::kube("make the default Writer")(source)),
@@ -368,7 +381,7 @@ impl<'a> Look<'a> {
     /// would lose his change.
     async fn patch_finalizers(&self, add: bool) -> Result<(), Error> {
         let Some(patch) = finalizer_patch(self.stream, add) else { return Ok(()) };
-        let api = status::api::<Stream>(&self.kinds.context.client, &self.namespace);
+        let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
         let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..Default::default() };
         let patch = Patch::<Value>::Json(patch);
         match api.patch(&self.stream.name_any(), &params, &patch).await {
@@ -388,7 +401,7 @@ fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
     let same_object = test("uid", json!(stream.metadata.uid));
     // Absent and null are the same to the server.
     let same_list = test("finalizers", json!(stream.metadata.finalizers));
-    let place = stream.finalizers().iter().position(|one| one == finalizer::PURGE_STREAM);
+    let place = stream.finalizers().iter().position(|name| name == finalizer::PURGE_STREAM);
     let change = match (add, place) {
         (true, None) => {
             let list: Vec<&str> = stream
@@ -419,10 +432,10 @@ mod tests {
     }
 
     /// The list is as it was seen, then it is changed so.
-    fn expected(seen: &Value, change: &Value) -> Option<Value> {
+    fn expected(observed: &Value, change: &Value) -> Option<Value> {
         Some(json!([
             {"op": "test", "path": "/metadata/uid", "value": "u"},
-            {"op": "test", "path": "/metadata/finalizers", "value": seen},
+            {"op": "test", "path": "/metadata/finalizers", "value": observed},
             change
         ]))
     }

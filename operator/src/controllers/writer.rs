@@ -29,7 +29,8 @@ use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, Resource, ResourceExt};
 use parking_lot::Mutex;
-use pyramid_crds::condition::{Observation, Truth, reasons, types};
+use pyramid_crds::condition::ConditionStatus::{False, True};
+use pyramid_crds::condition::{Observation, reasons, types};
 use pyramid_crds::{Writer, label};
 use pyramid_protocol::{Clock as _, Entropy, SystemClock, SystemEntropy};
 use tokio::sync::Mutex as AsyncMutex;
@@ -37,21 +38,22 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
-use self::act::{Actor, Applied};
+use self::act::{AppliedChildren, Executor};
 use self::children::Parent;
-use self::observe::{Live, Pass};
-use self::plan::{Observed, Step, Stop, Wait, plan};
-use self::status::Facts;
+use self::observe::{LiveObjects, PassProgress};
+use self::plan::{Observed, StallReason, Step, WaitFor, plan};
+use self::status::StatusInputs;
 use crate::context::Context;
 use crate::controllers::cache::retries::{self, Failure};
-use crate::controllers::cache::writers::{Bound, WriterName};
+use crate::controllers::cache::writers::{StreamBindings, WriterName};
 use crate::kubernetes::{PAGE_LEN, make_lean_writer, pages};
-use crate::{metrics, pki, writer_client};
+use crate::writer_client::AdminError;
+use crate::{metrics, pki};
 
 /// Writers that are worked on at once.
 const CONCURRENCY: u16 = 4;
 /// Writers are looked at again because of their Streams after this long: many may come at once.
-const COUNT_AGAIN: Duration = Duration::from_secs(5);
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Steps of one pass. A new Writer takes ten; a pass that goes on and on is a bug, and waits.
 const STEPS_MAX: usize = 24;
 /// Somebody else changed the object between our reading and writing.
@@ -62,10 +64,10 @@ const JITTER_PERCENT: u64 = 10;
 /// Why a pass broke off. It begins anew later.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("{doing}")]
-    Kube { doing: &'static str, source: Box<kube::Error> },
+    #[error("{action}")]
+    Kube { action: &'static str, source: Box<kube::Error> },
     #[error(transparent)]
-    Admin(#[from] writer_client::Error),
+    Admin(#[from] AdminError),
     #[error("make the certificate")]
     Certificate(#[from] pki::Error),
     /// A person has changed it.
@@ -74,8 +76,8 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    fn kube(doing: &'static str) -> impl Fn(kube::Error) -> Self {
-        move |source| Self::Kube { doing, source: Box::new(source) }
+    fn kube(action: &'static str) -> impl Fn(kube::Error) -> Self {
+        move |source| Self::Kube { action, source: Box::new(source) }
     }
 
     fn api_status(&self) -> Option<&kube::core::Status> {
@@ -86,9 +88,9 @@ impl Error {
     }
 
     /// What the API server will refuse until somebody changes something, in its words.
-    fn refusal(&self) -> Option<&str> {
-        let is_lasting = self.failure() == Failure::Lasting && !self.is_namespace_terminating();
-        self.api_status().filter(|_| is_lasting).map(|status| &*status.message)
+    fn rejection(&self) -> Option<&str> {
+        let is_permanent = self.failure() == Failure::Permanent && !self.is_namespace_terminating();
+        self.api_status().filter(|_| is_permanent).map(|status| &*status.message)
     }
 
     /// The object is another one than the one that was read.
@@ -98,9 +100,9 @@ impl Error {
 
     fn failure(&self) -> Failure {
         match self {
-            Self::Kube { source, .. } => Failure::of_server(source),
-            Self::Admin(error) => Failure::of_writer(error),
-            Self::Certificate(_) | Self::ClusterId { .. } => Failure::Lasting,
+            Self::Kube { source, .. } => Failure::from_api_error(source),
+            Self::Admin(error) => Failure::from_writer_error(error),
+            Self::Certificate(_) | Self::ClusterId { .. } => Failure::Permanent,
         }
     }
 
@@ -112,26 +114,30 @@ impl Error {
 }
 
 /// What the passes have in common.
-struct Shared {
+struct Reconciler {
     context: Arc<Context>,
-    bound: Arc<Bound>,
-    memory: Mutex<Memory>,
+    bound: Arc<StreamBindings>,
+    state: Mutex<ReconcilerState>,
     /// Held from the decision that a Pod may be replaced until it is evicted.
     eviction: AsyncMutex<()>,
 }
 
 #[derive(Default)]
-struct Memory {
+struct ReconcilerState {
     /// Failures in a row.
     failures: HashMap<ObjectRef<Writer>, u32>,
     /// Their children, as they were applied last.
-    applied: HashMap<ObjectRef<Writer>, Arc<Applied>>,
+    applied: HashMap<ObjectRef<Writer>, Arc<AppliedChildren>>,
 }
 
 type Guarded = DeserializeGuard<Writer>;
 
 /// Runs until `shutdown`.
-pub(crate) async fn run(context: Arc<Context>, bound: Arc<Bound>, shutdown: CancellationToken) {
+pub(crate) async fn run(
+    context: Arc<Context>,
+    bound: Arc<StreamBindings>,
+    shutdown: CancellationToken,
+) {
     let client = &context.client;
     let mut controller = Controller::new(Api::<Guarded>::all(client.clone()), pages())
         .with_config(controller::Config::default().concurrency(CONCURRENCY));
@@ -144,19 +150,19 @@ pub(crate) async fn run(context: Arc<Context>, bound: Arc<Bound>, shutdown: Canc
     }
     // A new root means new certificates for all.
     let trusts = WatchStream::from_changes(context.trust.clone()).map(drop);
-    let shared = Arc::new(Shared {
+    let reconciler = Arc::new(Reconciler {
         context: Arc::clone(&context),
         bound: Arc::clone(&bound),
-        memory: Mutex::default(),
+        state: Mutex::default(),
         eviction: AsyncMutex::default(),
     });
     controller
         .reconcile_all_on(trusts)
         .reconcile_all_on(bindings(bound))
         .graceful_shutdown_on(async move { shutdown.cancelled().await })
-        .run(reconcile, error_policy, shared)
-        .for_each(|visited| async move {
-            if let Err(error) = visited {
+        .run(reconcile, error_policy, reconciler)
+        .for_each(|result| async move {
+            if let Err(error) = result {
                 let error = pyramid_protocol::text::error_chain(&error);
                 tracing::debug!(error, "Writers are watched again");
             }
@@ -166,10 +172,10 @@ pub(crate) async fn run(context: Arc<Context>, bound: Arc<Bound>, shutdown: Canc
 
 /// Says that some Writer has another number of Streams. There are few Writers, so that it is not
 /// said which; and at most once in [`COUNT_AGAIN`].
-fn bindings(bound: Arc<Bound>) -> impl Stream<Item = ()> + Send {
+fn bindings(bound: Arc<StreamBindings>) -> impl Stream<Item = ()> + Send {
     futures::stream::unfold((bound, false), |(bound, is_again)| async move {
         if is_again {
-            sleep(COUNT_AGAIN).await;
+            sleep(RECOUNT_INTERVAL).await;
         }
         bound.changed().await;
         Some(((), (bound, true)))
@@ -194,47 +200,47 @@ where
     }
 }
 
-async fn reconcile(found: Arc<Guarded>, shared: Arc<Shared>) -> Result<Action, Error> {
+async fn reconcile(found: Arc<Guarded>, reconciler: Arc<Reconciler>) -> Result<Action, Error> {
     let (Some(namespace), name) = (found.namespace(), found.name_any()) else {
         return Ok(Action::await_change());
     };
     let key = ObjectRef::new(&name).within(&namespace);
     let start = Instant::now();
-    let visited = match &found.0 {
-        Ok(_) => Box::pin(shared.visit(&namespace, &name, &key)).await,
-        Err(invalid) => shared.refuse(&namespace, &name, invalid).await,
+    let result = match &found.0 {
+        Ok(_) => Box::pin(reconciler.reconcile(&namespace, &name, &key)).await,
+        Err(invalid) => reconciler.report_invalid(&namespace, &name, invalid).await,
     };
-    let metrics = &shared.context.metrics;
-    metrics.reconciled(metrics::Controller::Writer, visited.is_ok(), start.elapsed());
-    match visited {
-        Err(error) if error.is_namespace_terminating() => Ok(shared.again(&Step::Gone)),
-        visited => {
-            if visited.is_ok() {
-                shared.memory.lock().failures.remove(&key);
+    let metrics = &reconciler.context.metrics;
+    metrics.reconciled(metrics::Controller::Writer, result.is_ok(), start.elapsed());
+    match result {
+        Err(error) if error.is_namespace_terminating() => Ok(reconciler.requeue(&Step::Deleted)),
+        result => {
+            if result.is_ok() {
+                reconciler.state.lock().failures.remove(&key);
             }
-            visited
+            result
         }
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the controller calls it so")]
-fn error_policy(found: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Action {
+fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>) -> Action {
     let name = found.name_any();
     let namespace = found.namespace().unwrap_or_default();
     let key = ObjectRef::new(&name).within(&namespace);
     let failures = {
-        let mut memory = shared.memory.lock();
-        let failures = memory.failures.entry(key).or_default();
+        let mut state = reconciler.state.lock();
+        let failures = state.failures.entry(key).or_default();
         *failures = failures.saturating_add(1);
         *failures
     };
     if error.is_conflict() && failures == 1 {
         return Action::requeue(CONFLICT_RETRY);
     }
-    let mut wait = retries::doubled(failures, error.failure());
-    if error.refusal().is_some() {
+    let mut wait = retries::backoff(failures, error.failure());
+    if error.rejection().is_some() {
         // What runs all the same is looked at as often as ever.
-        wait = wait.min(shared.context.settings.waits.stats());
+        wait = wait.min(reconciler.context.settings.waits.stats());
     }
     let wait = jittered(wait, &SystemEntropy);
     let error = pyramid_protocol::text::error_chain(error);
@@ -253,16 +259,16 @@ fn now() -> Time {
     Time(Timestamp::from_millisecond(ms).unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
-impl Shared {
-    async fn visit(
+impl Reconciler {
+    async fn reconcile(
         &self,
         namespace: &str,
         name: &str,
         key: &ObjectRef<Writer>,
     ) -> Result<Action, Error> {
         let api = Api::<Writer>::namespaced(self.context.client.clone(), namespace);
-        let applied = Arc::clone(self.memory.lock().applied.entry(key.clone()).or_default());
-        let mut pass = Pass::default();
+        let applied = Arc::clone(self.state.lock().applied.entry(key.clone()).or_default());
+        let mut pass = PassProgress::default();
         for _ in 0..STEPS_MAX {
             let read = api.get_opt(name).await.map_err(Error::kube("read the Writer"))?;
             let Some(writer) = read else {
@@ -271,40 +277,43 @@ impl Shared {
             };
             let parent = Parent { writer: &writer, name, namespace };
             let live = Box::pin(observe::read(&self.context, &self.bound, parent)).await?;
-            let seen = live.observed(parent, pass)?;
-            let mut step = plan(&seen);
+            let observed = live.observed(parent, pass)?;
+            let mut step = plan(&observed);
             let is_eviction = matches!(step, Step::EvictPod { .. });
             let _until_evicted = if is_eviction { Some(self.eviction.lock().await) } else { None };
             if is_eviction {
-                let is_pod_ready = seen.pod.as_ref().is_some_and(|pod| pod.is_ready);
+                let is_pod_ready = observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
                 if is_pod_ready && let Some(writer) = self.blocker(&writer).await? {
-                    step = Step::Wait(Wait::Rollout { writer });
+                    step = Step::Wait(WaitFor::Rollout { writer });
                 } else if is_pod_ready && !rollout::is_rolling(&writer) {
                     // Other Writers must see it before the Pod goes.
-                    self.settle(parent, &live, &seen, &step, key).await?;
+                    self.update_status(parent, &live, &observed, &step, key).await?;
                     continue;
                 }
             }
-            let ends = matches!(step, Step::Stop(_) | Step::Wait(_) | Step::Stable | Step::Gone);
-            if ends {
-                self.settle(parent, &live, &seen, &step, key).await?;
-                return Ok(self.again(&step));
+            let is_final =
+                matches!(step, Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted);
+            if is_final {
+                self.update_status(parent, &live, &observed, &step, key).await?;
+                return Ok(self.requeue(&step));
             }
             if matches!(step, Step::ApplyChildren | Step::ApplyTls) {
                 tracing::debug!(namespace, name, ?step, "Writer");
             } else {
                 tracing::info!(namespace, name, ?step, "Writer");
             }
-            let actor = Actor { context: &self.context, parent, live: &live, applied: &applied };
-            if let Err(error) = actor.act(&step, &mut pass).await {
-                let refused = error.refusal().map(|words| Stop::Refused(words.to_owned()));
+            let executor =
+                Executor { context: &self.context, parent, live: &live, applied: &applied };
+            if let Err(error) = executor.act(&step, &mut pass).await {
+                let refused =
+                    error.rejection().map(|detail| StallReason::Refused(detail.to_owned()));
                 // A step can fail for hours, for example because of another webhook that is away.
                 // Streams must not seem ready during this time if no replica leads.
-                if refused.is_some() || !(error.is_conflict() || seen.serves()) {
-                    let step = refused.map_or(step, Step::Stop);
-                    let written = self.settle(parent, &live, &seen, &step, key).await;
-                    if let Err(unwritten) = written {
-                        let error = pyramid_protocol::text::error_chain(&unwritten);
+                if refused.is_some() || !(error.is_conflict() || observed.is_serving()) {
+                    let step = refused.map_or(step, Step::Stall);
+                    let written = self.update_status(parent, &live, &observed, &step, key).await;
+                    if let Err(write_error) = written {
+                        let error = pyramid_protocol::text::error_chain(&write_error);
                         tracing::warn!(namespace, name, error, "the status is written later");
                     }
                 }
@@ -316,51 +325,52 @@ impl Shared {
     }
 
     /// Ends a pass: says how it stands.
-    async fn settle(
+    async fn update_status(
         &self,
         parent: Parent<'_>,
-        live: &Live,
-        seen: &Observed,
+        live: &LiveObjects,
+        observed: &Observed,
         step: &Step,
         key: &ObjectRef<Writer>,
     ) -> Result<(), Error> {
         let Parent { writer, name, namespace } = parent;
-        if step == &Step::Gone {
+        if step == &Step::Deleted {
             self.forget(namespace, name, key);
             return Ok(());
         }
-        let facts = Facts { parent, settings: &self.context.settings, live, seen, step };
+        let inputs =
+            StatusInputs { parent, settings: &self.context.settings, live, observed, step };
         let before = writer.status.clone().unwrap_or_default();
-        let after = facts.status(&now());
+        let after = inputs.status(&now());
         if after == before {
             return Ok(());
         }
         act::write_status(&self.context, parent, &after).await?;
-        for status::News { type_, reason, note } in status::news(&before, &after) {
-            self.context.tell(&writer.object_ref(&()), None, type_, &reason, note).await;
+        for status::StatusEvent { type_, reason, note } in status::status_events(&before, &after) {
+            self.context.publish_event(&writer.object_ref(&()), None, type_, &reason, note).await;
         }
         Ok(())
     }
 
     /// When to look again, without any event.
-    fn again(&self, step: &Step) -> Action {
+    fn requeue(&self, step: &Step) -> Action {
         let waits = self.context.settings.waits;
         let wait = match step {
             // Nothing tells when the Writer loses or finds its bucket, a Secret goes or comes, or
             // another Writer is stable again.
-            Step::Stable | Step::Stop(_) | Step::Wait(Wait::Rollout { .. }) => waits.stats(),
-            Step::Gone => return Action::await_change(),
+            Step::Stable | Step::Stall(_) | Step::Wait(WaitFor::Rollout { .. }) => waits.stats(),
+            Step::Deleted => return Action::await_change(),
             Step::Wait(_)
             | Step::AddFinalizer
             | Step::RemoveFinalizer
-            | Step::NameCluster { .. }
+            | Step::AssignClusterId { .. }
             | Step::AdoptCluster { .. }
             | Step::CreateKek
             | Step::ApplyTls
             | Step::ApplyChildren
             | Step::Bootstrap { .. }
             | Step::Recover { .. }
-            | Step::EndRecovery
+            | Step::ClearRecoveryApproval
             | Step::RecordMember { .. }
             | Step::StampClaim { .. }
             | Step::GrowClaim { .. }
@@ -372,7 +382,7 @@ impl Shared {
     }
 
     /// Tells whoever made an object that its spec cannot be read.
-    async fn refuse(
+    async fn report_invalid(
         &self,
         namespace: &str,
         name: &str,
@@ -381,11 +391,12 @@ impl Shared {
         let generation = invalid.metadata.generation.unwrap_or_default();
         // Always the same: else each writing would be a change, and lead to the next.
         let since = invalid.metadata.creation_timestamp.clone().unwrap_or_else(now);
-        let look = Observation { previous: &[], generation, now: since };
+        let observation = Observation { previous: &[], generation, now: since };
         let message = format!("the spec cannot be read: {}", invalid.error);
-        let conditions = [(types::READY, Truth::False), (types::STALLED, Truth::True)]
-            .map(|(r#type, truth)| look.condition(r#type, truth, reasons::INVALID_SPEC, &*message));
-        act::refuse(&self.context, namespace, name, &invalid.metadata, &conditions).await?;
+        let conditions = [(types::READY, False), (types::STALLED, True)].map(|(r#type, status)| {
+            observation.condition(r#type, status, reasons::INVALID_SPEC, &*message)
+        });
+        act::report_invalid(&self.context, namespace, name, &invalid.metadata, &conditions).await?;
         Ok(Action::await_change())
     }
 
@@ -398,7 +409,7 @@ impl Shared {
         loop {
             let mut list = api.list(&page).await.map_err(Error::kube("list Writers"))?;
             list.items.iter_mut().for_each(make_lean_writer);
-            readable.extend(list.items.into_iter().filter_map(|one| one.0.ok()));
+            readable.extend(list.items.into_iter().filter_map(|object| object.0.ok()));
             match list.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => page = page.continue_token(&token),
                 None => return Ok(rollout::blocker(writer, &readable, settings, now().0)),
@@ -407,10 +418,10 @@ impl Shared {
     }
 
     fn forget(&self, namespace: &str, name: &str, key: &ObjectRef<Writer>) {
-        let mut memory = self.memory.lock();
-        memory.failures.remove(key);
-        memory.applied.remove(key);
-        drop(memory);
+        let mut state = self.state.lock();
+        state.failures.remove(key);
+        state.applied.remove(key);
+        drop(state);
         self.context.writers.forget(namespace, name);
     }
 }
@@ -428,12 +439,10 @@ mod tests {
     #[test]
     fn a_replica_that_does_not_answer_is_called_again_soon_and_one_that_refuses_later() {
         let message = "m".to_owned();
-        let silent =
-            writer_client::Error::Unreachable { address: "a".to_owned(), message: message.clone() };
-        let wait =
-            |error: writer_client::Error| retries::doubled(20, Error::Admin(error).failure());
+        let silent = AdminError::Unreachable { address: "a".to_owned(), message: message.clone() };
+        let wait = |error: AdminError| retries::backoff(20, Error::Admin(error).failure());
         assert_eq!(wait(silent), Duration::from_secs(12));
-        assert_eq!(wait(writer_client::Error::OtherCluster { message }), Duration::from_secs(300));
+        assert_eq!(wait(AdminError::OtherCluster { message }), Duration::from_secs(300));
     }
 
     #[test]
@@ -456,19 +465,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_new_numbers_of_streams_are_told_once_in_five_seconds() {
-        let bound = Arc::new(Bound::default());
-        let mut told = std::pin::pin!(bindings(Arc::clone(&bound)));
-        assert_eq!(told.next().now_or_never(), None);
-        let begun = Instant::now();
+        let bound = Arc::new(StreamBindings::default());
+        let mut events = std::pin::pin!(bindings(Arc::clone(&bound)));
+        assert_eq!(events.next().now_or_never(), None);
+        let start = Instant::now();
         bound.replace(&[]);
-        told.next().await.unwrap();
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        events.next().await.unwrap();
+        assert_eq!(start.elapsed(), Duration::ZERO);
         bound.replace(&[]);
         bound.replace(&[]);
-        told.next().await.unwrap();
+        events.next().await.unwrap();
         // A timer of the runtime ends within a millisecond.
-        assert_eq!(begun.elapsed().as_secs(), 5);
-        assert!(tokio::time::timeout(10 * COUNT_AGAIN, told.next()).await.is_err());
+        assert_eq!(start.elapsed().as_secs(), 5);
+        assert!(tokio::time::timeout(10 * RECOUNT_INTERVAL, events.next()).await.is_err());
     }
 
     #[test]
@@ -536,33 +545,33 @@ mod tests {
     }
 
     /// A controller that reaches no Writer.
-    fn shared(client: kube::Client) -> Shared {
+    fn reconciler(client: kube::Client) -> Reconciler {
         let context = Arc::new(Context::for_tests(client, fixture::settings()));
-        Shared {
+        Reconciler {
             context,
             bound: Arc::default(),
-            memory: Mutex::default(),
+            state: Mutex::default(),
             eviction: AsyncMutex::default(),
         }
     }
 
     /// What a Writer says after one pass in which its children were answered with this code, and whether
     /// the pass failed.
-    async fn said_after(writer: &Writer, code: u16) -> (Vec<Value>, bool) {
+    async fn statuses_after(writer: &Writer, code: u16) -> (Vec<Value>, bool) {
         let (sender, mut statuses) = mpsc::channel(8);
         let client = server(writer, code, sender);
-        let shared = shared(client);
+        let reconciler = reconciler(client);
         let key = ObjectRef::new("billing").within("shop");
-        let failed = Box::pin(shared.visit("shop", "billing", &key)).await.is_err();
-        let said = std::iter::from_fn(|| statuses.try_recv().ok()).collect();
-        (said, failed)
+        let failed = Box::pin(reconciler.reconcile("shop", "billing", &key)).await.is_err();
+        let reported = std::iter::from_fn(|| statuses.try_recv().ok()).collect();
+        (reported, failed)
     }
 
     #[tokio::test]
     async fn a_refused_child_is_told_in_the_status() {
         for code in [400, 403, 422] {
-            let (said, failed) = said_after(&new_writer(), code).await;
-            let [status] = &*said else { panic!("{code}: {said:?}") };
+            let (reported, failed) = statuses_after(&new_writer(), code).await;
+            let [status] = &*reported else { panic!("{code}: {reported:?}") };
             assert!(failed);
             assert_eq!(status["observedGeneration"], 3, "{code}");
             let conditions = status["conditions"].as_array().unwrap();
@@ -578,7 +587,7 @@ mod tests {
             let message = conditions[0]["message"].as_str().unwrap();
             assert!(message.ends_with(": too much"), "{message}");
         }
-        assert_eq!(said_after(&new_writer(), 409).await, (vec![], true));
+        assert_eq!(statuses_after(&new_writer(), 409).await, (vec![], true));
     }
 
     /// Both managers of the status would write it again and again.
@@ -587,8 +596,8 @@ mod tests {
         let mut writer = new_writer();
         let since = fixture::from(json!("2030-01-01T00:00:00Z"));
         writer.status.as_mut().unwrap().recovery_point = Some(since);
-        let (said, _) = said_after(&writer, 403).await;
-        assert_eq!((said.len(), said[0].get("recoveryPoint")), (1, None));
+        let (reported, _) = statuses_after(&writer, 403).await;
+        assert_eq!((reported.len(), reported[0].get("recoveryPoint")), (1, None));
     }
 
     #[tokio::test]
@@ -597,13 +606,17 @@ mod tests {
             for (writer, reason) in
                 [(new_writer(), "Bootstrapping"), (fixture::writer(), "NoLeader")]
             {
-                let (said, failed) = said_after(&writer, code).await;
-                let [status] = &*said else { panic!("{code}: {said:?}") };
+                let (reported, failed) = statuses_after(&writer, code).await;
+                let [status] = &*reported else { panic!("{code}: {reported:?}") };
                 assert!(failed);
                 let conditions = status["conditions"].as_array().unwrap();
-                let ready = conditions.iter().find(|one| one["type"] == "Ready").unwrap();
+                let ready =
+                    conditions.iter().find(|condition| condition["type"] == "Ready").unwrap();
                 assert_eq!((&ready["status"], &ready["reason"]), (&json!("False"), &json!(reason)));
-                assert!(conditions.iter().all(|one| one["type"] != "Stalled"), "{conditions:?}");
+                assert!(
+                    conditions.iter().all(|condition| condition["type"] != "Stalled"),
+                    "{conditions:?}"
+                );
             }
         }
     }
@@ -618,13 +631,13 @@ mod tests {
     }
 
     impl Cluster {
-        fn answer(&mut self, method: &http::Method, path: &str, sent: Value) -> (u16, Value) {
+        fn response(&mut self, method: &http::Method, path: &str, sent: Value) -> (u16, Value) {
             let is = |end: &str| path.ends_with(end);
             let absent = || (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}));
             if is("/writers/billing/status") {
                 let conditions = sent["status"]["conditions"].as_array().unwrap();
                 let progressing =
-                    conditions.iter().find(|one| one["type"] == "Progressing").unwrap();
+                    conditions.iter().find(|condition| condition["type"] == "Progressing").unwrap();
                 self.history.push(progressing["reason"].as_str().unwrap().to_owned());
                 self.writer["status"] = sent["status"].clone();
                 (200, self.writer.clone())
@@ -661,7 +674,7 @@ mod tests {
     }
 
     /// What becomes of the outdated Pod of this Writer beside this other one.
-    async fn history_beside(writer: Writer, pod: Pod, other: Writer) -> Vec<String> {
+    async fn history_with(writer: Writer, pod: Pod, other: Writer) -> Vec<String> {
         let cluster = Arc::new(Mutex::new(Cluster {
             writer: json!(writer),
             pod: Some(json!(pod)),
@@ -669,10 +682,11 @@ mod tests {
             history: Vec::new(),
         }));
         let served = Arc::clone(&cluster);
-        let shared =
-            shared(fake_client(move |method, path, sent| served.lock().answer(method, path, sent)));
+        let reconciler = reconciler(fake_client(move |method, path, sent| {
+            served.lock().response(method, path, sent)
+        }));
         let key = ObjectRef::new("billing").within("shop");
-        Box::pin(shared.visit("shop", "billing", &key)).await.unwrap();
+        Box::pin(reconciler.reconcile("shop", "billing", &key)).await.unwrap();
         cluster.lock().history.clone()
     }
 
@@ -691,7 +705,7 @@ mod tests {
     #[tokio::test]
     async fn a_pod_that_serves_is_evicted_only_if_no_other_writer_has_trouble_with_its_update() {
         let history = |reason: &str| {
-            history_beside(fixture::writer(), fixture::pod(), progressing("first", reason))
+            history_with(fixture::writer(), fixture::pod(), progressing("first", reason))
         };
         // The other Writers can see it before the Pod goes.
         assert_eq!(history("Stable").await, ["RollingUpdate", "evicted", "RollingUpdate"]);
@@ -704,7 +718,7 @@ mod tests {
         let mut pod = fixture::pod();
         pod.status = None;
         let writer = progressing("billing", "RollingUpdate");
-        let history = history_beside(writer, pod, progressing("other", "RolloutBlocked")).await;
+        let history = history_with(writer, pod, progressing("other", "RolloutBlocked")).await;
         assert_eq!(history, ["evicted", "RollingUpdate"]);
     }
 }

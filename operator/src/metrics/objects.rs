@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::core::DeserializeGuard;
 use kube::runtime::reflector::Store;
 use kube::{Resource, ResourceExt};
-use pyramid_crds::condition::{Truth, find, types};
+use pyramid_crds::condition::{ConditionStatus, find, types};
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_telemetry::metrics::{Collector, Scrape};
 
@@ -19,7 +19,8 @@ use pyramid_telemetry::metrics::{Collector, Scrape};
 const WRITERS_MAX: usize = 1_000;
 
 /// What a condition can say.
-const TRUTHS: [Truth; 3] = [Truth::True, Truth::False, Truth::Unknown];
+const TRUTHS: [ConditionStatus; 3] =
+    [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
 /// Conditions that are there only while they hold.
 const ABSENT_IF_FALSE: [&str; 2] = [types::STALLED, types::DELETING];
 
@@ -83,7 +84,7 @@ impl Collector for Objects {
 }
 
 /// What is said of one object: all its types.
-type Said = Vec<(&'static str, Truth)>;
+type Said = Vec<(&'static str, ConditionStatus)>;
 
 /// A Writer.
 struct One {
@@ -167,7 +168,7 @@ impl Found {
 impl One {
     /// Labels and value: 1 for what a condition says, 0 for what it does not say.
     fn conditions(&self) -> Vec<([(&'static str, &str); 5], i64)> {
-        let labels = |r#type, truth: Truth| {
+        let labels = |r#type, truth: ConditionStatus| {
             [
                 ("kind", "Writer"),
                 ("namespace", self.namespace.as_str()),
@@ -176,7 +177,7 @@ impl One {
                 ("status", truth.as_str()),
             ]
         };
-        let of = |(r#type, is): &(&'static str, Truth)| {
+        let of = |(r#type, is): &(&'static str, ConditionStatus)| {
             TRUTHS.map(|truth| (labels(*r#type, truth), i64::from(truth == *is)))
         };
         self.said.iter().flat_map(of).collect()
@@ -208,10 +209,14 @@ fn look<K>(
 
 fn said(types: &[&'static str], conditions: &[Condition]) -> Said {
     let truth = |r#type: &'static str| {
-        let absent = if ABSENT_IF_FALSE.contains(&r#type) { Truth::False } else { Truth::Unknown };
+        let absent = if ABSENT_IF_FALSE.contains(&r#type) {
+            ConditionStatus::False
+        } else {
+            ConditionStatus::Unknown
+        };
         let found = find(conditions, r#type).map(|condition| condition.status.as_str());
         let of = |text: &str| TRUTHS.into_iter().find(|truth| truth.as_str() == text);
-        (r#type, found.map_or(absent, |text| of(text).unwrap_or(Truth::Unknown)))
+        (r#type, found.map_or(absent, |text| of(text).unwrap_or(ConditionStatus::Unknown)))
     };
     types.iter().map(|r#type| truth(r#type)).collect()
 }
@@ -219,9 +224,9 @@ fn said(types: &[&'static str], conditions: &[Condition]) -> Said {
 /// What the operator says of an object whose spec it cannot read.
 fn unreadable(types: &[&'static str]) -> Said {
     let truth = |r#type| match r#type {
-        types::STALLED => Truth::True,
-        types::READY | types::DELETING => Truth::False,
-        _ => Truth::Unknown,
+        types::STALLED => ConditionStatus::True,
+        types::READY | types::DELETING => ConditionStatus::False,
+        _ => ConditionStatus::Unknown,
     };
     types.iter().map(|r#type| (*r#type, truth(*r#type))).collect()
 }

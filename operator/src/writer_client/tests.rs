@@ -25,7 +25,7 @@ struct Script {
     put_subscriptions: VecDeque<pb::PutSubscriptionsResponse>,
     pages: VecDeque<pb::ListConfigResponse>,
     /// The `after` of each listing that was asked for.
-    asked_after: Vec<String>,
+    page_tokens: Vec<String>,
     stats: Vec<pb::WatchStatsResponse>,
     /// The term of each question for information.
     terms: Vec<Option<OperatorTerm>>,
@@ -45,7 +45,7 @@ impl Fake {
 }
 
 /// A call that no test makes.
-fn unasked<T>() -> Result<Response<T>, Status> {
+fn unexpected<T>() -> Result<Response<T>, Status> {
     Err(Status::internal("this call was not expected"))
 }
 
@@ -61,8 +61,8 @@ impl Admin for Fake {
         if self.script().is_silent {
             std::future::pending::<()>().await;
         }
-        let answer = self.script().infos.pop_front().expect("an answer for each call");
-        answer.map(Response::new)
+        let response = self.script().infos.pop_front().expect("an answer for each call");
+        response.map(Response::new)
     }
 
     async fn bootstrap(
@@ -79,7 +79,7 @@ impl Admin for Fake {
         &self,
         _: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
-        unasked()
+        unexpected()
     }
 
     async fn put_streams(
@@ -118,8 +118,8 @@ impl Admin for Fake {
         &self,
         _: Request<pb::PutSubscriptionsRequest>,
     ) -> Result<Response<pb::PutSubscriptionsResponse>, Status> {
-        let answer = self.script().put_subscriptions.pop_front();
-        Ok(Response::new(answer.expect("an answer for each call")))
+        let response = self.script().put_subscriptions.pop_front();
+        Ok(Response::new(response.expect("an answer for each call")))
     }
 
     async fn delete_subscription(
@@ -142,7 +142,7 @@ impl Admin for Fake {
             return Ok(Response::new(pb::ListConfigResponse { objects: Vec::new(), next }));
         }
         let mut script = self.script();
-        script.asked_after.push(request.into_inner().after);
+        script.page_tokens.push(request.into_inner().after);
         let page = script.pages.pop_front();
         Ok(Response::new(page.ok_or_else(|| Status::unavailable("it stops"))?))
     }
@@ -153,8 +153,8 @@ impl Admin for Fake {
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
         let stats = std::mem::take(&mut self.script().stats);
         let (sender, receiver) = mpsc::channel(8);
-        for one in stats {
-            sender.try_send(Ok(one)).expect("there is room");
+        for response in stats {
+            sender.try_send(Ok(response)).expect("there is room");
         }
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -163,28 +163,28 @@ impl Admin for Fake {
         &self,
         _: Request<pb::AdoptRequest>,
     ) -> Result<Response<pb::AdoptResponse>, Status> {
-        unasked()
+        unexpected()
     }
 
     async fn add_learner(
         &self,
         _: Request<pb::AddLearnerRequest>,
     ) -> Result<Response<pb::AddLearnerResponse>, Status> {
-        unasked()
+        unexpected()
     }
 
     async fn change_membership(
         &self,
         _: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        unasked()
+        unexpected()
     }
 
     async fn transfer_leadership(
         &self,
         _: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
-        unasked()
+        unexpected()
     }
 }
 
@@ -207,14 +207,14 @@ impl Connect for Pipes {
     }
 }
 
-struct World {
+struct Fixture {
     fake: Fake,
     pipes: Arc<Pipes>,
     writers: Writers,
     _server: JoinSet<()>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let fake = Fake::default();
         let (sender, receiver) = mpsc::channel(8);
@@ -248,62 +248,62 @@ fn info(version: &str) -> pb::GetInfoResponse {
 
 #[tokio::test]
 async fn a_replica_is_called_by_its_headless_name_on_one_connection() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for version in ["1", "2"] {
-        world.fake.script().infos.push_back(Ok(info(version)));
-        assert_eq!(world.replica().get_info().await, Ok(info(version)));
+        fixture.fake.script().infos.push_back(Ok(info(version)));
+        assert_eq!(fixture.replica().get_info().await, Ok(info(version)));
     }
-    assert_eq!(world.opened(), 1);
+    assert_eq!(fixture.opened(), 1);
     assert_eq!(
-        *world.pipes.address.lock(),
+        *fixture.pipes.address.lock(),
         "billing-writer-0.billing-writer-peers.shop.svc.k8s.test:7402"
     );
 }
 
 #[tokio::test]
 async fn calls_tell_the_term_from_when_on_this_process_leads() {
-    let world = World::new();
-    let term = OperatorTerm::from_lease(1_764_000_000, 3);
-    let replica = world.replica();
+    let fixture = Fixture::new();
+    let term = OperatorTerm::of_lease(1_764_000_000, 3);
+    let replica = fixture.replica();
     for leads in [false, true] {
         if leads {
-            world.writers.lead(term);
+            fixture.writers.lead(term);
         }
-        world.fake.script().infos.push_back(Ok(info("1")));
+        fixture.fake.script().infos.push_back(Ok(info("1")));
         assert_eq!(replica.get_info().await, Ok(info("1")));
     }
-    assert_eq!(world.fake.script().terms, [None, Some(term)]);
+    assert_eq!(fixture.fake.script().terms, [None, Some(term)]);
 }
 
 #[tokio::test]
 async fn a_refusal_keeps_the_connection_and_a_broken_one_is_opened_again() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let refused = Refusal::new(Reason::Unavailable, "it starts").with_retry_after_ms(250);
-    let answers = [Err(refused.into()), Ok(info("1"))];
-    world.fake.script().infos.extend(answers);
-    let error = world.replica().get_info().await.unwrap_err();
+    let responses = [Err(refused.into()), Ok(info("1"))];
+    fixture.fake.script().infos.extend(responses);
+    let error = fixture.replica().get_info().await.unwrap_err();
     let message = "it starts".to_owned();
-    assert_eq!(error, Error::Later { message, retry_after: Duration::from_millis(250) });
-    assert!(world.replica().get_info().await.is_ok());
-    assert_eq!(world.opened(), 1);
+    assert_eq!(error, AdminError::Unavailable { message, retry_after: Duration::from_millis(250) });
+    assert!(fixture.replica().get_info().await.is_ok());
+    assert_eq!(fixture.opened(), 1);
 
-    let answers = [Err(Status::unavailable("reset")), Ok(info("2"))];
-    world.fake.script().infos.extend(answers);
-    let error = world.replica().get_info().await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
-    assert_eq!(world.replica().get_info().await, Ok(info("2")));
-    assert_eq!(world.opened(), 2);
+    let responses = [Err(Status::unavailable("reset")), Ok(info("2"))];
+    fixture.fake.script().infos.extend(responses);
+    let error = fixture.replica().get_info().await.unwrap_err();
+    assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
+    assert_eq!(fixture.replica().get_info().await, Ok(info("2")));
+    assert_eq!(fixture.opened(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_says_nothing_is_given_up_after_five_seconds() {
-    let world = World::new();
-    world.fake.script().is_silent = true;
+    let fixture = Fixture::new();
+    fixture.fake.script().is_silent = true;
     let start = Instant::now();
-    let error = world.replica().get_info().await.unwrap_err();
+    let error = fixture.replica().get_info().await.unwrap_err();
     assert_eq!(
         error,
-        Error::Unreachable {
+        AdminError::Unreachable {
             address: "billing-writer-0.billing-writer-peers.shop.svc.k8s.test:7402".to_owned(),
             message: "nothing within 5s".to_owned(),
         }
@@ -313,91 +313,91 @@ async fn a_replica_that_says_nothing_is_given_up_after_five_seconds() {
 
 #[tokio::test]
 async fn connections_of_a_forgotten_writer_are_closed_and_no_others() {
-    let world = World::new();
-    world.fake.script().infos.extend([Ok(info("1")), Ok(info("2")), Ok(info("3"))]);
-    let other = || world.writers.replica("shop", "other-billing", 0).unwrap();
-    world.replica().get_info().await.unwrap();
+    let fixture = Fixture::new();
+    fixture.fake.script().infos.extend([Ok(info("1")), Ok(info("2")), Ok(info("3"))]);
+    let other = || fixture.writers.replica("shop", "other-billing", 0).unwrap();
+    fixture.replica().get_info().await.unwrap();
     other().get_info().await.unwrap();
-    world.writers.forget("shop", "billing");
+    fixture.writers.forget("shop", "billing");
     assert_eq!(
-        world.writers.shared.channels.lock().keys().collect::<Vec<_>>(),
+        fixture.writers.shared.channels.lock().keys().collect::<Vec<_>>(),
         ["other-billing-writer-0.other-billing-writer-peers.shop.svc.k8s.test:7402"]
     );
-    world.replica().get_info().await.unwrap();
-    assert_eq!(world.opened(), 3);
+    fixture.replica().get_info().await.unwrap();
+    assert_eq!(fixture.opened(), 3);
 }
 
 #[tokio::test]
 async fn each_declared_stream_has_its_own_result() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let stream = pb::StreamInfo { stream_id: 5, ..Default::default() };
     let refused = Refusal::new(Reason::AlreadyExists, "newer");
     let results = vec![
         pb::PutStreamResult { result: Some(PutResult::Stream(stream.clone())), created: true },
         pb::PutStreamResult { result: Some(PutResult::Refused(refused)), created: false },
     ];
-    let replica = world.replica();
-    world.fake.script().puts.push_back(pb::PutStreamsResponse { results: results.clone() });
+    let replica = fixture.replica();
+    fixture.fake.script().puts.push_back(pb::PutStreamsResponse { results: results.clone() });
     let two = vec![pb::PutStream::default(), pb::PutStream::default()];
     let done = replica.put_streams(CLUSTER, two.clone()).await.unwrap();
-    let conflict = Error::Conflict { message: "newer".to_owned() };
-    assert_eq!(done, [Ok(PutStreamDone { stream, created: true }), Err(conflict)]);
+    let conflict = AdminError::Conflict { message: "newer".to_owned() };
+    assert_eq!(done, [Ok(PutStreamOutcome { stream, created: true }), Err(conflict)]);
 
     let short = results.into_iter().take(1).collect();
-    world.fake.script().puts.push_back(pb::PutStreamsResponse { results: short });
+    fixture.fake.script().puts.push_back(pb::PutStreamsResponse { results: short });
     let error = replica.put_streams(CLUSTER, two).await.unwrap_err();
-    assert!(matches!(error, Error::Broken { .. }), "{error:?}");
+    assert!(matches!(error, AdminError::Internal { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn each_declared_subscription_has_its_own_result() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let refused = Some(Refusal::new(Reason::Invalid, "no streams"));
     let results =
         vec![pb::PutSubscriptionResult { refused: None }, pb::PutSubscriptionResult { refused }];
-    world.fake.script().put_subscriptions.push_back(pb::PutSubscriptionsResponse { results });
+    fixture.fake.script().put_subscriptions.push_back(pb::PutSubscriptionsResponse { results });
     let two = vec![pb::PutSubscription::default(), pb::PutSubscription::default()];
-    let done = world.replica().put_subscriptions(CLUSTER, two).await.unwrap();
-    assert_eq!(done, [Ok(()), Err(Error::Invalid { message: "no streams".to_owned() })]);
+    let done = fixture.replica().put_subscriptions(CLUSTER, two).await.unwrap();
+    assert_eq!(done, [Ok(()), Err(AdminError::Invalid { message: "no streams".to_owned() })]);
 }
 
 /// All objects of a listing, if it has an end.
-async fn listed(world: &World) -> Result<Vec<pb::ConfiguredObject>, Error> {
+async fn listed(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminError> {
     let mut objects = Vec::new();
-    world.replica().list_config(|page| objects.extend(page)).await?;
+    fixture.replica().list_config(|page| objects.extend(page)).await?;
     Ok(objects)
 }
 
 #[tokio::test]
 async fn a_listing_is_read_to_its_end() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let object = |name: &str| pb::ConfiguredObject { name: name.to_owned(), ..Default::default() };
     let first = pb::ListConfigResponse { objects: vec![object("a")], next: "stream a".to_owned() };
     let last = pb::ListConfigResponse { objects: vec![object("b")], next: String::new() };
-    world.fake.script().pages.extend([first.clone(), last]);
-    assert_eq!(listed(&world).await, Ok(vec![object("a"), object("b")]));
-    assert_eq!(world.fake.script().asked_after, ["", "stream a"]);
+    fixture.fake.script().pages.extend([first.clone(), last]);
+    assert_eq!(listed(&fixture).await, Ok(vec![object("a"), object("b")]));
+    assert_eq!(fixture.fake.script().page_tokens, ["", "stream a"]);
 
-    world.fake.script().pages.push_back(first);
-    let error = listed(&world).await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
+    fixture.fake.script().pages.push_back(first);
+    let error = listed(&fixture).await.unwrap_err();
+    assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
 }
 
 /// An empty object has two bytes, and three hundred in memory.
 #[tokio::test]
 async fn a_page_of_many_empty_objects_is_refused_before_it_is_decoded() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let page = |count: usize, next: &str| pb::ListConfigResponse {
         objects: vec![pb::ConfiguredObject::default(); count],
         next: next.to_owned(),
     };
-    world.fake.script().pages.push_back(page(ANSWER_BYTES_MAX / 2 + 1, ""));
-    assert!(listed(&world).await.is_err());
+    fixture.fake.script().pages.push_back(page(RESPONSE_BYTES_MAX / 2 + 1, ""));
+    assert!(listed(&fixture).await.is_err());
     // Many short pages are not better.
-    let pages = vec![page(ANSWER_BYTES_MAX / 2 - 10, "more"); 7];
-    world.fake.script().pages.extend(pages);
+    let pages = vec![page(RESPONSE_BYTES_MAX / 2 - 10, "more"); 7];
+    fixture.fake.script().pages.extend(pages);
     let message = "the Writer lists more than 200,000 objects".to_owned();
-    assert_eq!(listed(&world).await, Err(Error::Broken { message }));
+    assert_eq!(listed(&fixture).await, Err(AdminError::Internal { message }));
 }
 
 #[test]
@@ -430,44 +430,44 @@ fn a_page_with_the_longest_names_of_kubernetes_fits() {
     let objects = vec![object; PAGE_OBJECTS as usize];
     let page = pb::ListConfigResponse { objects, next: format!("subscription/{name}") };
     let len = page.encoded_len();
-    assert!(len <= ANSWER_BYTES_MAX, "{len}");
+    assert!(len <= RESPONSE_BYTES_MAX, "{len}");
 }
 
 /// Each page comes in time, and there is always another one.
 #[tokio::test(start_paused = true)]
 async fn a_listing_without_an_end_is_given_up_after_thirty_seconds() {
-    let world = World::new();
-    world.fake.script().is_endless = true;
+    let fixture = Fixture::new();
+    fixture.fake.script().is_endless = true;
     let start = Instant::now();
-    let error = listed(&world).await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
+    let error = listed(&fixture).await.unwrap_err();
+    assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
     assert_eq!(start.elapsed(), LISTING_TIMEOUT);
 }
 
 #[tokio::test]
 async fn the_first_numbers_are_taken_and_the_stream_is_left() {
-    let world = World::new();
-    let numbers = |stream_count| pb::WatchStatsResponse { stream_count, ..Default::default() };
-    world.fake.script().stats = vec![numbers(3), numbers(4)];
-    assert_eq!(world.replica().stats().await, Ok(numbers(3)));
-    let error = world.replica().stats().await.unwrap_err();
-    assert!(matches!(error, Error::Broken { .. }), "{error:?}");
+    let fixture = Fixture::new();
+    let stats = |stream_count| pb::WatchStatsResponse { stream_count, ..Default::default() };
+    fixture.fake.script().stats = vec![stats(3), stats(4)];
+    assert_eq!(fixture.replica().stats().await, Ok(stats(3)));
+    let error = fixture.replica().stats().await.unwrap_err();
+    assert!(matches!(error, AdminError::Internal { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn the_other_calls_say_what_to_do_next() {
-    let world = World::new();
-    let replica = world.replica();
+    let fixture = Fixture::new();
+    let replica = fixture.replica();
     assert_eq!(replica.bootstrap(CLUSTER).await, Ok(1));
     let message = "of another cluster".to_owned();
-    assert_eq!(replica.bootstrap([8; 16]).await, Err(Error::OtherCluster { message }));
+    assert_eq!(replica.bootstrap([8; 16]).await, Err(AdminError::OtherCluster { message }));
 
     assert_eq!(replica.delete_stream(CLUSTER, "shop/orders", 9).await, Ok(9));
     assert_eq!(replica.set_closed(CLUSTER, "shop/orders", 9, true).await, Ok(()));
     let message = "another id".to_owned();
     assert_eq!(
         replica.set_closed(CLUSTER, "shop/orders", 9, false).await,
-        Err(Error::Conflict { message })
+        Err(AdminError::Conflict { message })
     );
 
     let object =
@@ -476,17 +476,17 @@ async fn the_other_calls_say_what_to_do_next() {
     let message = "of another object".to_owned();
     assert_eq!(
         replica.delete_subscription(CLUSTER, "shop/s", object("theirs")).await,
-        Err(Error::Conflict { message })
+        Err(AdminError::Conflict { message })
     );
 }
 
 #[test]
 fn only_passing_failures_are_called_passing() {
-    let error = |reason| Error::from_refusal(Refusal::new(reason, ""));
+    let error = |reason| AdminError::from_refusal(Refusal::new(reason, ""));
     for reason in [Reason::NotLeader, Reason::WalFull, Reason::Unavailable, Reason::Dropped] {
-        assert!(error(reason).is_passing(), "{reason:?}");
+        assert!(error(reason).is_transient(), "{reason:?}");
     }
     for reason in [Reason::Foreign, Reason::Invalid, Reason::Internal, Reason::Unimplemented] {
-        assert!(!error(reason).is_passing(), "{reason:?}");
+        assert!(!error(reason).is_transient(), "{reason:?}");
     }
 }

@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use pyramid_crds::Stream;
 use pyramid_crds::condition::{self, find, types};
 use pyramid_crds::stream::{Retention, StreamSpec};
-use pyramid_crds::writer::Fate;
+use pyramid_crds::writer::DeletionPolicy;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{Bootstrap, other_streams};
 use pyramid_protocol::pb::v1 as pb;
@@ -237,12 +237,14 @@ impl Cluster {
             return Err(explain(self, &error, &Role::EDIT, namespace).await);
         }
         let (policy, records) = match stream.spec.deletion_policy {
-            Fate::Retain => (
+            DeletionPolicy::Retain => (
                 "Retain",
                 "the Writer keeps the records and refuses appends until a stream with this name \
                  is created again",
             ),
-            Fate::Delete => ("Delete", "the records are deleted from the Writer and the bucket"),
+            DeletionPolicy::Delete => {
+                ("Delete", "the records are deleted from the Writer and the bucket")
+            }
         };
         let json =
             json!({ "removed": format!("{namespace}/{local_name}"), "deletion_policy": policy });

@@ -81,8 +81,8 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     // Create Subscriptions whose Streams span two Writers or do not exist.
     shop.apply(&subscription("both", &["orders", "unserved"])).await?;
     let several = "pyramid-system/default, wiring/here; make one Subscription for each";
-    shop.wait_condition(BOTH, "ResolvedRefs", "False/SeveralWriters", several).await?;
-    shop.wait_condition(BOTH, "Stalled", "True/SeveralWriters", several).await?;
+    shop.wait_condition(BOTH, "ResolvedRefs", "False/MultipleWriters", several).await?;
+    shop.wait_condition(BOTH, "Stalled", "True/MultipleWriters", several).await?;
     shop.patch(BOTH, r#"{"spec": {"streams": [{"name": "orders"}]}}"#).await?;
     shop.wait_ready(&[BOTH]).await?;
     shop.apply(&subscription("refunded", &["refunds"])).await?;

@@ -18,7 +18,7 @@ const ISSUER_PORT: u16 = 8443;
 
 /// A Writer, and what its ConfigMap says about the object store.
 #[derive(Clone, Debug)]
-pub(crate) struct Known<'a> {
+pub(crate) struct WriterInfo<'a> {
     pub(crate) writer: &'a Writer,
     /// PEM.
     pub(crate) object_store_ca: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct Issuer<'a> {
 pub(crate) fn render(
     streams: &[&Stream],
     subscriptions: &[(&Subscription, WriterName)],
-    writers: &BTreeMap<WriterName, Known<'_>>,
+    writers: &BTreeMap<WriterName, WriterInfo<'_>>,
     issuer: Issuer<'_>,
 ) -> Bootstrap {
     let domain = issuer.cluster_domain;
@@ -52,16 +52,16 @@ pub(crate) fn render(
     for stream in streams {
         let own = stream.namespace().unwrap_or_default();
         let Some(name) = WriterName::bound_to(stream) else { continue };
-        let Some(known) = writers.get(&name).filter(|one| allows(one.writer, &own)) else {
+        let Some(entry) = writers.get(&name).filter(|entry| allows(entry.writer, &own)) else {
             continue;
         };
-        bootstrap.writers.insert(name.to_string(), address(&name, known, domain));
+        bootstrap.writers.insert(name.to_string(), address(&name, entry, domain));
         bootstrap.streams.insert(format!("{own}/{}", stream.name_any()), name.to_string());
     }
     for (subscription, name) in subscriptions {
-        let Some(known) = writers.get(name) else { continue };
+        let Some(entry) = writers.get(name) else { continue };
         let Some(place) = place(subscription, name) else { continue };
-        bootstrap.writers.insert(name.to_string(), address(name, known, domain));
+        bootstrap.writers.insert(name.to_string(), address(name, entry, domain));
         bootstrap.subscriptions.insert(subscription.name_any(), place);
     }
     bootstrap
@@ -74,32 +74,36 @@ pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<
 }
 
 /// Whether a service account of the namespace may use the Stream: whether [`namespaces_of`] has it.
-pub(super) fn concerns(stream: &Stream, namespace: &str) -> bool {
+pub(super) fn is_visible_in(stream: &Stream, namespace: &str) -> bool {
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let spec = &stream.spec;
     let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
     own == namespace
-        || lists.into_iter().flatten().flatten().any(|one| one.namespace_from(own) == namespace)
+        || lists
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|reference| reference.namespace_from(own) == namespace)
 }
 
-fn address(name: &WriterName, known: &Known<'_>, cluster_domain: &str) -> WriterAddress {
+fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> WriterAddress {
     let WriterName { namespace, name } = name;
     let replica = |ordinal| {
         let host = format!("{name}-writer-{ordinal}.{name}-writer-peers.{namespace}.svc");
         format!("{host}.{cluster_domain}:{CLIENT_PORT}")
     };
-    let spec = &known.writer.spec;
+    let spec = &entry.writer.spec;
     let endpoint = spec.object_storage.endpoint.as_deref().unwrap_or_default();
     WriterAddress {
         replicas: (0..spec.replicas).map(replica).collect(),
-        object_store_ca: known.object_store_ca.clone(),
+        object_store_ca: entry.object_store_ca.clone(),
         object_store_http: endpoint.starts_with("http://"),
     }
 }
 
 /// Objects that are there, and of which the operator cannot say anew where they lie.
 #[derive(Debug, Default)]
-pub(super) struct Doubts {
+pub(super) struct Unresolved {
     /// `namespace/name`.
     pub(super) streams: BTreeSet<String>,
     /// Names in the namespace.
@@ -107,9 +111,9 @@ pub(super) struct Doubts {
 }
 
 /// Adds what was said of them `before`, unless something is said of them now.
-pub(super) fn keep(now: &mut Bootstrap, before: &Bootstrap, doubts: &Doubts) {
+pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &Unresolved) {
     let mut writers = BTreeSet::new();
-    for name in &doubts.streams {
+    for name in &unresolved.streams {
         let writer = before.writer_of(name).filter(|_| !now.streams.contains_key(name));
         if let Some(writer) = writer {
             now.streams.insert(name.clone(), writer.to_owned());
@@ -117,7 +121,7 @@ pub(super) fn keep(now: &mut Bootstrap, before: &Bootstrap, doubts: &Doubts) {
         }
     }
     for (name, place) in &before.subscriptions {
-        if doubts.subscriptions.contains(name) && !now.subscriptions.contains_key(name) {
+        if unresolved.subscriptions.contains(name) && !now.subscriptions.contains_key(name) {
             now.subscriptions.insert(name.clone(), place.clone());
             writers.insert(place.writer.as_str());
         }
@@ -142,11 +146,11 @@ const PUNCTUATION: usize = 6;
 ///
 /// What belongs to `own`, the namespace of the ConfigMap, comes first. The other namespaces follow
 /// by their length, the shortest first: a namespace that lists many streams displaces no other one.
-pub(super) fn fit(all: Bootstrap, own: &str, room: usize) -> Bootstrap {
+pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap {
     let Bootstrap { trust_domain, issuer, writers, subscriptions, streams, omitted: _ } = all;
     let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
-    let left = room.saturating_sub(bootstrap.to_json().len() + MAPS_BYTES);
-    let mut fitted = Fitted { bootstrap, addresses: writers, left };
+    let remaining = capacity.saturating_sub(bootstrap.to_json().len() + MAPS_BYTES);
+    let mut fitted = Packer { bootstrap, addresses: writers, remaining };
     for (name, place) in subscriptions {
         if fitted.admit(&place.writer, entry_len(&name, &place)) {
             fitted.bootstrap.subscriptions.insert(name, place);
@@ -155,7 +159,7 @@ pub(super) fn fit(all: Bootstrap, own: &str, room: usize) -> Bootstrap {
     let mut namespaces: Vec<_> = by_namespace(streams).into_iter().collect();
     namespaces.sort_by_cached_key(|(name, streams)| (name != own, fitted.len_of(streams)));
     for (name, streams) in namespaces {
-        let mut share = if name == own { room } else { SHARE_BYTES_MAX };
+        let mut share = if name == own { capacity } else { SHARE_BYTES_MAX };
         for (stream, writer) in streams {
             let len = entry_len(&stream, &writer);
             if len > share {
@@ -169,26 +173,26 @@ pub(super) fn fit(all: Bootstrap, own: &str, room: usize) -> Bootstrap {
     fitted.bootstrap
 }
 
-struct Fitted {
+struct Packer {
     bootstrap: Bootstrap,
     /// Of all Writers.
     addresses: BTreeMap<String, WriterAddress>,
     /// Unit: bytes.
-    left: usize,
+    remaining: usize,
 }
 
-impl Fitted {
+impl Packer {
     /// Takes `len` bytes for an entry, and more for the address of its Writer if that is not there
     /// yet. Returns false if there is too little room.
     fn admit(&mut self, writer: &str, len: usize) -> bool {
         let writers = &mut self.bootstrap.writers;
         let address = self.addresses.get(writer).filter(|_| !writers.contains_key(writer));
         let len = len + address.map_or(0, |address| entry_len(writer, address));
-        let Some(left) = self.left.checked_sub(len) else {
+        let Some(remaining) = self.remaining.checked_sub(len) else {
             self.bootstrap.omitted += 1;
             return false;
         };
-        self.left = left;
+        self.remaining = remaining;
         if let Some(address) = address {
             writers.insert(writer.to_owned(), address.clone());
         }
@@ -272,8 +276,8 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             objectStorage: {bucket: abc, endpoint: 'http://s3:8333'}}";
         let [a, b] = [writer("a", spec), writer("b", ALL)];
         let writers = [
-            (name("a"), Known { writer: &a, object_store_ca: None }),
-            (name("b"), Known { writer: &b, object_store_ca: Some("PEM".into()) }),
+            (name("a"), WriterInfo { writer: &a, object_store_ca: None }),
+            (name("b"), WriterInfo { writer: &b, object_store_ca: Some("PEM".into()) }),
         ];
         let orders = stream("shop", "orders", &on("a"));
         let bare = stream("shop", "bare", "{}");
@@ -307,7 +311,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     fn a_stream_whose_writer_is_absent_or_refuses_it_is_left_out() {
         let orders = stream("shop", "orders", &on("a"));
         let named = |writer: &Writer, key: WriterName| {
-            let writers = [(key, Known { writer, object_store_ca: None })].into();
+            let writers = [(key, WriterInfo { writer, object_store_ca: None })].into();
             render(&[&orders], &[], &writers, ISSUER).streams.len()
         };
         assert_eq!(named(&writer("a", ALL), name("a")), 1);
@@ -322,8 +326,8 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             managers: [{namespace: ops, serviceAccount: m}]}";
         let orders = stream("shop", "orders", spec);
         let expected = ["bank", "ops", "shop", "web"].map(str::to_owned);
-        assert!(expected.iter().all(|namespace| concerns(&orders, namespace)));
-        assert!(!concerns(&orders, "other"));
+        assert!(expected.iter().all(|namespace| is_visible_in(&orders, namespace)));
+        assert!(!is_visible_in(&orders, "other"));
         assert_eq!(namespaces_of(&orders), expected.into());
         assert_eq!(namespaces_of(&stream("shop", "orders", "{}")), ["shop".to_owned()].into());
     }
@@ -366,11 +370,11 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             subscriptions: [("known".to_owned(), place_at(2))].into(),
             ..Bootstrap::default()
         };
-        let doubts = Doubts {
+        let unresolved = Unresolved {
             streams: named(["s/kept", "s/known"]),
             subscriptions: named(["kept", "known"]),
         };
-        keep(&mut now, &before, &doubts);
+        carry_over(&mut now, &before, &unresolved);
         let expected = Bootstrap {
             writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:2"))]
                 .into(),
@@ -384,7 +388,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         assert_eq!(now, expected);
     }
 
-    const ROOM: usize = 1_000_000;
+    const CAPACITY: usize = 1_000_000;
 
     fn address_with_ca(ca_len: usize) -> WriterAddress {
         WriterAddress {
@@ -410,23 +414,24 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         (0..count).map(stream).collect()
     }
 
-    fn one(name: &str) -> (String, &'static str) {
+    fn stream_in_w(name: &str) -> (String, &'static str) {
         (name.to_owned(), "a/w")
     }
 
     #[test]
     fn a_hundred_thousand_streams_of_one_writer_take_one_entry() {
-        let streams = (0..100_000).map(|number| one(&format!("shop/{number}")));
-        let fitted = fit(bootstrap(streams.chain([("shop/x".to_owned(), "a/v")])), "shop", ROOM);
-        let expected = bootstrap([one("shop/*"), ("shop/x".to_owned(), "a/v")]);
+        let streams = (0..100_000).map(|number| stream_in_w(&format!("shop/{number}")));
+        let fitted =
+            fit_into(bootstrap(streams.chain([("shop/x".to_owned(), "a/v")])), "shop", CAPACITY);
+        let expected = bootstrap([stream_in_w("shop/*"), ("shop/x".to_owned(), "a/v")]);
         assert_eq!(fitted, expected);
     }
 
     #[test]
     fn another_namespace_cannot_fill_the_config_map() {
         let mut all = many("evil", 50_000);
-        all.extend([one("bank/bills"), one("shop/orders")]);
-        let fitted = fit(bootstrap(all), "shop", ROOM);
+        all.extend([stream_in_w("bank/bills"), stream_in_w("shop/orders")]);
+        let fitted = fit_into(bootstrap(all), "shop", CAPACITY);
         assert_eq!(fitted.writer_of("shop/orders"), Some("a/w"));
         assert_eq!(fitted.writer_of("bank/bills"), Some("a/w"));
         assert!(fitted.omitted > 20_000, "{}", fitted.omitted);
@@ -436,34 +441,35 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
 
     #[test]
     fn many_namespaces_displace_neither_the_own_streams_nor_those_with_few() {
-        let room = 4 * SHARE_BYTES_MAX;
+        let capacity = 4 * SHARE_BYTES_MAX;
         let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
-        let mut all = bootstrap(others.chain([one("zoo/bills"), one("shop/orders")]));
+        let mut all =
+            bootstrap(others.chain([stream_in_w("zoo/bills"), stream_in_w("shop/orders")]));
         let place = SubscriptionPlace { writer: "a/w".to_owned(), port: 1 };
         all.subscriptions.insert("projector".to_owned(), place.clone());
-        let fitted = fit(all, "shop", room);
+        let fitted = fit_into(all, "shop", capacity);
         assert_eq!(fitted.subscriptions, [("projector".to_owned(), place)].into());
         for stream in ["shop/orders", "zoo/bills"] {
             assert_eq!(fitted.writer_of(stream), Some("a/w"), "{stream}");
         }
         let len = fitted.to_json().len();
-        assert!(len <= room && len > room / 2, "{len}");
+        assert!(len <= capacity && len > capacity / 2, "{len}");
     }
 
     #[test]
     fn a_writer_whose_address_is_too_long_is_left_out_with_its_streams() {
-        let mut all = bootstrap([("evil/a".to_owned(), "a/v"), one("shop/orders")]);
-        all.writers.insert("a/v".to_owned(), address_with_ca(ROOM));
-        let mut expected = Bootstrap { omitted: 1, ..bootstrap([one("shop/*")]) };
+        let mut all = bootstrap([("evil/a".to_owned(), "a/v"), stream_in_w("shop/orders")]);
+        all.writers.insert("a/v".to_owned(), address_with_ca(CAPACITY));
+        let mut expected = Bootstrap { omitted: 1, ..bootstrap([stream_in_w("shop/*")]) };
         expected.writers.remove("a/v");
-        assert_eq!(fit(all, "shop", ROOM), expected);
+        assert_eq!(fit_into(all, "shop", CAPACITY), expected);
     }
 
     #[test]
     fn the_own_namespace_may_fill_the_config_map_and_no_more() {
-        let fitted = fit(bootstrap(many("shop", 100_000)), "shop", ROOM);
+        let fitted = fit_into(bootstrap(many("shop", 100_000)), "shop", CAPACITY);
         let len = fitted.to_json().len();
-        assert!(len <= ROOM && len > ROOM - 10_000, "{len}");
+        assert!(len <= CAPACITY && len > CAPACITY - 10_000, "{len}");
         assert_eq!(fitted.streams.len() + fitted.omitted, 50_001);
     }
 }

@@ -21,44 +21,48 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, timeout};
 
-use super::writers::{Founded, WriterName};
-use crate::writer_client;
+use super::writers::{WriterName, WriterTarget};
+use crate::writer_client::{self, AdminError};
 
 /// A Writer that has just failed to answer is not asked again at once: its objects would hold up those of other
 /// Writers. The next listing that is read ends this.
-const FAILURE_HOLDS: Duration = Duration::from_secs(30);
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
 /// An object waits so long for the first listing. One that takes longer is read for the numbers.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What kind of declaration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Kind {
+pub(crate) enum ObjectKind {
     Stream,
     Subscription,
 }
 
 /// A declaration in a Writer: that of the object with this namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Name {
-    pub(crate) kind: Kind,
+pub(crate) struct ObjectKey {
+    pub(crate) kind: ObjectKind,
     pub(crate) namespace: String,
     pub(crate) name: String,
 }
 
-impl Name {
+impl ObjectKey {
     pub(crate) fn stream(namespace: &str, name: &str) -> Self {
-        Self { kind: Kind::Stream, namespace: namespace.to_owned(), name: name.to_owned() }
+        Self { kind: ObjectKind::Stream, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
     pub(crate) fn subscription(namespace: &str, name: &str) -> Self {
-        Self { kind: Kind::Subscription, namespace: namespace.to_owned(), name: name.to_owned() }
+        Self {
+            kind: ObjectKind::Subscription,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }
     }
 
     /// What a listing names. `None`: not a declaration of an object, and so none of ours.
     fn listed(object: &pb::ConfiguredObject) -> Option<Self> {
         let kind = match object.kind.as_str() {
-            "stream" => Kind::Stream,
-            "subscription" => Kind::Subscription,
+            "stream" => ObjectKind::Stream,
+            "subscription" => ObjectKind::Subscription,
             _ => return None,
         };
         let (namespace, name) = object.name.split_once('/')?;
@@ -67,7 +71,7 @@ impl Name {
 }
 
 /// As the Writer knows it.
-impl fmt::Display for Name {
+impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
     }
@@ -75,19 +79,19 @@ impl fmt::Display for Name {
 
 /// What a Writer holds of one name.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Declared {
+pub(crate) struct Declaration {
     /// The object that has declared it last.
     pub(crate) object: pb::ObjectRef,
     pub(crate) content_sha256: Bytes,
     /// Streams only; 0 otherwise.
     pub(crate) stream_id: u64,
     /// Streams only.
-    pub(crate) info: Option<StreamNumbers>,
+    pub(crate) info: Option<StreamStats>,
 }
 
 /// What the Writer says of a stream, as far as the operator uses it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StreamNumbers {
+pub(crate) struct StreamStats {
     /// It takes no appends.
     pub(crate) closed: bool,
     pub(crate) first_offset: u64,
@@ -99,7 +103,7 @@ pub(crate) struct StreamNumbers {
     pub(crate) unshipped_since_ms: u64,
 }
 
-impl From<&pb::StreamInfo> for StreamNumbers {
+impl From<&pb::StreamInfo> for StreamStats {
     fn from(info: &pb::StreamInfo) -> Self {
         Self {
             closed: info.closed,
@@ -111,9 +115,9 @@ impl From<&pb::StreamInfo> for StreamNumbers {
     }
 }
 
-impl Declared {
+impl Declaration {
     /// Whether it is this declaration of this object.
-    pub(crate) fn is(&self, wanted: &Wanted) -> bool {
+    pub(crate) fn matches(&self, wanted: &DesiredState) -> bool {
         self.object == wanted.object && self.content_sha256 == wanted.content_sha256
     }
 
@@ -125,16 +129,16 @@ impl Declared {
 
 /// What a Writer should hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredState {
     pub(crate) object: pb::ObjectRef,
     pub(crate) content_sha256: Bytes,
 }
 
-impl Wanted {
+impl DesiredState {
     /// Returns the declaration that the Writer holds after it has accepted this one.
-    pub(crate) fn declared(&self, stream_id: u64, info: Option<StreamNumbers>) -> Declared {
+    pub(crate) fn declared(&self, stream_id: u64, info: Option<StreamStats>) -> Declaration {
         let Self { object, content_sha256 } = self.clone();
-        Declared { object, content_sha256, stream_id, info }
+        Declaration { object, content_sha256, stream_id, info }
     }
 
     pub(crate) fn stream(put: &pb::PutStream) -> Self {
@@ -176,23 +180,23 @@ fn sha256(content: &impl Message) -> Bytes {
 
 /// What is known of a name in a Writer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Known {
+pub(crate) struct DeclarationState {
     /// `None`: it holds nothing of this name.
-    pub(crate) declared: Option<Declared>,
+    pub(crate) declared: Option<Declaration>,
     /// What this process has put there last: if the Writer holds something else, somebody or
     /// something has changed it.
-    pub(crate) put: Option<Wanted>,
+    pub(crate) put: Option<DesiredState>,
 }
 
 /// All Writers. Kept by cluster id too: a Writer that was made anew holds nothing of the old one.
 #[derive(Default)]
-pub(crate) struct Configured {
-    writers: Mutex<HashMap<Founded, Arc<View>>>,
+pub(crate) struct DeclarationCache {
+    writers: Mutex<HashMap<WriterTarget, Arc<WriterState>>>,
 }
 
 /// One Writer.
 #[derive(Default)]
-struct View {
+struct WriterState {
     state: Mutex<State>,
     /// Held while the first listing is read, so that it is read once.
     reading: AsyncMutex<()>,
@@ -202,17 +206,17 @@ struct View {
 struct State {
     /// Whether a listing was read at all.
     is_read: bool,
-    entries: HashMap<Name, Entry>,
+    entries: HashMap<ObjectKey, Entry>,
     /// Counts our changes.
     changes: u64,
     /// Counts the listings that were started.
     listings: u64,
-    failed: Option<(Instant, writer_client::Error)>,
+    failed: Option<(Instant, AdminError)>,
 }
 
 #[derive(Default)]
 struct Entry {
-    known: Known,
+    known: DeclarationState,
     /// [`State::changes`] when we changed it.
     changed: u64,
     /// The newest listing that has it.
@@ -227,16 +231,16 @@ struct Entry {
 struct Listing {
     number: u64,
     /// [`State::changes`] when it was started. What we have changed since is newer than the listing.
-    begun: u64,
+    changes_at_start: u64,
 }
 
 impl State {
-    fn known(&self, name: &Name) -> Known {
+    fn known(&self, name: &ObjectKey) -> DeclarationState {
         self.entries.get(name).map(|entry| entry.known.clone()).unwrap_or_default()
     }
 }
 
-impl Configured {
+impl DeclarationCache {
     /// What the Writer holds of a name; reads its listing if that was not done yet.
     ///
     /// # Errors
@@ -245,9 +249,9 @@ impl Configured {
     pub(crate) async fn known(
         &self,
         writers: &writer_client::Writers,
-        writer: &Founded,
-        name: &Name,
-    ) -> Result<Known, writer_client::Error> {
+        writer: &WriterTarget,
+        name: &ObjectKey,
+    ) -> Result<DeclarationState, AdminError> {
         let view = self.view(writer);
         let _reading = view.reading.lock().await;
         {
@@ -256,7 +260,7 @@ impl Configured {
                 return Ok(state.known(name));
             }
             if let Some((_, error)) =
-                state.failed.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_HOLDS)
+                state.failed.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_CACHE_TTL)
             {
                 return Err(error.clone());
             }
@@ -264,8 +268,7 @@ impl Configured {
         let read = timeout(FIRST_LISTING_TIMEOUT, Box::pin(self.read(writers, writer))).await;
         read.unwrap_or_else(|_elapsed| {
             let message = "its listing is not read yet".to_owned();
-            let error =
-                writer_client::Error::Unreachable { address: writer.name.to_string(), message };
+            let error = AdminError::Unreachable { address: writer.name.to_string(), message };
             view.state.lock().failed = Some((Instant::now(), error.clone()));
             Err(error)
         })?;
@@ -280,15 +283,15 @@ impl Configured {
     pub(crate) async fn read(
         &self,
         writers: &writer_client::Writers,
-        writer: &Founded,
-    ) -> Result<Vec<Name>, writer_client::Error> {
-        let listing = self.begin(writer);
+        writer: &WriterTarget,
+    ) -> Result<Vec<ObjectKey>, AdminError> {
+        let listing = self.start_listing(writer);
         let listed = async {
             let replica = writer.replica(writers)?;
-            replica.list_config(|page| self.take_in(writer, listing, page)).await
+            replica.list_config(|page| self.add_page(writer, listing, page)).await
         };
         match listed.await {
-            Ok(()) => Ok(self.end(writer, listing)),
+            Ok(()) => Ok(self.finish_listing(writer, listing)),
             Err(error) => {
                 self.view(writer).state.lock().failed = Some((Instant::now(), error.clone()));
                 Err(error)
@@ -297,9 +300,9 @@ impl Configured {
     }
 
     /// The Writer answers again: whoever wants to know may ask at once.
-    pub(crate) fn answers(&self, writer: &WriterName) {
+    pub(crate) fn clear_failure(&self, writer: &WriterName) {
         let writers = self.writers.lock();
-        for (_, view) in writers.iter().filter(|(one, _)| one.name == *writer) {
+        for (_, view) in writers.iter().filter(|(other, _)| other.name == *writer) {
             view.state.lock().failed = None;
         }
     }
@@ -307,9 +310,9 @@ impl Configured {
     /// The names for which `is_wanted` holds, among all that the Writer is known to hold.
     pub(crate) fn names(
         &self,
-        writer: &Founded,
-        is_wanted: impl Fn(&Name, &Declared) -> bool,
-    ) -> Vec<Name> {
+        writer: &WriterTarget,
+        is_wanted: impl Fn(&ObjectKey, &Declaration) -> bool,
+    ) -> Vec<ObjectKey> {
         let view = self.view(writer);
         let state = view.state.lock();
         let found = state.entries.iter().filter(|(name, entry)| {
@@ -321,55 +324,66 @@ impl Configured {
     /// The numbers of a stream, if the object with this uid has declared it last.
     pub(crate) fn numbers(
         &self,
-        writer: &Founded,
-        name: &Name,
+        writer: &WriterTarget,
+        name: &ObjectKey,
         uid: &str,
-    ) -> Option<StreamNumbers> {
+    ) -> Option<StreamStats> {
         let declared = self.declared(writer, name)?;
         declared.info.filter(|_| declared.object.uid == uid)
     }
 
     /// [`StreamNumbers::unshipped_since_ms`] of the stream that has waited longest. `None`: the listing of the
     /// Writer was not read yet.
-    pub(crate) fn unshipped_since_ms(&self, writer: &Founded) -> Option<u64> {
+    pub(crate) fn unshipped_since_ms(&self, writer: &WriterTarget) -> Option<u64> {
         let view = self.view(writer);
         let state = view.state.lock();
-        let streams = state.entries.values().filter_map(|one| one.known.declared.as_ref()?.info);
+        let streams =
+            state.entries.values().filter_map(|entry| entry.known.declared.as_ref()?.info);
         let oldest = streams.map(|info| info.unshipped_since_ms).filter(|ms| *ms > 0).min();
         state.is_read.then(|| oldest.unwrap_or(0))
     }
 
     /// What the Writer is known to hold of this name.
-    pub(crate) fn declared(&self, writer: &Founded, name: &Name) -> Option<Declared> {
+    pub(crate) fn declared(&self, writer: &WriterTarget, name: &ObjectKey) -> Option<Declaration> {
         self.view(writer).state.lock().known(name).declared
     }
 
     /// Whether the Writer is known to hold something of this name.
-    pub(crate) fn holds(&self, writer: &Founded, name: &Name) -> bool {
+    pub(crate) fn holds(&self, writer: &WriterTarget, name: &ObjectKey) -> bool {
         self.declared(writer, name).is_some()
     }
 
     /// The Writers among `writers` that are known to hold something of this name.
-    pub(crate) fn holders<'a>(&self, writers: &'a [Founded], name: &Name) -> Vec<&'a Founded> {
+    pub(crate) fn holders<'a>(
+        &self,
+        writers: &'a [WriterTarget],
+        name: &ObjectKey,
+    ) -> Vec<&'a WriterTarget> {
         writers.iter().filter(|writer| self.holds(writer, name)).collect()
     }
 
     /// We have declared this.
-    pub(crate) fn put(&self, writer: &Founded, name: &Name, wanted: Wanted, declared: Declared) {
+    pub(crate) fn put(
+        &self,
+        writer: &WriterTarget,
+        name: &ObjectKey,
+        wanted: DesiredState,
+        declared: Declaration,
+    ) {
         self.change(writer, name, |known| {
-            *known = Known { declared: Some(declared), put: Some(wanted) };
+            *known = DeclarationState { declared: Some(declared), put: Some(wanted) };
         });
     }
 
     /// The Stream with this uid has found records of an earlier one.
-    pub(crate) fn reattached(&self, writer: &Founded, name: &Name, uid: String) {
+    pub(crate) fn reattached(&self, writer: &WriterTarget, name: &ObjectKey, uid: String) {
         let view = self.view(writer);
         let mut state = view.state.lock();
         state.entries.entry(name.clone()).or_default().reattached = Some(uid);
     }
 
     /// Whether the Stream with this uid has found records of an earlier one, in any Writer.
-    pub(crate) fn is_reattached(&self, name: &Name, uid: Option<&str>) -> bool {
+    pub(crate) fn is_reattached(&self, name: &ObjectKey, uid: Option<&str>) -> bool {
         uid.is_some()
             && self.writers.lock().values().any(|view| {
                 let state = view.state.lock();
@@ -378,9 +392,10 @@ impl Configured {
     }
 
     /// We have closed or opened the stream.
-    pub(crate) fn set_closed(&self, writer: &Founded, name: &Name, closed: bool) {
+    pub(crate) fn set_closed(&self, writer: &WriterTarget, name: &ObjectKey, closed: bool) {
         self.change(writer, name, |known| {
-            if let Some(info) = known.declared.as_mut().and_then(|one| one.info.as_mut()) {
+            if let Some(info) = known.declared.as_mut().and_then(|declared| declared.info.as_mut())
+            {
                 info.closed = closed;
             }
             if closed {
@@ -391,19 +406,26 @@ impl Configured {
     }
 
     /// We have removed it.
-    pub(crate) fn removed(&self, writer: &Founded, name: &Name) {
-        self.change(writer, name, |known| *known = Known::default());
+    pub(crate) fn removed(&self, writer: &WriterTarget, name: &ObjectKey) {
+        self.change(writer, name, |known| *known = DeclarationState::default());
     }
 
     /// Keeps only what is known of these.
-    pub(crate) fn retain(&self, writers: &[Founded]) {
-        let is_one = |known: &Founded| {
-            writers.iter().any(|one| one.name == known.name && one.cluster_id == known.cluster_id)
+    pub(crate) fn retain(&self, writers: &[WriterTarget]) {
+        let is_one = |known: &WriterTarget| {
+            writers
+                .iter()
+                .any(|other| other.name == known.name && other.cluster_id == known.cluster_id)
         };
         self.writers.lock().retain(|known, _| is_one(known));
     }
 
-    fn change(&self, writer: &Founded, name: &Name, change: impl FnOnce(&mut Known)) {
+    fn change(
+        &self,
+        writer: &WriterTarget,
+        name: &ObjectKey,
+        change: impl FnOnce(&mut DeclarationState),
+    ) {
         let view = self.view(writer);
         let mut state = view.state.lock();
         state.changes += 1;
@@ -413,31 +435,31 @@ impl Configured {
         change(&mut entry.known);
     }
 
-    fn begin(&self, writer: &Founded) -> Listing {
+    fn start_listing(&self, writer: &WriterTarget) -> Listing {
         let view = self.view(writer);
         let mut state = view.state.lock();
         state.listings += 1;
-        Listing { number: state.listings, begun: state.changes }
+        Listing { number: state.listings, changes_at_start: state.changes }
     }
 
     /// Takes in one page of a listing.
-    fn take_in(&self, writer: &Founded, listing: Listing, page: Vec<pb::ConfiguredObject>) {
+    fn add_page(&self, writer: &WriterTarget, listing: Listing, page: Vec<pb::ConfiguredObject>) {
         let view = self.view(writer);
         let mut state = view.state.lock();
         for listed in page {
-            let Some(name) = Name::listed(&listed) else { continue };
+            let Some(name) = ObjectKey::listed(&listed) else { continue };
             let pb::ConfiguredObject { object, content_sha256, stream_id, stream, .. } = listed;
-            let declared = Declared {
+            let declared = Declaration {
                 object: object.unwrap_or_default(),
                 // A copy: the decoded bytes are a part of the whole page, and would keep it.
                 content_sha256: Bytes::copy_from_slice(&content_sha256),
                 stream_id,
-                info: stream.as_ref().map(StreamNumbers::from),
+                info: stream.as_ref().map(StreamStats::from),
             };
             let entry = state.entries.entry(name).or_default();
             // Two listings may be read at the same time.
             entry.listed = entry.listed.max(listing.number);
-            if entry.changed <= listing.begun {
+            if entry.changed <= listing.changes_at_start {
                 entry.known.declared = Some(declared);
             }
         }
@@ -445,20 +467,22 @@ impl Configured {
 
     /// All pages were taken in: what is in none of them is gone. Names of which the Writer holds something
     /// else than what was put.
-    fn end(&self, writer: &Founded, listing: Listing) -> Vec<Name> {
+    fn finish_listing(&self, writer: &WriterTarget, listing: Listing) -> Vec<ObjectKey> {
         let view = self.view(writer);
         let mut state = view.state.lock();
         let mut differs = Vec::new();
         state.entries.retain(|name, entry| {
-            if entry.changed > listing.begun {
+            if entry.changed > listing.changes_at_start {
                 return true;
             }
             if entry.listed < listing.number {
                 entry.known.declared = None;
             }
-            let Known { declared, put } = &entry.known;
+            let DeclarationState { declared, put } = &entry.known;
             if let Some(put) = put
-                && !declared.as_ref().is_some_and(|one| one.is(put) && !one.is_closed())
+                && !declared
+                    .as_ref()
+                    .is_some_and(|declared| declared.matches(put) && !declared.is_closed())
             {
                 differs.push(name.clone());
             }
@@ -469,9 +493,9 @@ impl Configured {
         differs
     }
 
-    fn view(&self, writer: &Founded) -> Arc<View> {
+    fn view(&self, writer: &WriterTarget) -> Arc<WriterState> {
         // Another leader holds the same.
-        let key = Founded { ordinal: 0, ..writer.clone() };
+        let key = WriterTarget { ordinal: 0, ..writer.clone() };
         Arc::clone(self.writers.lock().entry(key).or_default())
     }
 }
@@ -481,29 +505,29 @@ mod tests {
     use super::*;
     use crate::controllers::cache::writers::WriterName;
 
-    fn writer() -> Founded {
+    fn writer() -> WriterTarget {
         let name = WriterName { namespace: "a".into(), name: "w".into() };
-        Founded { name, cluster_id: [7; 16], ordinal: 0 }
+        WriterTarget { name, cluster_id: [7; 16], ordinal: 0 }
     }
 
     fn object(generation: u64) -> pb::ObjectRef {
         pb::ObjectRef { uid: "u".into(), generation, ..Default::default() }
     }
 
-    fn declared(generation: u64, closed: bool) -> Declared {
-        Declared {
+    fn declared(generation: u64, closed: bool) -> Declaration {
+        Declaration {
             object: object(generation),
             content_sha256: Bytes::from_static(b"x"),
             stream_id: 5,
-            info: Some(StreamNumbers { closed, ..StreamNumbers::default() }),
+            info: Some(StreamStats { closed, ..StreamStats::default() }),
         }
     }
 
-    fn wanted(generation: u64) -> Wanted {
-        Wanted { object: object(generation), content_sha256: Bytes::from_static(b"x") }
+    fn wanted(generation: u64) -> DesiredState {
+        DesiredState { object: object(generation), content_sha256: Bytes::from_static(b"x") }
     }
 
-    fn listed(name: &str, declared: &Declared) -> pb::ConfiguredObject {
+    fn listed(name: &str, declared: &Declaration) -> pb::ConfiguredObject {
         pb::ConfiguredObject {
             kind: "stream".into(),
             name: name.into(),
@@ -517,19 +541,22 @@ mod tests {
     }
 
     /// Reads a listing, each object in a page of its own.
-    fn read(configured: &Configured, objects: Vec<pb::ConfiguredObject>) -> Vec<Name> {
-        let listing = configured.begin(&writer());
+    fn read(declarations: &DeclarationCache, objects: Vec<pb::ConfiguredObject>) -> Vec<ObjectKey> {
+        let listing = declarations.start_listing(&writer());
         for object in objects {
-            configured.take_in(&writer(), listing, vec![object]);
+            declarations.add_page(&writer(), listing, vec![object]);
         }
-        configured.end(&writer(), listing)
+        declarations.finish_listing(&writer(), listing)
     }
 
-    fn all(configured: &Configured, writer: &Founded) -> Vec<(Name, Declared)> {
-        let mut names = configured.names(writer, |_, _| true);
+    fn all(
+        declarations: &DeclarationCache,
+        writer: &WriterTarget,
+    ) -> Vec<(ObjectKey, Declaration)> {
+        let mut names = declarations.names(writer, |_, _| true);
         names.sort();
-        let declared = |name: Name| {
-            let declared = configured.declared(writer, &name).unwrap();
+        let declared = |name: ObjectKey| {
+            let declared = declarations.declared(writer, &name).unwrap();
             (name, declared)
         };
         names.into_iter().map(declared).collect()
@@ -537,13 +564,13 @@ mod tests {
 
     #[test]
     fn what_differs_from_what_was_put_is_told_at_each_listing() {
-        let configured = Configured::default();
-        let orders = Name::stream("shop", "orders");
-        configured.put(&writer(), &orders, wanted(2), declared(2, false));
-        let list = |objects| read(&configured, objects);
-        let none: [Name; 0] = [];
+        let declarations = DeclarationCache::default();
+        let orders = ObjectKey::stream("shop", "orders");
+        declarations.put(&writer(), &orders, wanted(2), declared(2, false));
+        let list = |objects| read(&declarations, objects);
+        let none: [ObjectKey; 0] = [];
         assert_eq!(list(vec![listed("shop/orders", &declared(2, false))]), none);
-        let other = Declared { content_sha256: Bytes::from_static(b"y"), ..declared(2, false) };
+        let other = Declaration { content_sha256: Bytes::from_static(b"y"), ..declared(2, false) };
         for drift in [declared(1, false), declared(2, true), other] {
             assert_eq!(
                 list(vec![listed("shop/orders", &drift)]),
@@ -557,74 +584,74 @@ mod tests {
 
     #[test]
     fn a_change_during_a_listing_is_newer_than_the_listing() {
-        let configured = Configured::default();
-        let [orders, bills] = ["orders", "bills"].map(|name| Name::stream("shop", name));
-        let listing = configured.begin(&writer());
-        configured.put(&writer(), &orders, wanted(2), declared(2, false));
+        let declarations = DeclarationCache::default();
+        let [orders, bills] = ["orders", "bills"].map(|name| ObjectKey::stream("shop", name));
+        let listing = declarations.start_listing(&writer());
+        declarations.put(&writer(), &orders, wanted(2), declared(2, false));
         let old = [("shop/orders", 1), ("shop/bills", 1), ("no-object", 1)];
         let old = old.map(|(name, generation)| listed(name, &declared(generation, false)));
-        let none: [Name; 0] = [];
-        configured.take_in(&writer(), listing, old.to_vec());
-        assert_eq!(configured.end(&writer(), listing), none);
+        let none: [ObjectKey; 0] = [];
+        declarations.add_page(&writer(), listing, old.to_vec());
+        assert_eq!(declarations.finish_listing(&writer(), listing), none);
         let expected = [(bills.clone(), declared(1, false)), (orders, declared(2, false))];
-        assert_eq!(all(&configured, &writer()), expected);
-        assert_eq!(configured.holders(&[writer()], &bills), [&writer()]);
-        configured.removed(&writer(), &bills);
-        assert_eq!(configured.holders(&[writer()], &bills), [] as [&Founded; 0]);
+        assert_eq!(all(&declarations, &writer()), expected);
+        assert_eq!(declarations.holders(&[writer()], &bills), [&writer()]);
+        declarations.removed(&writer(), &bills);
+        assert_eq!(declarations.holders(&[writer()], &bills), [] as [&WriterTarget; 0]);
     }
 
     #[test]
     fn who_found_records_of_an_earlier_stream_is_remembered_by_its_uid() {
-        let configured = Configured::default();
-        let orders = Name::stream("shop", "orders");
-        configured.put(&writer(), &orders, wanted(1), declared(1, false));
-        assert!(!configured.is_reattached(&orders, Some("mine")));
-        configured.reattached(&writer(), &orders, "mine".to_owned());
+        let declarations = DeclarationCache::default();
+        let orders = ObjectKey::stream("shop", "orders");
+        declarations.put(&writer(), &orders, wanted(1), declared(1, false));
+        assert!(!declarations.is_reattached(&orders, Some("mine")));
+        declarations.reattached(&writer(), &orders, "mine".to_owned());
         // Neither a listing nor a later declaration changes what was found.
-        read(&configured, vec![listed("shop/orders", &declared(1, false))]);
-        configured.put(&writer(), &orders, wanted(2), declared(2, false));
-        assert!(configured.is_reattached(&orders, Some("mine")));
-        assert!(!configured.is_reattached(&orders, Some("other")));
-        assert!(!configured.is_reattached(&orders, None));
+        read(&declarations, vec![listed("shop/orders", &declared(1, false))]);
+        declarations.put(&writer(), &orders, wanted(2), declared(2, false));
+        assert!(declarations.is_reattached(&orders, Some("mine")));
+        assert!(!declarations.is_reattached(&orders, Some("other")));
+        assert!(!declarations.is_reattached(&orders, None));
     }
 
     #[test]
     fn a_writer_that_was_made_anew_holds_nothing() {
-        let configured = Configured::default();
-        let orders = Name::stream("shop", "orders");
-        configured.put(&writer(), &orders, wanted(1), declared(1, false));
-        let anew = Founded { cluster_id: [8; 16], ..writer() };
-        assert!(all(&configured, &anew).is_empty());
-        let other_leader = Founded { ordinal: 2, ..writer() };
-        assert_eq!(all(&configured, &other_leader).len(), 1);
-        configured.retain(&[anew]);
-        assert!(all(&configured, &writer()).is_empty());
+        let declarations = DeclarationCache::default();
+        let orders = ObjectKey::stream("shop", "orders");
+        declarations.put(&writer(), &orders, wanted(1), declared(1, false));
+        let recreated = WriterTarget { cluster_id: [8; 16], ..writer() };
+        assert!(all(&declarations, &recreated).is_empty());
+        let other_leader = WriterTarget { ordinal: 2, ..writer() };
+        assert_eq!(all(&declarations, &other_leader).len(), 1);
+        declarations.retain(&[recreated]);
+        assert!(all(&declarations, &writer()).is_empty());
     }
 
     #[test]
     fn a_listing_that_breaks_off_removes_nothing() {
-        let configured = Configured::default();
+        let declarations = DeclarationCache::default();
         let [orders, bills] =
             ["shop/orders", "shop/bills"].map(|name| listed(name, &declared(1, false)));
-        read(&configured, vec![bills.clone(), orders]);
-        let broken = configured.begin(&writer());
-        configured.take_in(&writer(), broken, vec![bills.clone()]);
-        assert_eq!(all(&configured, &writer()).len(), 2);
-        read(&configured, vec![bills]);
-        assert_eq!(all(&configured, &writer()).len(), 1);
+        read(&declarations, vec![bills.clone(), orders]);
+        let broken = declarations.start_listing(&writer());
+        declarations.add_page(&writer(), broken, vec![bills.clone()]);
+        assert_eq!(all(&declarations, &writer()).len(), 2);
+        read(&declarations, vec![bills]);
+        assert_eq!(all(&declarations, &writer()).len(), 1);
     }
 
     #[test]
     fn the_recovery_point_of_a_writer_is_that_of_its_oldest_record() {
-        let configured = Configured::default();
-        assert_eq!(configured.unshipped_since_ms(&writer()), None, "no listing was read");
+        let declarations = DeclarationCache::default();
+        assert_eq!(declarations.unshipped_since_ms(&writer()), None, "no listing was read");
         let stream = |name: &str, unshipped_since_ms| {
             let stream = pb::StreamInfo { unshipped_since_ms, ..pb::StreamInfo::default() };
             pb::ConfiguredObject { stream: Some(stream), ..listed(name, &declared(1, false)) }
         };
-        read(&configured, vec![stream("shop/a", 0)]);
-        assert_eq!(configured.unshipped_since_ms(&writer()), Some(0));
-        read(&configured, vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)]);
-        assert_eq!(configured.unshipped_since_ms(&writer()), Some(2));
+        read(&declarations, vec![stream("shop/a", 0)]);
+        assert_eq!(declarations.unshipped_since_ms(&writer()), Some(0));
+        read(&declarations, vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)]);
+        assert_eq!(declarations.unshipped_since_ms(&writer()), Some(2));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
 
-use crate::writer_client;
+use crate::writer_client::AdminError;
 
 /// After the first failure.
 const WAIT_MIN: Duration = Duration::from_secs(1);
@@ -15,7 +15,7 @@ const WAIT_MIN: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// After many, if it may mend itself any moment. With all that is added to it, it is shorter than a
 /// quarter of a minute.
-const PASSING_WAIT_MAX: Duration = Duration::from_secs(12);
+const TRANSIENT_WAIT_MAX: Duration = Duration::from_secs(12);
 /// Doublings after which [`WAIT_MAX`] is reached in any case.
 const DOUBLINGS_MAX: u32 = 16;
 /// Up to this share of a wait is added to it, so that many objects that fail together do not come
@@ -26,32 +26,32 @@ const JITTER_PERCENT: u64 = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// Somebody does not answer, starts, or is busy: the same may work a moment later.
-    Passing,
+    Transient,
     /// It was refused, and will be again until somebody changes something.
-    Lasting,
+    Permanent,
 }
 
 impl Failure {
     /// What a Writer answered, or that it did not.
-    pub(crate) fn of_writer(error: &writer_client::Error) -> Self {
-        if error.is_passing() { Self::Passing } else { Self::Lasting }
+    pub(crate) fn from_writer_error(error: &AdminError) -> Self {
+        if error.is_transient() { Self::Transient } else { Self::Permanent }
     }
 
     /// What the API server answered, or that it did not.
-    pub(crate) fn of_server(error: &kube::Error) -> Self {
-        let is_lasting = if let kube::Error::Api(status) = error {
+    pub(crate) fn from_api_error(error: &kube::Error) -> Self {
+        let is_permanent = if let kube::Error::Api(status) = error {
             // Somebody was faster, it has too much to do, or it is broken for now.
             !matches!(status.code, 409 | 429 | 500..)
         } else {
             matches!(error, kube::Error::SerdeError(_))
         };
-        if is_lasting { Self::Lasting } else { Self::Passing }
+        if is_permanent { Self::Permanent } else { Self::Transient }
     }
 
     fn wait_max(self) -> Duration {
         match self {
-            Self::Passing => PASSING_WAIT_MAX,
-            Self::Lasting => WAIT_MAX,
+            Self::Transient => TRANSIENT_WAIT_MAX,
+            Self::Permanent => WAIT_MAX,
         }
     }
 }
@@ -77,17 +77,17 @@ impl Retries {
 
 /// After `count` failures in a row. The same each time: the jitter comes from the name.
 fn wait(object: &str, count: u32, failure: Failure) -> Duration {
-    spread(object, count, doubled(count, failure))
+    with_jitter(object, count, backoff(count, failure))
 }
 
 /// After `count` failures in a row, before anything is added.
-pub(crate) fn doubled(count: u32, failure: Failure) -> Duration {
+pub(crate) fn backoff(count: u32, failure: Failure) -> Duration {
     let doublings = count.saturating_sub(1).min(DOUBLINGS_MAX);
     WAIT_MIN.saturating_mul(1 << doublings).min(failure.wait_max())
 }
 
 /// A wait of its own for each object, at most a fifth longer.
-pub(crate) fn spread(object: &str, count: u32, wait: Duration) -> Duration {
+pub(crate) fn with_jitter(object: &str, count: u32, wait: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     (object, count).hash(&mut hasher);
     let percent = u32::try_from(hasher.finish() % (JITTER_PERCENT + 1)).unwrap_or_default();
@@ -108,7 +108,7 @@ mod tests {
         let retries = Retries::default();
         for count in 0..40_u32 {
             let exact = Duration::from_secs(2_u64.saturating_pow(count)).min(WAIT_MAX);
-            let wait = retries.failed("a", Failure::Lasting);
+            let wait = retries.failed("a", Failure::Permanent);
             assert!(wait >= exact && wait <= exact.mul_f64(1.2), "failure {count}: {wait:?}");
         }
     }
@@ -120,34 +120,34 @@ mod tests {
             let of = |object: &str| (0..40).map(|_| retries.failed(object, failure)).max();
             (0..100).filter_map(|n| of(&format!("object-{n}"))).max().unwrap()
         };
-        let passing = longest(Failure::Passing);
-        assert!(passing > Duration::from_secs(12) && passing < Duration::from_secs(15));
-        assert!(longest(Failure::Lasting) >= WAIT_MAX);
+        let transient = longest(Failure::Transient);
+        assert!(transient > Duration::from_secs(12) && transient < Duration::from_secs(15));
+        assert!(longest(Failure::Permanent) >= WAIT_MAX);
     }
 
     #[test]
     fn a_failure_of_another_kind_counts_on() {
         let retries = Retries::default();
         for _ in 0..20 {
-            retries.failed("a", Failure::Passing);
+            retries.failed("a", Failure::Transient);
         }
-        assert!(retries.failed("a", Failure::Lasting) >= WAIT_MAX);
+        assert!(retries.failed("a", Failure::Permanent) >= WAIT_MAX);
     }
 
     #[test]
     fn success_starts_anew_for_this_object_only() {
         let retries = Retries::default();
-        let first = ["a", "b"].map(|name| retries.failed(name, Failure::Lasting));
-        let second = retries.failed("b", Failure::Lasting);
+        let first = ["a", "b"].map(|name| retries.failed(name, Failure::Permanent));
+        let second = retries.failed("b", Failure::Permanent);
         retries.reset("a");
-        assert_eq!(retries.failed("a", Failure::Lasting), first[0]);
-        assert!(retries.failed("b", Failure::Lasting) > second);
+        assert_eq!(retries.failed("a", Failure::Permanent), first[0]);
+        assert!(retries.failed("b", Failure::Permanent) > second);
     }
 
     #[test]
     fn objects_that_fail_together_come_back_apart() {
         let waits: std::collections::HashSet<Duration> =
-            (0..100).map(|n| wait(&format!("object-{n}"), 5, Failure::Passing)).collect();
+            (0..100).map(|n| wait(&format!("object-{n}"), 5, Failure::Transient)).collect();
         assert!(waits.len() > 10, "{waits:?}");
     }
 
@@ -156,33 +156,33 @@ mod tests {
         let message = String::new();
         let [a, b, c, d] = [(); 4].map(|()| message.clone());
         for (error, failure) in [
-            (writer_client::Error::Unreachable { address: a, message }, Failure::Passing),
+            (AdminError::Unreachable { address: a, message }, Failure::Transient),
             (
-                writer_client::Error::Later { message: b, retry_after: Duration::ZERO },
-                Failure::Passing,
+                AdminError::Unavailable { message: b, retry_after: Duration::ZERO },
+                Failure::Transient,
             ),
-            (writer_client::Error::Conflict { message: c.clone() }, Failure::Lasting),
-            (writer_client::Error::Denied { message: c }, Failure::Lasting),
-            (writer_client::Error::Invalid { message: d.clone() }, Failure::Lasting),
-            (writer_client::Error::Broken { message: d }, Failure::Lasting),
+            (AdminError::Conflict { message: c.clone() }, Failure::Permanent),
+            (AdminError::Denied { message: c }, Failure::Permanent),
+            (AdminError::Invalid { message: d.clone() }, Failure::Permanent),
+            (AdminError::Internal { message: d }, Failure::Permanent),
         ] {
-            assert_eq!(Failure::of_writer(&error), failure, "{error:?}");
+            assert_eq!(Failure::from_writer_error(&error), failure, "{error:?}");
         }
     }
 
     #[test]
     fn a_refusal_of_the_server_lasts_and_its_troubles_pass() {
-        let answered = |code| {
+        let classify = |code| {
             let status = kube::core::Status::failure("m", "r").with_code(code);
-            Failure::of_server(&kube::Error::Api(Box::new(status)))
+            Failure::from_api_error(&kube::Error::Api(Box::new(status)))
         };
         for code in [409, 429, 500, 503] {
-            assert_eq!(answered(code), Failure::Passing, "{code}");
+            assert_eq!(classify(code), Failure::Transient, "{code}");
         }
         for code in [400, 403, 404, 408, 410, 422, 428, 430, 499] {
-            assert_eq!(answered(code), Failure::Lasting, "{code}");
+            assert_eq!(classify(code), Failure::Permanent, "{code}");
         }
-        let silence = kube::Error::Service("it is away".into());
-        assert_eq!(Failure::of_server(&silence), Failure::Passing);
+        let no_response = kube::Error::Availability("it is away".into());
+        assert_eq!(Failure::from_api_error(&no_response), Failure::Transient);
     }
 }

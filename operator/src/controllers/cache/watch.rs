@@ -17,17 +17,18 @@ use kube::runtime::WatchStreamExt;
 use kube::runtime::reflector::{self, ObjectRef, store};
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Resource, ResourceExt};
-use pyramid_crds::condition::{Truth, find, types};
+use pyramid_crds::condition::ConditionStatus::True;
+use pyramid_crds::condition::{find, types};
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::declarations::Name;
+use super::declarations::ObjectKey;
 use super::retries::retry_key;
-use super::writers::{Bound, Founded, WriterName, stopped};
-use super::{Caches, Kinds, namespaces_of};
+use super::writers::{StreamBindings, WriterName, WriterTarget, stopped};
+use super::{Cache, Stores, namespaces_of};
 use crate::context::Context;
 use crate::kubernetes::{make_bare, make_lean_stream, make_lean_writer, pages};
 
@@ -41,8 +42,14 @@ fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) ->
     (&meta.uid, meta.generation, &meta.labels, &meta.annotations, &meta.finalizers)
         .hash(&mut hasher);
     meta.deletion_timestamp.is_some().hash(&mut hasher);
-    for one in conditions {
-        (&one.type_, &one.status, &one.reason, &one.message, one.observed_generation)
+    for condition in conditions {
+        (
+            &condition.type_,
+            &condition.status,
+            &condition.reason,
+            &condition.message,
+            condition.observed_generation,
+        )
             .hash(&mut hasher);
     }
     more.hash(&mut hasher);
@@ -51,26 +58,30 @@ fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) ->
 
 /// What was last seen of a Stream, as hashes: a tenant decides how long its access lists are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct SeenStream {
-    print: u64,
+struct StreamFingerprint {
+    hash: u64,
     /// Its Writer, and the namespaces whose `pyramid-bootstrap` leads there.
-    place: u64,
+    routing: u64,
 }
 
-impl SeenStream {
+impl StreamFingerprint {
     fn of(guarded: &Guarded<Stream>) -> Self {
         match &guarded.0 {
             Ok(stream) => {
                 let status = stream.status.as_ref();
-                let conditions = status.map(|one| &*one.conditions).unwrap_or_default();
-                let id = status.map(|one| &one.stream_id);
-                let writer = stream.spec.writer_ref.as_ref().map(|one| (&one.namespace, &one.name));
-                let mut place = DefaultHasher::new();
-                (writer, namespaces_of(stream)).hash(&mut place);
-                let print = fingerprint(&stream.metadata, conditions, &id);
-                Self { print, place: place.finish() }
+                let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
+                let id = status.map(|status| &status.stream_id);
+                let writer = stream
+                    .spec
+                    .writer_ref
+                    .as_ref()
+                    .map(|reference| (&reference.namespace, &reference.name));
+                let mut routing = DefaultHasher::new();
+                (writer, namespaces_of(stream)).hash(&mut routing);
+                let hash = fingerprint(&stream.metadata, conditions, &id);
+                Self { hash, routing: routing.finish() }
             }
-            Err(bad) => Self { print: fingerprint(&bad.metadata, &[], &()), place: 0 },
+            Err(invalid) => Self { hash: fingerprint(&invalid.metadata, &[], &()), routing: 0 },
         }
     }
 }
@@ -81,119 +92,121 @@ fn client_namespaces(guarded: &Guarded<Stream>) -> BTreeSet<String> {
 }
 
 /// A Subscription's.
-fn print(guarded: &Guarded<Subscription>) -> u64 {
+fn subscription_fingerprint(guarded: &Guarded<Subscription>) -> u64 {
     match &guarded.0 {
         Ok(found) => {
             let status = found.status.as_ref();
-            let conditions = status.map(|one| &*one.conditions).unwrap_or_default();
+            let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
             fingerprint(&found.metadata, conditions, &())
         }
-        Err(bad) => fingerprint(&bad.metadata, &[], &()),
+        Err(invalid) => fingerprint(&invalid.metadata, &[], &()),
     }
 }
 
 /// What was last seen of a Writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct SeenWriter {
+struct WriterFingerprint {
     /// Its messages and counts change nothing for Streams: what is founded does, and why it stopped.
-    print: u64,
+    hash: u64,
     is_ready: bool,
 }
 
 /// What a change of a Writer means to its Streams and Subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WriterNews {
-    Nothing,
+enum WriterChange {
+    Unchanged,
     /// They are looked at.
     Changed,
     /// They are looked at, and none waits any longer because of what has passed.
-    Back,
+    BecameReady,
 }
 
-impl SeenWriter {
+impl WriterFingerprint {
     fn of(guarded: &Guarded<Writer>) -> Self {
         match &guarded.0 {
             Ok(writer) => {
                 let status = writer.status.as_ref();
                 let ready = status.and_then(|status| find(&status.conditions, types::READY));
                 Self {
-                    print: fingerprint(
+                    hash: fingerprint(
                         &writer.metadata,
                         &[],
-                        &(Founded::of(writer), stopped(writer)),
+                        &(WriterTarget::of(writer), stopped(writer)),
                     ),
-                    is_ready: ready.is_some_and(|ready| ready.status == Truth::True.as_str()),
+                    is_ready: ready.is_some_and(|ready| ready.status == True.as_str()),
                 }
             }
-            Err(bad) => Self { print: fingerprint(&bad.metadata, &[], &()), is_ready: false },
+            Err(invalid) => {
+                Self { hash: fingerprint(&invalid.metadata, &[], &()), is_ready: false }
+            }
         }
     }
 
-    fn after(self, before: Option<Self>) -> WriterNews {
+    fn after(self, before: Option<Self>) -> WriterChange {
         let was_ready = before.is_some_and(|before| before.is_ready);
         if self.is_ready && !was_ready {
-            return WriterNews::Back;
+            return WriterChange::BecameReady;
         }
-        let is_same = before.is_some_and(|before| before.print == self.print);
-        if is_same { WriterNews::Nothing } else { WriterNews::Changed }
+        let is_same = before.is_some_and(|before| before.hash == self.hash);
+        if is_same { WriterChange::Unchanged } else { WriterChange::Changed }
     }
 }
 
 /// All namespaces get their ConfigMap anew when the authority changes.
-async fn trust(kinds: Arc<Kinds>, shutdown: CancellationToken) {
-    let mut trust = kinds.context.trust.clone();
+async fn trust(cache: Arc<Cache>, shutdown: CancellationToken) {
+    let mut trust = cache.context.trust.clone();
     while let Some(Ok(())) = shutdown.run_until_cancelled(trust.changed()).await {
-        kinds.everything();
+        cache.enqueue_all();
     }
 }
 
-impl Kinds {
+impl Cache {
     fn on_stream(
         &self,
-        previous: &mut Fingerprints<Stream, SeenStream>,
+        previous: &mut Fingerprints<Stream, StreamFingerprint>,
         event: &Event<Guarded<Stream>>,
     ) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => {
                 let before = std::mem::take(previous);
-                let streams = self.caches.streams.state();
+                let streams = self.stores.streams.state();
                 self.bound.replace(&streams);
-                for one in streams {
-                    previous.insert(ObjectRef::from_obj(&*one), SeenStream::of(&one));
+                for object in streams {
+                    previous.insert(ObjectRef::from_obj(&*object), StreamFingerprint::of(&object));
                 }
                 // A watch that began anew tells of no deletions.
-                for gone in before.keys().filter(|one| !previous.contains_key(one)) {
-                    let namespace = gone.namespace.as_deref().unwrap_or_default();
-                    self.gone.add(Name::stream(namespace, &gone.name));
+                for deleted in before.keys().filter(|name| !previous.contains_key(name)) {
+                    let namespace = deleted.namespace.as_deref().unwrap_or_default();
+                    self.deleted.add(ObjectKey::stream(namespace, &deleted.name));
                 }
-                self.everything();
+                self.enqueue_all();
             }
             Event::Apply(guarded) => {
                 self.bound.set(guarded);
                 let reference = ObjectRef::from_obj(guarded);
-                let seen = SeenStream::of(guarded);
-                let before = previous.insert(reference.clone(), seen);
-                if before == Some(seen) {
+                let current = StreamFingerprint::of(guarded);
+                let before = previous.insert(reference.clone(), current);
+                if before == Some(current) {
                     return;
                 }
                 // A namespace that the lists no longer name finds out at its next resync: the entry
                 // gives no right.
-                if before.is_none_or(|before| before.place != seen.place) {
-                    self.look_at_namespaces(&client_namespaces(guarded));
+                if before.is_none_or(|before| before.routing != current.routing) {
+                    self.enqueue_namespaces(&client_namespaces(guarded));
                 }
                 self.queues.streams.push(reference);
-                self.look_at_subscriptions_of(guarded);
+                self.enqueue_subscriptions_of(guarded);
             }
             Event::Delete(guarded) => {
                 let reference = ObjectRef::from_obj(guarded);
                 self.bound.remove(&reference);
                 previous.remove(&reference);
-                self.look_at_namespaces(&client_namespaces(guarded));
+                self.enqueue_namespaces(&client_namespaces(guarded));
                 let (namespace, name) = key(guarded);
                 self.retries.reset(&retry_key(guarded));
-                self.gone.add(Name::stream(&namespace, &name));
-                self.look_at_subscriptions_of(guarded);
+                self.deleted.add(ObjectKey::stream(&namespace, &name));
+                self.enqueue_subscriptions_of(guarded);
             }
         }
     }
@@ -207,70 +220,71 @@ impl Kinds {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => {
                 let before = std::mem::take(previous);
-                for one in self.caches.subscriptions.state() {
-                    previous.insert(ObjectRef::from_obj(&*one), print(&one));
+                for object in self.stores.subscriptions.state() {
+                    previous
+                        .insert(ObjectRef::from_obj(&*object), subscription_fingerprint(&object));
                 }
-                for gone in before.keys().filter(|one| !previous.contains_key(one)) {
-                    let namespace = gone.namespace.as_deref().unwrap_or_default();
-                    self.gone.add(Name::subscription(namespace, &gone.name));
+                for deleted in before.keys().filter(|name| !previous.contains_key(name)) {
+                    let namespace = deleted.namespace.as_deref().unwrap_or_default();
+                    self.deleted.add(ObjectKey::subscription(namespace, &deleted.name));
                 }
-                self.everything();
+                self.enqueue_all();
             }
             Event::Apply(guarded) => {
                 let reference = ObjectRef::from_obj(guarded);
-                let print = print(guarded);
-                if previous.insert(reference.clone(), print) == Some(print) {
+                let hash = subscription_fingerprint(guarded);
+                if previous.insert(reference.clone(), hash) == Some(hash) {
                     return;
                 }
-                self.look_at_namespaces(guarded.namespace().iter());
+                self.enqueue_namespaces(guarded.namespace().iter());
                 self.queues.subscriptions.push(reference);
             }
             Event::Delete(guarded) => {
                 previous.remove(&ObjectRef::from_obj(guarded));
                 let (namespace, name) = key(guarded);
                 self.retries.reset(&retry_key(guarded));
-                self.gone.add(Name::subscription(&namespace, &name));
-                self.look_at_namespaces([&namespace]);
+                self.deleted.add(ObjectKey::subscription(&namespace, &name));
+                self.enqueue_namespaces([&namespace]);
             }
         }
     }
 
     fn on_writer(
         &self,
-        previous: &mut Fingerprints<Writer, SeenWriter>,
+        previous: &mut Fingerprints<Writer, WriterFingerprint>,
         event: &Event<Guarded<Writer>>,
     ) {
-        let (writer, news) = match event {
+        let (writer, change) = match event {
             Event::Init | Event::InitApply(_) => return,
             Event::InitDone => {
-                self.everything();
+                self.enqueue_all();
                 return;
             }
             Event::Apply(guarded) => {
-                let seen = SeenWriter::of(guarded);
-                let before = previous.insert(ObjectRef::from_obj(guarded), seen);
-                (guarded, seen.after(before))
+                let current = WriterFingerprint::of(guarded);
+                let before = previous.insert(ObjectRef::from_obj(guarded), current);
+                (guarded, current.after(before))
             }
             Event::Delete(guarded) => {
                 previous.remove(&ObjectRef::from_obj(guarded));
-                (guarded, WriterNews::Changed)
+                (guarded, WriterChange::Changed)
             }
         };
         let (namespace, name) = key(writer);
         let writer = WriterName { namespace, name };
-        match news {
-            WriterNews::Nothing => {}
-            WriterNews::Changed => self.look_at_users_of(&writer),
-            WriterNews::Back => self.answers(&writer),
+        match change {
+            WriterChange::Unchanged => {}
+            WriterChange::Changed => self.enqueue_dependents(&writer),
+            WriterChange::BecameReady => self.on_writer_reachable(&writer),
         }
     }
 
     fn on_namespace(&self, (): &mut (), event: &Event<PartialObjectMeta<Namespace>>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
-            Event::InitDone => self.everything(),
+            Event::InitDone => self.enqueue_all(),
             Event::Apply(namespace) | Event::Delete(namespace) => {
-                self.look_at_all_in(&namespace.name_any());
+                self.enqueue_all_in(&namespace.name_any());
             }
         }
     }
@@ -278,63 +292,64 @@ impl Kinds {
     fn on_bootstrap(&self, (): &mut (), event: &Event<ConfigMap>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
-            Event::InitDone => self.everything(),
+            Event::InitDone => self.enqueue_all(),
             Event::Apply(map) | Event::Delete(map) => {
-                self.look_at_all_in(&map.namespace().unwrap_or_default());
+                self.enqueue_all_in(&map.namespace().unwrap_or_default());
             }
         }
     }
 
-    fn everything(&self) {
-        let Self { caches, queues, .. } = self;
-        queues.streams.push_all(&caches.streams.state());
-        queues.subscriptions.push_all(&caches.subscriptions.state());
-        queues.namespaces.push_all(&caches.namespaces.state());
+    fn enqueue_all(&self) {
+        let Self { stores, queues, .. } = self;
+        queues.streams.push_all(&stores.streams.state());
+        queues.subscriptions.push_all(&stores.subscriptions.state());
+        queues.namespaces.push_all(&stores.namespaces.state());
     }
 
-    fn look_at_namespaces<'a>(&self, namespaces: impl IntoIterator<Item = &'a String>) {
+    fn enqueue_namespaces<'a>(&self, namespaces: impl IntoIterator<Item = &'a String>) {
         self.queues.namespaces.extend(namespaces.into_iter().map(|name| ObjectRef::new(name)));
     }
 
-    fn look_at_all_in(&self, namespace: &str) {
-        self.look_at_namespaces([&namespace.to_owned()]);
-        let Self { caches, queues, .. } = self;
+    fn enqueue_all_in(&self, namespace: &str) {
+        self.enqueue_namespaces([&namespace.to_owned()]);
+        let Self { stores, queues, .. } = self;
         let is_inside = |meta: &ObjectMeta| meta.namespace.as_deref() == Some(namespace);
-        queues.streams.push_all(&caches.streams.state_filter(|stream| is_inside(stream.meta())));
+        queues.streams.push_all(&stores.streams.state_filter(|stream| is_inside(stream.meta())));
         queues
             .subscriptions
-            .push_all(&caches.subscriptions.state_filter(|object| is_inside(object.meta())));
+            .push_all(&stores.subscriptions.state_filter(|object| is_inside(object.meta())));
     }
 
     /// Subscriptions that name the Stream, or may select it.
-    fn look_at_subscriptions_of(&self, stream: &Guarded<Stream>) {
+    fn enqueue_subscriptions_of(&self, stream: &Guarded<Stream>) {
         let (namespace, name) = key(stream);
         let uses = |guarded: &Guarded<Subscription>| {
             let Ok(subscription) = &guarded.0 else { return false };
             let own = subscription.namespace().unwrap_or_default();
             let named = subscription.spec.streams.iter().flatten();
-            let mut named = named.map(|one| (one.namespace_from(&own), one.name.as_str()));
+            let mut named =
+                named.map(|reference| (reference.namespace_from(&own), reference.name.as_str()));
             (subscription.spec.selector.is_some() && own == namespace)
-                || named.any(|one| one == (namespace.as_str(), name.as_str()))
+                || named.any(|key| key == (namespace.as_str(), name.as_str()))
         };
-        let found = self.caches.subscriptions.state_filter(uses);
+        let found = self.stores.subscriptions.state_filter(uses);
         self.queues.subscriptions.push_all(&found);
-        self.look_at_namespaces(
-            found.iter().filter_map(|one| one.namespace()).collect::<Vec<_>>().iter(),
+        self.enqueue_namespaces(
+            found.iter().filter_map(|object| object.namespace()).collect::<Vec<_>>().iter(),
         );
     }
 
     /// The Writer answers, after it did not: who waited for it waits no longer.
-    pub(crate) fn answers(&self, writer: &WriterName) {
-        self.configured.answers(writer);
+    pub(crate) fn on_writer_reachable(&self, writer: &WriterName) {
+        self.declarations.on_writer_reachable(writer);
         for stream in self.streams_of(writer) {
             self.retries.reset(&retry_key(&*stream));
         }
-        for subscription in self.caches.subscriptions.state() {
+        for subscription in self.stores.subscriptions.state() {
             self.retries.reset(&retry_key(&*subscription));
         }
-        self.gone.try_again();
-        self.look_at_users_of(writer);
+        self.deleted.retry_now();
+        self.enqueue_dependents(writer);
     }
 
     /// Streams that are bound to the Writer, or to none.
@@ -343,18 +358,21 @@ impl Kinds {
             let Ok(stream) = &guarded.0 else { return false };
             WriterName::bound_to(stream).is_none_or(|bound| bound == *writer)
         };
-        self.caches.streams.state_filter(uses)
+        self.stores.streams.state_filter(uses)
     }
 
     /// Its Streams, the namespaces that they are used from, and all Subscriptions: which Writer one
     /// has follows from its Streams.
-    fn look_at_users_of(&self, writer: &WriterName) {
+    fn enqueue_dependents(&self, writer: &WriterName) {
         let streams = self.streams_of(writer);
         self.queues.streams.push_all(&streams);
-        let namespaces: BTreeSet<String> =
-            streams.iter().filter_map(|one| one.0.as_ref().ok()).flat_map(namespaces_of).collect();
-        self.look_at_namespaces(namespaces.iter());
-        let subscriptions = self.caches.subscriptions.state();
+        let namespaces: BTreeSet<String> = streams
+            .iter()
+            .filter_map(|object| object.0.as_ref().ok())
+            .flat_map(namespaces_of)
+            .collect();
+        self.enqueue_namespaces(namespaces.iter());
+        let subscriptions = self.stores.subscriptions.state();
         self.queues.subscriptions.push_all(&subscriptions);
     }
 }
@@ -367,19 +385,19 @@ fn key<K: ResourceExt>(object: &K) -> (String, String) {
 /// Calls `on` with each event after the cache holds the object, of which `make_lean` drops what the operator
 /// does not read.
 async fn run<K, S: Default>(
-    kinds: Arc<Kinds>,
+    cache: Arc<Cache>,
     config: watcher::Config,
-    make_lean: fn(&mut K),
+    strip: fn(&mut K),
     store: store::Writer<K>,
     shutdown: CancellationToken,
-    on: fn(&Kinds, &mut S, &Event<K>),
+    on: fn(&Cache, &mut S, &Event<K>),
 ) where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
-    let api = Api::<K>::all(kinds.context.client.clone());
+    let api = Api::<K>::all(cache.context.client.clone());
     let mut state = S::default();
     let mut events =
-        pin!(watcher::watcher(api, config).default_backoff().modify(make_lean).reflect(store));
+        pin!(watcher::watcher(api, config).default_backoff().modify(strip).reflect(store));
     loop {
         let event = tokio::select! {
             biased;
@@ -387,7 +405,7 @@ async fn run<K, S: Default>(
             event = events.next() => event,
         };
         match event {
-            Some(Ok(event)) => on(&kinds, &mut state, &event),
+            Some(Ok(event)) => on(&cache, &mut state, &event),
             Some(Err(error)) => {
                 let kind = K::kind(&()).into_owned();
                 tracing::warn!(kind, error = &error as &dyn std::error::Error, "watch");
@@ -400,35 +418,35 @@ async fn run<K, S: Default>(
 /// Creates the cache and spawns the watches that fill it.
 pub(crate) fn start(
     context: Arc<Context>,
-    bound: Arc<Bound>,
+    bound: Arc<StreamBindings>,
     tasks: &mut JoinSet<()>,
     shutdown: &CancellationToken,
-) -> Arc<Kinds> {
+) -> Arc<Cache> {
     let (streams, write_streams) = reflector::store();
     let (subscriptions, write_subscriptions) = reflector::store();
     let (writers, write_writers) = reflector::store();
     let (namespaces, write_namespaces) = reflector::store();
     let (bootstraps, write_bootstraps) = reflector::store();
-    let caches = Caches { streams, subscriptions, writers, namespaces, bootstraps };
-    let kinds = Arc::new(Kinds::new(context, caches, bound));
+    let stores = Stores { streams, subscriptions, writers, namespaces, bootstraps };
+    let cache = Arc::new(Cache::new(context, stores, bound));
     let stop = || shutdown.clone();
-    let shared = || Arc::clone(&kinds);
-    tasks.spawn(run(shared(), pages(), make_lean_stream, write_streams, stop(), Kinds::on_stream));
+    let shared = || Arc::clone(&cache);
+    tasks.spawn(run(shared(), pages(), make_lean_stream, write_streams, stop(), Cache::on_stream));
     tasks.spawn(run(
         shared(),
         pages(),
         make_bare,
         write_subscriptions,
         stop(),
-        Kinds::on_subscription,
+        Cache::on_subscription,
     ));
-    tasks.spawn(run(shared(), pages(), make_lean_writer, write_writers, stop(), Kinds::on_writer));
-    tasks.spawn(run(shared(), pages(), make_bare, write_namespaces, stop(), Kinds::on_namespace));
+    tasks.spawn(run(shared(), pages(), make_lean_writer, write_writers, stop(), Cache::on_writer));
+    tasks.spawn(run(shared(), pages(), make_bare, write_namespaces, stop(), Cache::on_namespace));
     // RBAC allows the operator to list and watch ConfigMaps of this name only.
     let by_name = pages().fields(&format!("metadata.name={CONFIG_MAP}"));
-    tasks.spawn(run(shared(), by_name, make_bare, write_bootstraps, stop(), Kinds::on_bootstrap));
+    tasks.spawn(run(shared(), by_name, make_bare, write_bootstraps, stop(), Cache::on_bootstrap));
     tasks.spawn(trust(shared(), stop()));
-    kinds
+    cache
 }
 
 #[cfg(test)]
@@ -436,7 +454,7 @@ mod tests {
     use super::*;
 
     /// As the watch tells of it.
-    fn seen(ready: &str, members: &str, streams: i32) -> SeenWriter {
+    fn observe(ready: &str, members: &str, streams: i32) -> WriterFingerprint {
         let writer: Writer = serde_saphyr::from_str(&format!(
             "
 metadata: {{name: w, namespace: shop, uid: u, generation: 1}}
@@ -450,34 +468,35 @@ status:
      lastTransitionTime: '2030-01-01T00:00:00Z'}}"
         ))
         .unwrap();
-        SeenWriter::of(&DeserializeGuard(Ok(writer)))
+        WriterFingerprint::of(&DeserializeGuard(Ok(writer)))
     }
 
     const MEMBER: &str = "[{name: w-writer-0, id: '1'}]";
 
     #[test]
     fn a_writer_that_becomes_ready_ends_all_waits_for_it() {
-        let ready = seen("True", MEMBER, 1);
-        for before in [Some(seen("False", MEMBER, 1)), Some(seen("Unknown", MEMBER, 1)), None] {
-            assert_eq!(ready.after(before), WriterNews::Back, "{before:?}");
+        let ready = observe("True", MEMBER, 1);
+        for before in [Some(observe("False", MEMBER, 1)), Some(observe("Unknown", MEMBER, 1)), None]
+        {
+            assert_eq!(ready.after(before), WriterChange::BecameReady, "{before:?}");
         }
-        assert_eq!(ready.after(Some(ready)), WriterNews::Nothing);
+        assert_eq!(ready.after(Some(ready)), WriterChange::Unchanged);
     }
 
     #[test]
     fn a_writer_that_goes_away_has_its_streams_looked_at_and_one_that_counts_them_has_not() {
-        let ready = seen("True", MEMBER, 1);
-        let away = seen("False", MEMBER, 1);
-        assert_eq!(away.after(Some(ready)), WriterNews::Changed);
-        assert_eq!(seen("False", MEMBER, 2).after(Some(away)), WriterNews::Nothing);
-        assert_eq!(seen("Unknown", MEMBER, 1).after(Some(ready)), WriterNews::Changed);
-        assert_eq!(seen("True", MEMBER, 2).after(Some(ready)), WriterNews::Nothing);
+        let ready = observe("True", MEMBER, 1);
+        let down = observe("False", MEMBER, 1);
+        assert_eq!(down.after(Some(ready)), WriterChange::Changed);
+        assert_eq!(observe("False", MEMBER, 2).after(Some(down)), WriterChange::Unchanged);
+        assert_eq!(observe("Unknown", MEMBER, 1).after(Some(ready)), WriterChange::Changed);
+        assert_eq!(observe("True", MEMBER, 2).after(Some(ready)), WriterChange::Unchanged);
     }
 
     #[test]
     fn a_writer_that_is_founded_has_its_streams_looked_at_before_it_is_ready() {
-        let founded = seen("False", MEMBER, 0);
-        assert_eq!(founded.after(Some(seen("False", "[]", 0))), WriterNews::Changed);
-        assert_eq!(founded.after(None), WriterNews::Changed);
+        let bootstrapped = observe("False", MEMBER, 0);
+        assert_eq!(bootstrapped.after(Some(observe("False", "[]", 0))), WriterChange::Changed);
+        assert_eq!(bootstrapped.after(None), WriterChange::Changed);
     }
 }

@@ -10,15 +10,16 @@ use kube::ResourceExt;
 use kube::core::DeserializeGuard;
 use kube::runtime::reflector::ObjectRef;
 use parking_lot::Mutex;
-use pyramid_crds::condition::{Truth, find, reasons, types};
+use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
+use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::stream::WriterRef;
 use pyramid_crds::writer::{AllowedFrom, Writer};
 use pyramid_crds::{Stream, annotation};
 use tokio::sync::Notify;
 
 use super::writers::WriterName;
-use crate::controllers::status::Verdict;
-use crate::writer_client::{self, Replica, Writers};
+use crate::controllers::status::DesiredCondition;
+use crate::writer_client::{AdminError, Replica, Writers};
 
 /// Length of a cluster id. Unit: bytes.
 const CLUSTER_ID_LEN: usize = 16;
@@ -59,15 +60,15 @@ impl fmt::Display for WriterName {
 
 /// A Writer that takes declarations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Founded {
+pub(crate) struct WriterTarget {
     pub(crate) name: WriterName,
     pub(crate) cluster_id: [u8; CLUSTER_ID_LEN],
     /// Of the replica to call.
     pub(crate) ordinal: u32,
 }
 
-impl Founded {
-    pub(crate) fn replica(&self, writers: &Writers) -> Result<Replica, writer_client::Error> {
+impl WriterTarget {
+    pub(crate) fn replica(&self, writers: &Writers) -> Result<Replica, AdminError> {
         writers.replica(&self.name.namespace, &self.name.name, self.ordinal)
     }
 
@@ -87,36 +88,38 @@ impl Founded {
 
 /// Whether a Writer takes appends, as far as its own status says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Service {
+pub(crate) enum Availability {
     /// It does, or nothing says that it does not.
     Up,
     /// It does not, as when it starts again. That counts after this long.
-    Failing(Duration),
+    Restarting(Duration),
     /// It does not. What is said of that holds the reason of its `Ready`, and not the message, which
     /// may change with each start of its Pod.
     Down(String),
     /// The operator does not reach it. Others may, or its network is gone.
-    Unreached(String),
+    Unreachable(String),
 }
 
-impl Service {
+impl Availability {
     pub(crate) fn of(writer: &Writer, now: Timestamp) -> Self {
         let Some(reason) = stopped(writer) else { return Self::Up };
-        let conditions = writer.status.as_ref().map(|one| &*one.conditions).unwrap_or_default();
+        let conditions =
+            writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
         let ready = find(conditions, types::READY);
         // Unknown as long as no replica leads, also while `Ready` changes between False and Unknown.
         let bucket = find(conditions, types::OBJECT_STORAGE_READY);
-        let bucket = bucket.filter(|one| one.status == Truth::Unknown.as_str());
-        let since = ready.into_iter().chain(bucket).map(|one| one.last_transition_time.0).min();
+        let bucket = bucket.filter(|condition| condition.status == Unknown.as_str());
+        let since =
+            ready.into_iter().chain(bucket).map(|condition| condition.last_transition_time.0).min();
         // A time to come is that of another clock.
         let elapsed = Duration::try_from(now.duration_since(since.unwrap_or(now)));
-        let left = RESTART_MAX.saturating_sub(elapsed.unwrap_or_default());
+        let remaining = RESTART_MAX.saturating_sub(elapsed.unwrap_or_default());
         let name = WriterName::of(writer);
-        if !left.is_zero() {
-            Self::Failing(left)
-        } else if ready.is_some_and(|ready| ready.status == Truth::Unknown.as_str()) {
+        if !remaining.is_zero() {
+            Self::Restarting(remaining)
+        } else if ready.is_some_and(|ready| ready.status == Unknown.as_str()) {
             let text = format!("the operator does not reach Writer {name}: {reason}");
-            Self::Unreached(format!("{text}; see its conditions"))
+            Self::Unreachable(format!("{text}; see its conditions"))
         } else {
             Self::Down(format!("Writer {name} is not ready: {reason}; see its conditions"))
         }
@@ -124,28 +127,32 @@ impl Service {
 
     /// What keeps an object from being ready, whose own two verdicts these are, in their order: what it
     /// is told itself; then that its Writer is down, which does not answer the operator either.
-    pub(crate) fn obstacle(&self, wired: &Verdict, programmed: &Verdict) -> Option<Verdict> {
-        let failing = [wired, programmed].into_iter().find(|one| one.truth != Truth::True);
-        let is_own = wired.truth != Truth::True || programmed.truth == Truth::False;
+    pub(crate) fn ready_blocker(
+        &self,
+        accepted: &DesiredCondition,
+        programmed: &DesiredCondition,
+    ) -> Option<DesiredCondition> {
+        let failing = [accepted, programmed].into_iter().find(|condition| condition.status != True);
+        let is_own = accepted.status != True || programmed.status == False;
         match self {
             Self::Down(text) if !is_own => {
-                Some(Verdict::new(types::READY, Truth::False, reasons::WRITER_NOT_READY, text))
+                Some(DesiredCondition::new(types::READY, False, reasons::WRITER_NOT_READY, text))
             }
-            Self::Unreached(text) if !is_own => {
-                Some(Verdict::new(types::READY, Truth::Unknown, reasons::ADMIN_UNREACHABLE, text))
+            Self::Unreachable(text) if !is_own => {
+                Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
             }
-            Self::Up | Self::Failing(_) | Self::Down(_) | Self::Unreached(_) => {
-                failing.map(|one| one.of(types::READY))
+            Self::Up | Self::Restarting(_) | Self::Down(_) | Self::Unreachable(_) => {
+                failing.map(|condition| condition.of(types::READY))
             }
         }
     }
 
     /// When to look again at what is at rest: as long as the Writer may only start again, nothing
     /// that is watched tells that it does not.
-    pub(crate) fn rest(&self, resync: Duration) -> Duration {
+    pub(crate) fn requeue_after(&self, resync: Duration) -> Duration {
         match self {
-            Self::Failing(left) => *left,
-            Self::Up | Self::Down(_) | Self::Unreached(_) => resync,
+            Self::Restarting(remaining) => *remaining,
+            Self::Up | Self::Down(_) | Self::Unreachable(_) => resync,
         }
     }
 }
@@ -157,8 +164,7 @@ pub(crate) fn stopped(writer: &Writer) -> Option<&str> {
     let status = writer.status.as_ref().filter(|status| !status.members.is_empty())?;
     let ready = find(&status.conditions, types::READY)?;
     let has_other_data = [reasons::VOLUME_LOST, reasons::FOREIGN_VOLUME].contains(&&*ready.reason);
-    let is_stopped =
-        ready.status != Truth::True.as_str() && (status.leader.is_none() || has_other_data);
+    let is_stopped = ready.status != True.as_str() && (status.leader.is_none() || has_other_data);
     is_stopped.then_some(ready.reason.as_str())
 }
 
@@ -191,7 +197,7 @@ pub(crate) fn purged_streams(writer: &Writer) -> BTreeSet<u64> {
 /// The entries of a list in an annotation.
 fn entries<'a>(writer: &'a Writer, annotation: &'static str) -> impl Iterator<Item = &'a str> {
     let text = writer.annotations().get(annotation).map(String::as_str).unwrap_or_default();
-    let is_separator = |one: char| one == ',' || one.is_whitespace();
+    let is_separator = |c: char| c == ',' || c.is_whitespace();
     text.split(is_separator).filter(|entry| !entry.is_empty())
 }
 
@@ -199,23 +205,23 @@ type Guarded = DeserializeGuard<Stream>;
 
 /// The Writer of each Stream that has one.
 #[derive(Debug, Default)]
-pub(crate) struct Bound {
+pub(crate) struct StreamBindings {
     state: Mutex<State>,
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    is_full: bool,
+    is_synced: bool,
     writers: HashMap<ObjectRef<Guarded>, WriterName>,
 }
 
-impl Bound {
+impl StreamBindings {
     /// How many Streams the Writer has. `None`: not all have been seen yet.
     pub(crate) fn count(&self, writer: &WriterName) -> Option<usize> {
         let state = self.state.lock();
         let count = || state.writers.values().filter(|bound| *bound == writer).count();
-        state.is_full.then(count)
+        state.is_synced.then(count)
     }
 
     /// Waits until some Writer has another number of Streams; for one waiter.
@@ -235,7 +241,7 @@ impl Bound {
             };
             state.writers.extend(writer.map(|writer| (key, writer)));
         }
-        state.is_full = true;
+        state.is_synced = true;
         drop(state);
         self.changed.notify_one();
     }
@@ -276,10 +282,10 @@ mod tests {
         let text = "00112233445566778899aabbccddeeFF";
         let bytes = [0, 17, 34, 51, 68, 85, 102, 119, 136, 153, 170, 187, 204, 221, 238, 255];
         assert_eq!(cluster_id(text), Some(bytes));
-        for odd in
+        for invalid in
             ["", &text[1..], "+0112233445566778899aabbccddeeff", "x0112233445566778899aabbccddeeff"]
         {
-            assert_eq!(cluster_id(odd), None, "{odd}");
+            assert_eq!(cluster_id(invalid), None, "{invalid}");
         }
     }
 
@@ -309,13 +315,13 @@ spec: {{objectStorage: {{bucket: abc}}}}
 status: {{clusterID: 00112233445566778899aabbccddeeff, leader: w-writer-2, members: {members}}}"
             ))
         };
-        let founded = Founded::of(&with("[{name: w-writer-2, id: '1'}]")).unwrap();
-        assert_eq!((founded.name.to_string(), founded.ordinal), ("a/w".to_owned(), 2));
-        assert_eq!(Founded::of(&with("[]")), None);
+        let bootstrapped = WriterTarget::of(&with("[{name: w-writer-2, id: '1'}]")).unwrap();
+        assert_eq!((bootstrapped.name.to_string(), bootstrapped.ordinal), ("a/w".to_owned(), 2));
+        assert_eq!(WriterTarget::of(&with("[]")), None);
     }
 
     /// With its `Ready`, and with a leader or without.
-    fn said(ready: &str, reason: &str, leader: &str) -> Writer {
+    fn writer_with_ready(ready: &str, reason: &str, leader: &str) -> Writer {
         writer(&format!(
             "metadata: {{name: w, namespace: a}}
 spec: {{objectStorage: {{bucket: abc}}}}
@@ -332,46 +338,58 @@ status:
 
     #[test]
     fn a_writer_that_leads_has_not_stopped() {
-        assert_eq!(stopped(&said("False", "NoLeader", "")), Some("NoLeader"));
-        assert_eq!(stopped(&said("True", "Ready", LEADER)), None);
-        let unreached = said("Unknown", "AdminUnreachable", "");
-        assert_eq!(stopped(&unreached), Some("AdminUnreachable"));
-        assert_eq!(stopped(&said("False", "ReplicasNotSupported", LEADER)), None);
-        assert_eq!(stopped(&said("False", "ForeignVolume", LEADER)), Some("ForeignVolume"));
-        let mut unfounded = said("False", "Bootstrapping", "");
-        unfounded.status.as_mut().unwrap().members.clear();
-        assert_eq!(stopped(&unfounded), None);
+        assert_eq!(stopped(&writer_with_ready("False", "NoLeader", "")), Some("NoLeader"));
+        assert_eq!(stopped(&writer_with_ready("True", "Ready", LEADER)), None);
+        let unreachable = writer_with_ready("Unknown", "AdminUnreachable", "");
+        assert_eq!(stopped(&unreachable), Some("AdminUnreachable"));
+        assert_eq!(stopped(&writer_with_ready("False", "ReplicasNotSupported", LEADER)), None);
+        assert_eq!(
+            stopped(&writer_with_ready("False", "ForeignVolume", LEADER)),
+            Some("ForeignVolume")
+        );
+        let mut unbootstrapped = writer_with_ready("False", "Bootstrapping", "");
+        unbootstrapped.status.as_mut().unwrap().members.clear();
+        assert_eq!(stopped(&unbootstrapped), None);
     }
 
     #[test]
     fn a_writer_is_down_once_no_restart_takes_that_long() {
         let at = |time: &str| {
-            Service::of(&said("False", "VolumeLost", ""), time.parse::<Timestamp>().unwrap())
+            Availability::of(
+                &writer_with_ready("False", "VolumeLost", ""),
+                time.parse::<Timestamp>().unwrap(),
+            )
         };
-        assert_eq!(at("2030-01-01T00:00:00Z"), Service::Failing(Duration::from_secs(30)));
-        assert_eq!(at("2030-01-01T00:00:29.999Z"), Service::Failing(Duration::from_millis(1)));
+        assert_eq!(at("2030-01-01T00:00:00Z"), Availability::Restarting(Duration::from_secs(30)));
+        assert_eq!(
+            at("2030-01-01T00:00:29.999Z"),
+            Availability::Restarting(Duration::from_millis(1))
+        );
         let text = "Writer a/w is not ready: VolumeLost; see its conditions";
-        assert_eq!(at("2030-01-01T00:00:30Z"), Service::Down(text.to_owned()));
-        assert_eq!(at("2029-12-31T00:00:00Z"), Service::Failing(Duration::from_secs(30)));
+        assert_eq!(at("2030-01-01T00:00:30Z"), Availability::Down(text.to_owned()));
+        assert_eq!(at("2029-12-31T00:00:00Z"), Availability::Restarting(Duration::from_secs(30)));
         let later = "2030-01-02T00:00:00Z".parse().unwrap();
-        assert_eq!(Service::of(&said("True", "Ready", LEADER), later), Service::Up);
+        assert_eq!(
+            Availability::of(&writer_with_ready("True", "Ready", LEADER), later),
+            Availability::Up
+        );
     }
 
     #[test]
     fn streams_do_not_seem_ready_while_their_writer_is_not_reached() {
-        let at = |writer: &Writer, time: &str| Service::of(writer, time.parse().unwrap());
-        let mut writer = said("Unknown", "AdminUnreachable", "");
-        let restart = Service::Failing(Duration::from_secs(1));
+        let at = |writer: &Writer, time: &str| Availability::of(writer, time.parse().unwrap());
+        let mut writer = writer_with_ready("Unknown", "AdminUnreachable", "");
+        let restart = Availability::Restarting(Duration::from_secs(1));
         assert_eq!(at(&writer, "2030-01-01T00:00:29Z"), restart);
         let text = "the operator does not reach Writer a/w: AdminUnreachable; see its conditions"
             .to_owned();
-        let unreached = at(&writer, "2030-01-01T00:00:30Z");
-        assert_eq!(unreached, Service::Unreached(text.clone()));
-        let good = |r#type| Verdict::new(r#type, Truth::True, reasons::ACCEPTED, "");
+        let unreachable = at(&writer, "2030-01-01T00:00:30Z");
+        assert_eq!(unreachable, Availability::Unreachable(text.clone()));
+        let good = |r#type| DesiredCondition::new(r#type, True, reasons::ACCEPTED, "");
         let (accepted, programmed) = (good(types::ACCEPTED), good(types::PROGRAMMED));
         assert_eq!(
-            unreached.obstacle(&accepted, &programmed),
-            Some(Verdict::new(types::READY, Truth::Unknown, reasons::ADMIN_UNREACHABLE, text))
+            unreachable.ready_blocker(&accepted, &programmed),
+            Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
         );
 
         // Later its node is found to be gone: that is no restart.
@@ -383,16 +401,16 @@ status:
         conditions[0].last_transition_time =
             serde_json::from_str("\"2030-01-01T00:01:00Z\"").unwrap();
         let down = at(&writer, "2030-01-01T00:01:01Z");
-        assert!(matches!(down, Service::Down(_)), "{down:?}");
+        assert!(matches!(down, Availability::Down(_)), "{down:?}");
     }
 
     #[test]
     fn who_waits_for_a_restart_looks_again_when_it_has_taken_too_long() {
         let resync = Duration::from_secs(300);
-        let left = Duration::from_secs(29);
-        assert_eq!(Service::Failing(left).rest(resync), left);
-        for service in [Service::Up, Service::Down(String::new())] {
-            assert_eq!(service.rest(resync), resync);
+        let remaining = Duration::from_secs(29);
+        assert_eq!(Availability::Restarting(remaining).requeue_after(resync), remaining);
+        for availability in [Availability::Up, Availability::Down(String::new())] {
+            assert_eq!(availability.requeue_after(resync), resync);
         }
     }
 
@@ -415,17 +433,17 @@ status:
         stream(name, &json!({"writerRef": 7}))
     }
 
-    fn count(bound: &Bound, namespace: &str, name: &str) -> Option<usize> {
+    fn count(bound: &StreamBindings, namespace: &str, name: &str) -> Option<usize> {
         bound.count(&WriterName { namespace: namespace.into(), name: name.into() })
     }
 
-    fn has_changed(bound: &Bound) -> bool {
+    fn has_changed(bound: &StreamBindings) -> bool {
         bound.changed().now_or_never().is_some()
     }
 
     #[test]
     fn nothing_is_said_before_all_streams_were_seen() {
-        let bound = Bound::default();
+        let bound = StreamBindings::default();
         bound.set(&bound_to("orders", "billing"));
         assert_eq!(count(&bound, "shop", "billing"), None);
         bound.replace(&[]);
@@ -434,7 +452,7 @@ status:
 
     #[test]
     fn a_writer_is_known_by_its_namespace_and_name() {
-        let bound = Bound::default();
+        let bound = StreamBindings::default();
         let elsewhere = json!({"writerRef": {"name": "billing", "namespace": "bank"}});
         let all = [bound_to("a", "billing"), bound_to("b", "billing"), stream("c", &elsewhere)];
         bound.replace(&all.map(Arc::new));
@@ -445,7 +463,7 @@ status:
 
     #[test]
     fn a_change_is_told_and_what_changes_no_number_is_not() {
-        let bound = Bound::default();
+        let bound = StreamBindings::default();
         bound.replace(&[Arc::new(stream("orders", &json!({})))]);
         assert!(has_changed(&bound) && !has_changed(&bound));
         bound.set(&bound_to("orders", "billing"));
@@ -462,7 +480,7 @@ status:
 
     #[test]
     fn a_stream_that_cannot_be_read_any_more_stays_where_it_was() {
-        let bound = Bound::default();
+        let bound = StreamBindings::default();
         bound.replace(&[Arc::new(bound_to("orders", "billing"))]);
         bound.set(&unreadable("orders"));
         assert_eq!(count(&bound, "shop", "billing"), Some(1));

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pyramid_crds::condition::{Truth, reasons, types};
+use pyramid_crds::condition::ConditionStatus::{False, True};
+use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::subscription::{StreamLag, WORST_STREAMS_MAX};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 
-use crate::controllers::status::Verdict;
+use crate::controllers::status::DesiredCondition;
 
 /// All that one Subscription's pushers say.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,7 +18,7 @@ pub(super) struct Delivery {
     /// Ten at most, the worst ones first.
     pub(super) streams: Vec<StreamLag>,
     /// `Delivering`.
-    pub(super) delivering: Verdict,
+    pub(super) delivering: DesiredCondition,
 }
 
 /// Of one stream, from the pusher that is furthest behind.
@@ -50,20 +51,20 @@ pub(super) fn delivery(
             }
             let accepted = report.accepted.as_ref().map(|position| position.offset);
             let lag = accepted.zip(stream.next_offset).map(|(at, next)| next.saturating_sub(at));
-            let one = Report { pod: &hello.pod, report, accepted, lag };
+            let entry = Report { pod: &hello.pod, report, accepted, lag };
             match worst.get(report.stream.as_str()) {
-                Some(other) if rank(other) >= rank(&one) => {}
+                Some(other) if rank(other) >= rank(&entry) => {}
                 Some(_) | None => {
-                    worst.insert(&report.stream, one);
+                    worst.insert(&report.stream, entry);
                 }
             }
         }
     }
-    let lags = || worst.values().filter_map(|one| one.lag);
+    let lags = || worst.values().filter_map(|report| report.lag);
     let sum = lags().fold(0_u64, u64::saturating_add);
     Delivery {
         connected_pushers: pods.len(),
-        lag_records: lags().next().map(|_| number(sum)),
+        lag_records: lags().next().map(|_| to_i64(sum)),
         streams: worst_streams(&worst),
         delivering: delivering(is_paused, attached.is_empty(), &worst, sum),
     }
@@ -71,24 +72,24 @@ pub(super) fn delivery(
 
 /// Of two pods that report the same stream, and of several streams, the worst is one that is halted,
 /// then one that is retrying, then the one that is furthest behind.
-fn rank(one: &Report<'_>) -> (bool, bool, Option<u64>) {
-    (halt(one.report.state()).is_some(), one.report.state() == PushState::Retrying, one.lag)
+fn rank(entry: &Report<'_>) -> (bool, bool, Option<u64>) {
+    (halt(entry.report.state()).is_some(), entry.report.state() == PushState::Retrying, entry.lag)
 }
 
 fn worst_streams(worst: &BTreeMap<&str, Report<'_>>) -> Vec<StreamLag> {
     let mut streams: Vec<(&str, &Report<'_>)> =
         worst.iter().map(|(name, report)| (*name, report)).collect();
-    streams.sort_by_key(|(_, one)| std::cmp::Reverse(rank(one)));
-    let shown = streams.into_iter().take(WORST_STREAMS_MAX).filter_map(|(full, one)| {
+    streams.sort_by_key(|(_, entry)| std::cmp::Reverse(rank(entry)));
+    let shown = streams.into_iter().take(WORST_STREAMS_MAX).filter_map(|(full, report)| {
         let (namespace, name) = full.split_once('/')?;
         Some(StreamLag {
             name: name.to_owned(),
             namespace: namespace.to_owned(),
-            accepted_offset: one.accepted.map(number),
-            lag_records: one.lag.map(number),
-            active_pod: Some(one.pod.to_owned()).filter(|pod| !pod.is_empty()),
-            state: Some(one.report.state().as_str_name().to_owned()),
-            message: Some(one.report.message.clone()).filter(|message| !message.is_empty()),
+            accepted_offset: report.accepted.map(to_i64),
+            lag_records: report.lag.map(to_i64),
+            active_pod: Some(report.pod.to_owned()).filter(|pod| !pod.is_empty()),
+            state: Some(report.report.state().as_str_name().to_owned()),
+            message: Some(report.report.message.clone()).filter(|message| !message.is_empty()),
         })
     });
     shown.collect()
@@ -96,34 +97,37 @@ fn worst_streams(worst: &BTreeMap<&str, Report<'_>>) -> Vec<StreamLag> {
 
 fn delivering(
     is_paused: bool,
-    is_alone: bool,
+    has_no_pushers: bool,
     worst: &BTreeMap<&str, Report<'_>>,
     lag: u64,
-) -> Verdict {
-    let said = |truth, reason, text: String| Verdict::new(types::DELIVERING, truth, reason, text);
-    if is_paused {
-        return said(Truth::False, reasons::PAUSED, "spec.state is Paused".to_owned());
-    }
-    if is_alone {
-        let text = "no pod with a pusher for it is connected; name it in the pods' annotation";
-        return said(Truth::False, reasons::NO_CONSUMERS, text.to_owned());
-    }
-    let told = |name: &str, one: &Report<'_>| {
-        format!("Stream {name} in pod {}: {}", one.pod, one.report.message)
+) -> DesiredCondition {
+    let verdict = |status, reason, text: String| {
+        DesiredCondition::new(types::DELIVERING, status, reason, text)
     };
-    let halted =
-        worst.iter().find_map(|(name, one)| Some((halt(one.report.state())?, told(name, one))));
+    if is_paused {
+        return verdict(False, reasons::PAUSED, "spec.state is Paused".to_owned());
+    }
+    if has_no_pushers {
+        let text = "no pod with a pusher for it is connected; name it in the pods' annotation";
+        return verdict(False, reasons::NO_CONSUMERS, text.to_owned());
+    }
+    let describe = |name: &str, report: &Report<'_>| {
+        format!("Stream {name} in pod {}: {}", report.pod, report.report.message)
+    };
+    let halted = worst
+        .iter()
+        .find_map(|(name, report)| Some((halt(report.report.state())?, describe(name, report))));
     if let Some((reason, text)) = halted {
-        return said(Truth::False, reason, text);
+        return verdict(False, reason, text);
     }
-    let retrying = worst.iter().find(|(_, one)| one.report.state() == PushState::Retrying);
-    if let Some((name, one)) = retrying {
-        return said(Truth::False, reasons::CONSUMER_UNREACHABLE, told(name, one));
+    let retrying = worst.iter().find(|(_, report)| report.report.state() == PushState::Retrying);
+    if let Some((name, entry)) = retrying {
+        return verdict(False, reasons::CONSUMER_UNREACHABLE, describe(name, entry));
     }
-    if worst.values().all(|one| one.report.state() == PushState::Waiting) && lag == 0 {
-        return said(Truth::True, reasons::IDLE, "all records are accepted".to_owned());
+    if worst.values().all(|report| report.report.state() == PushState::Waiting) && lag == 0 {
+        return verdict(True, reasons::IDLE, "all records are accepted".to_owned());
     }
-    said(Truth::True, reasons::DELIVERING, "records are being pushed".to_owned())
+    verdict(True, reasons::DELIVERING, "records are being pushed".to_owned())
 }
 
 /// Why pushing stopped, if it did.
@@ -145,12 +149,14 @@ fn halt(state: PushState) -> Option<&'static str> {
 }
 
 /// Kubernetes has signed numbers.
-pub(super) fn number(value: u64) -> i64 {
+pub(super) fn to_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use pyramid_crds::condition::ConditionStatus;
+
     use super::*;
 
     /// A pusher that has accepted so far of streams that end at 100.
@@ -173,9 +179,9 @@ mod tests {
         pb::AttachedPusher { hello: Some(hello), streams: streams.iter().map(report).collect() }
     }
 
-    fn said(pushers: &[pb::AttachedPusher], is_paused: bool) -> (Truth, &'static str) {
+    fn outcome(pushers: &[pb::AttachedPusher], is_paused: bool) -> (ConditionStatus, &'static str) {
         let verdict = delivery("shop/s", is_paused, pushers).delivering;
-        (verdict.truth, verdict.reason)
+        (verdict.status, verdict.reason)
     }
 
     #[test]
@@ -199,7 +205,7 @@ mod tests {
             connected_pushers: 2,
             lag_records: Some(30),
             streams: vec![lag("a", 70, 30, "p1", "PUSHING"), lag("b", 100, 0, "p0", "WAITING")],
-            delivering: Verdict::new("Delivering", Truth::True, "Delivering", text),
+            delivering: DesiredCondition::new("Delivering", True, "Delivering", text),
         };
         assert_eq!(delivery("shop/s", false, &pushers), expected);
         assert_eq!(delivery("shop/other", false, &pushers).connected_pushers, 0);
@@ -207,29 +213,32 @@ mod tests {
 
     #[test]
     fn a_pusher_that_has_not_heard_from_its_application_has_no_lag() {
-        let mut asking = pusher("p", &[("shop/a", 0, PushState::Asking)]);
-        asking.streams[0].report.as_mut().unwrap().accepted = None;
-        let delivery = delivery("shop/s", false, &[asking]);
+        let mut starting = pusher("p", &[("shop/a", 0, PushState::Asking)]);
+        starting.streams[0].report.as_mut().unwrap().accepted = None;
+        let delivery = delivery("shop/s", false, &[starting]);
         assert_eq!((delivery.lag_records, delivery.streams[0].accepted_offset), (None, None));
     }
 
     #[test]
     fn the_worst_thing_is_said() {
         use PushState::{HaltedRejected, Pushing, Retrying, Waiting};
-        let (yes, no) = (Truth::True, Truth::False);
-        let one = |streams: &[(&str, u64, PushState)]| vec![pusher("p", streams)];
+        let (yes, no) = (True, False);
+        let single = |streams: &[(&str, u64, PushState)]| vec![pusher("p", streams)];
         let cases = [
             (Vec::new(), (no, "NoConsumers")),
-            (one(&[]), (yes, "Idle")),
-            (one(&[("shop/a", 100, Waiting)]), (yes, "Idle")),
-            (one(&[("shop/a", 99, Waiting)]), (yes, "Delivering")),
-            (one(&[("shop/a", 100, Waiting), ("shop/b", 1, Pushing)]), (yes, "Delivering")),
-            (one(&[("shop/a", 1, Pushing), ("shop/b", 9, Retrying)]), (no, "ConsumerUnreachable")),
-            (one(&[("shop/a", 1, Retrying), ("shop/b", 9, HaltedRejected)]), (no, "Rejected")),
+            (single(&[]), (yes, "Idle")),
+            (single(&[("shop/a", 100, Waiting)]), (yes, "Idle")),
+            (single(&[("shop/a", 99, Waiting)]), (yes, "Delivering")),
+            (single(&[("shop/a", 100, Waiting), ("shop/b", 1, Pushing)]), (yes, "Delivering")),
+            (
+                single(&[("shop/a", 1, Pushing), ("shop/b", 9, Retrying)]),
+                (no, "ConsumerUnreachable"),
+            ),
+            (single(&[("shop/a", 1, Retrying), ("shop/b", 9, HaltedRejected)]), (no, "Rejected")),
         ];
         for (pushers, expected) in cases {
-            assert_eq!(said(&pushers, false), expected, "{pushers:?}");
-            assert_eq!(said(&pushers, true), (no, "Paused"));
+            assert_eq!(outcome(&pushers, false), expected, "{pushers:?}");
+            assert_eq!(outcome(&pushers, true), (no, "Paused"));
         }
     }
 
@@ -251,8 +260,9 @@ mod tests {
         let lagging = names.iter().map(|name| (name.as_str(), 0, PushState::Pushing));
         let streams: Vec<_> = lagging.chain([("shop/x", 99, PushState::Retrying)]).collect();
         let first = delivery("shop/s", false, &[pusher("p", &streams)]).streams.remove(0);
-        let said = [&first.state, &first.message].map(|text| text.as_deref().unwrap_or_default());
-        assert_eq!((&*first.name, said), ("x", ["RETRYING", "m"]));
+        let details =
+            [&first.state, &first.message].map(|text| text.as_deref().unwrap_or_default());
+        assert_eq!((&*first.name, details), ("x", ["RETRYING", "m"]));
     }
 
     #[test]
@@ -264,7 +274,7 @@ mod tests {
             .map(|(name, at)| (name.as_str(), at, PushState::Pushing))
             .collect();
         let delivery = delivery("shop/s", false, &[pusher("p", &streams)]);
-        let shown: Vec<&str> = delivery.streams.iter().map(|one| one.name.as_str()).collect();
+        let shown: Vec<&str> = delivery.streams.iter().map(|other| other.name.as_str()).collect();
         assert_eq!(shown, ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9"]);
         assert_eq!(delivery.lag_records, Some((0..12).map(|at| 100 - at).sum()));
     }

@@ -33,10 +33,10 @@ pub(super) enum Binding {
 pub(super) fn binding(
     namespace: &str,
     writers: &[Arc<Writer>],
-    operators: &str,
+    operator_namespace: &str,
     settings: &DefaultWriter,
 ) -> Binding {
-    for place in [namespace, operators] {
+    for place in [namespace, operator_namespace] {
         let mut candidates: Vec<&Writer> = writers
             .iter()
             .map(AsRef::as_ref)
@@ -50,16 +50,17 @@ pub(super) fn binding(
         }
     }
     let own = |writer: &&Arc<Writer>| {
-        writer.namespace().as_deref() == Some(operators) && writer.name_any() == DEFAULT_NAME
+        writer.namespace().as_deref() == Some(operator_namespace)
+            && writer.name_any() == DEFAULT_NAME
     };
-    if let Some(made) = writers.iter().find(own) {
-        return Binding::NoDefault(not_usable(made, namespace, operators));
+    if let Some(default) = writers.iter().find(own) {
+        return Binding::NoDefault(why_unusable(default, namespace, operator_namespace));
     }
     if !settings.create {
         return Binding::NoDefault(format!(
             "spec.writerRef is absent and no default Writer is there; annotate a Writer of namespace \
-             {namespace} or {operators} with {}={}, or let the operator make one: helm upgrade \
-             pyramid <chart> -n {operators} --reset-then-reuse-values --set defaultWriter.create=true",
+             {namespace} or {operator_namespace} with {}={}, or let the operator make one: helm upgrade \
+             pyramid <chart> -n {operator_namespace} --reset-then-reuse-values --set defaultWriter.create=true",
             annotation::IS_DEFAULT_WRITER,
             annotation::TRUE
         ));
@@ -71,12 +72,12 @@ pub(super) fn binding(
     };
     let Some(spec) = spec.filter(bucket) else {
         return Binding::NoObjectStorage(format!(
-            "the default Writer needs a bucket: helm upgrade pyramid <chart> -n {operators} \
+            "the default Writer needs a bucket: helm upgrade pyramid <chart> -n {operator_namespace} \
              --reset-then-reuse-values --set defaultWriter.spec.objectStorage.bucket=<bucket>"
         ));
     };
     let mut spec = spec.clone();
-    // It is there for Streams of all namespaces, unless somebody said otherwise.
+    // It is there for Streams of all namespaces, unless somebody outcome otherwise.
     spec.entry("allowedStreams").or_insert_with(|| json!({ "from": "All" }));
     Binding::Create(spec)
 }
@@ -95,14 +96,14 @@ fn age(writer: &Writer) -> (bool, Option<&Time>) {
 
 /// Why the Writer that the operator made once is none for this Stream. It is never edited: what is
 /// different about it was somebody's wish.
-fn not_usable(made: &Writer, namespace: &str, operators: &str) -> String {
-    let made_name = WriterName::of(made);
-    if made.metadata.deletion_timestamp.is_some() {
+fn why_unusable(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
+    let made_name = WriterName::of(default);
+    if default.metadata.deletion_timestamp.is_some() {
         return format!(
             "Writer {made_name} is being deleted; the next one is made when it is gone"
         );
     }
-    if is_default(made) {
+    if is_default(default) {
         return format!(
             "Writer {made_name} does not allow Streams of namespace {namespace}; set its \
              spec.allowedStreams.from to All, or name another Writer in spec.writerRef"
@@ -110,7 +111,7 @@ fn not_usable(made: &Writer, namespace: &str, operators: &str) -> String {
     }
     format!(
         "Writer {made_name} is not the default any more; name it in spec.writerRef, or: kubectl \
-         annotate writers.pyramid.dev {DEFAULT_NAME} -n {operators} {}={}",
+         annotate writers.pyramid.dev {DEFAULT_NAME} -n {operator_namespace} {}={}",
         annotation::IS_DEFAULT_WRITER,
         annotation::TRUE
     )
@@ -120,11 +121,11 @@ fn not_usable(made: &Writer, namespace: &str, operators: &str) -> String {
 mod tests {
     use super::*;
 
-    const OPERATORS: &str = "pyramid-system";
+    const OPERATOR_NAMESPACE: &str = "pyramid-system";
 
-    fn writer(namespace: &str, name: &str, born: &str, more: &str, from: &str) -> Arc<Writer> {
+    fn writer(namespace: &str, name: &str, created: &str, more: &str, from: &str) -> Arc<Writer> {
         let yaml = format!(
-            "metadata: {{name: {name}, namespace: {namespace}, creationTimestamp: '{born}' {more}}}
+            "metadata: {{name: {name}, namespace: {namespace}, creationTimestamp: '{created}' {more}}}
 spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         );
         Arc::new(serde_saphyr::from_str(&yaml).unwrap())
@@ -146,7 +147,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     }
 
     fn bound(writers: &[Arc<Writer>]) -> Binding {
-        binding("shop", writers, OPERATORS, &DefaultWriter::default())
+        binding("shop", writers, OPERATOR_NAMESPACE, &DefaultWriter::default())
     }
 
     fn is_none(writers: &[Arc<Writer>]) -> bool {
@@ -156,48 +157,54 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     #[test]
     fn the_own_namespaces_default_comes_before_the_operators() {
         let own = writer("shop", "own", NEW, DEFAULT, "Same");
-        let operators = writer(OPERATORS, "big", OLD, DEFAULT, "All");
+        let operator_namespace = writer(OPERATOR_NAMESPACE, "big", OLD, DEFAULT, "All");
         let elsewhere = writer("web", "x", OLD, DEFAULT, "All");
         assert_eq!(
-            bound(&[operators.clone(), own.clone(), elsewhere.clone()]),
+            bound(&[operator_namespace.clone(), own.clone(), elsewhere.clone()]),
             to("shop", "own", &[])
         );
-        assert_eq!(bound(&[operators, elsewhere.clone()]), to(OPERATORS, "big", &[]));
+        assert_eq!(
+            bound(&[operator_namespace, elsewhere.clone()]),
+            to(OPERATOR_NAMESPACE, "big", &[])
+        );
         assert!(is_none(&[elsewhere]));
     }
 
     #[test]
     fn only_a_writer_that_is_marked_and_stays_and_allows_it_is_taken() {
-        assert_eq!(bound(&[writer(OPERATORS, "a", OLD, DEFAULT, "All")]), to(OPERATORS, "a", &[]));
-        assert!(is_none(&[writer(OPERATORS, "a", OLD, DEFAULT, "Same")]));
-        assert!(is_none(&[writer(OPERATORS, "a", OLD, "", "All")]));
+        assert_eq!(
+            bound(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "All")]),
+            to(OPERATOR_NAMESPACE, "a", &[])
+        );
+        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "Same")]));
+        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, "", "All")]));
         let marked_no = ", annotations: {pyramid.dev/is-default-writer: 'false'}";
-        assert!(is_none(&[writer(OPERATORS, "a", OLD, marked_no, "All")]));
-        let going = format!("{DEFAULT}, deletionTimestamp: '{NEW}'");
-        assert!(is_none(&[writer(OPERATORS, "a", OLD, &going, "All")]));
+        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, marked_no, "All")]));
+        let deleting = format!("{DEFAULT}, deletionTimestamp: '{NEW}'");
+        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, &deleting, "All")]));
     }
 
     #[test]
     fn of_two_defaults_the_older_wins_and_of_twins_the_first_name() {
         let [a, b, c] = [("a", NEW), ("b", OLD), ("c", OLD)]
-            .map(|(name, born)| writer("shop", name, born, DEFAULT, "Same"));
+            .map(|(name, created)| writer("shop", name, created, DEFAULT, "Same"));
         assert_eq!(bound(&[a, c, b]), to("shop", "b", &["c", "a"]));
     }
 
     #[test]
     fn the_default_writer_is_made_for_all_namespaces_if_there_is_a_bucket() {
         let spec = json!({"replicas": 3, "objectStorage": {"bucket": "acme"}});
-        let made = binding("shop", &[], OPERATORS, &settings(true, spec.clone()));
+        let default = binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
         let expected = json!({"replicas": 3, "objectStorage": {"bucket": "acme"},
             "allowedStreams": {"from": "All"}});
-        assert_eq!(made, Binding::Create(expected.as_object().unwrap().clone()));
-        let off = binding("shop", &[], OPERATORS, &settings(false, spec));
+        assert_eq!(default, Binding::Create(expected.as_object().unwrap().clone()));
+        let off = binding("shop", &[], OPERATOR_NAMESPACE, &settings(false, spec));
         assert!(
             matches!(&off, Binding::NoDefault(text) if text.contains("--set defaultWriter.create=true"))
         );
         for lacking in [json!({}), json!({"objectStorage": {"bucket": ""}}), Value::Null] {
             let Binding::NoObjectStorage(text) =
-                binding("shop", &[], OPERATORS, &settings(true, lacking))
+                binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))
             else {
                 panic!("there is no bucket");
             };
@@ -212,24 +219,24 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     #[test]
     fn the_default_writer_is_made_for_those_namespaces_that_the_values_name() {
         let spec = json!({"objectStorage": {"bucket": "acme"}, "allowedStreams": {"from": "Same"}});
-        let made = binding("shop", &[], OPERATORS, &settings(true, spec.clone()));
-        assert_eq!(made, Binding::Create(spec.as_object().unwrap().clone()));
+        let default = binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
+        assert_eq!(default, Binding::Create(spec.as_object().unwrap().clone()));
     }
 
     #[test]
     fn the_writer_that_was_made_is_not_made_again_whatever_became_of_it() {
         let settings = settings(true, json!({"objectStorage": {"bucket": "acme"}}));
-        let said = |writer: Arc<Writer>| {
-            let bound = binding("shop", &[writer], OPERATORS, &settings);
+        let message = |writer: Arc<Writer>| {
+            let bound = binding("shop", &[writer], OPERATOR_NAMESPACE, &settings);
             let Binding::NoDefault(text) = bound else { panic!("{bound:?}") };
             text
         };
-        let text = said(writer(OPERATORS, "default", OLD, "", "All"));
+        let text = message(writer(OPERATOR_NAMESPACE, "default", OLD, "", "All"));
         assert!(text.contains("kubectl annotate writers.pyramid.dev default"), "{text}");
-        let text = said(writer(OPERATORS, "default", OLD, DEFAULT, "Same"));
+        let text = message(writer(OPERATOR_NAMESPACE, "default", OLD, DEFAULT, "Same"));
         assert!(text.contains("spec.allowedStreams.from to All"), "{text}");
-        let going = format!("{DEFAULT}, deletionTimestamp: '{NEW}'");
-        let text = said(writer(OPERATORS, "default", OLD, &going, "All"));
+        let deleting = format!("{DEFAULT}, deletionTimestamp: '{NEW}'");
+        let text = message(writer(OPERATOR_NAMESPACE, "default", OLD, &deleting, "All"));
         assert!(text.contains("is being deleted"), "{text}");
     }
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use kube::ResourceExt;
-use pyramid_crds::condition::{Truth, reasons, types};
-use pyramid_crds::writer::{DEFAULT_NAME, Fate};
+use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
+use pyramid_crds::condition::{reasons, types};
+use pyramid_crds::writer::{DEFAULT_NAME, DeletionPolicy};
 use pyramid_crds::{Stream, Writer, annotation, finalizer};
 use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use serde_json::{Map, Value};
@@ -12,10 +13,12 @@ use serde_json::{Map, Value};
 use super::bind::{Binding, binding};
 use super::declaration::{rights, settings};
 use crate::controllers::bootstrap::no_entry;
-use crate::controllers::cache::declarations::{Declared, Wanted};
-use crate::controllers::cache::writers::{Founded, Service, WriterName, allows, approves};
-use crate::controllers::shell::{Asked, failure, with_summary};
-use crate::controllers::status::Verdict;
+use crate::controllers::cache::declarations::{Declaration, DesiredState};
+use crate::controllers::cache::writers::{
+    Availability, WriterName, WriterTarget, allows, approves,
+};
+use crate::controllers::shell::{Lookup, failure, with_summary};
+use crate::controllers::status::DesiredCondition;
 use crate::settings::DefaultWriter;
 
 /// All that matters.
@@ -27,12 +30,12 @@ pub(super) struct Observed<'a> {
     pub(super) namespace_uid: Option<&'a str>,
     pub(super) writers: &'a [Arc<Writer>],
     /// Of the Writer that it is bound to.
-    pub(super) service: &'a Service,
+    pub(super) availability: &'a Availability,
     /// The operator's namespace.
-    pub(super) operators: &'a str,
+    pub(super) operator_namespace: &'a str,
     pub(super) default_writer: &'a DefaultWriter,
     pub(super) trust_domain: &'a str,
-    pub(super) asked: &'a Asked,
+    pub(super) lookup: &'a Lookup,
     /// Objects in the bucket, when the Writer was last told to delete the stream.
     pub(super) objects_left: Option<u64>,
     /// Records of an earlier Stream were found in this pass.
@@ -48,9 +51,9 @@ pub(super) struct Observed<'a> {
 #[expect(clippy::large_enum_variant, reason = "there is one at a time")]
 pub(super) enum Step {
     /// Nothing, until something changes.
-    Rest,
+    Idle,
     /// Look again soon.
-    Look,
+    Requeue,
     /// Try again, later each time.
     Retry,
     /// Write `spec.writerRef`.
@@ -64,17 +67,17 @@ pub(super) enum Step {
     /// Let it go, if this Writer is really gone.
     ReleaseWithout(WriterName),
     /// Ask what the Writer holds.
-    Ask(Founded),
+    LookUp(WriterTarget),
     /// Read the uid of the namespace.
     ReadNamespace,
     /// Declare it.
-    Put { writer: Founded, put: pb::PutStream, is_drift: bool },
+    Put { writer: WriterTarget, put: pb::PutStream, is_drift: bool },
     /// Let it take appends again.
-    Open { writer: Founded, stream_id: u64 },
+    Open { writer: WriterTarget, stream_id: u64 },
     /// Take all rights to a stream that a deleted namespace has left, or that its Writer no longer allows.
-    Close { writer: Founded, stream_id: u64 },
+    Close { writer: WriterTarget, stream_id: u64 },
     /// Delete its records.
-    Purge { writer: Founded, stream_id: u64 },
+    Purge { writer: WriterTarget, stream_id: u64 },
 }
 
 /// A step, and the status that goes with it.
@@ -83,17 +86,17 @@ pub(super) struct Decision {
     pub(super) step: Step,
     pub(super) stream_id: Option<u64>,
     /// All conditions.
-    pub(super) verdicts: Vec<Verdict>,
+    pub(super) verdicts: Vec<DesiredCondition>,
 }
 
-pub(super) fn decide(seen: &Observed<'_>) -> Decision {
-    let stream = seen.stream;
+pub(super) fn decide(state: &Observed<'_>) -> Decision {
+    let stream = state.stream;
     if stream.metadata.deletion_timestamp.is_some() {
-        return deletion(seen);
+        return deletion(state);
     }
     let pending = |text: &str| {
-        let accepted = Verdict::new(types::ACCEPTED, Truth::Unknown, reasons::PENDING, text);
-        conditions(seen, accepted, not_programmed())
+        let accepted = DesiredCondition::new(types::ACCEPTED, Unknown, reasons::PENDING, text);
+        conditions(state, accepted, not_programmed())
     };
     let decision = |step, verdicts| Decision { step, stream_id: known_id(stream), verdicts };
     // Before anything is declared: a Stream that is deleted between the two would lose the promise.
@@ -105,7 +108,7 @@ pub(super) fn decide(seen: &Observed<'_>) -> Decision {
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
-        return match binding(own, seen.writers, seen.operators, seen.default_writer) {
+        return match binding(own, state.writers, state.operator_namespace, state.default_writer) {
             Binding::To { writer, ignored } => {
                 let text = format!("it is being bound to Writer {writer}");
                 decision(Step::Bind { writer, ignored }, pending(&text))
@@ -114,63 +117,63 @@ pub(super) fn decide(seen: &Observed<'_>) -> Decision {
                 decision(Step::CreateDefault(spec), pending("the default Writer is being made"))
             }
             Binding::NoDefault(text) => {
-                decision(Step::Rest, refused(seen, reasons::NO_DEFAULT_WRITER, text))
+                decision(Step::Idle, refused(state, reasons::NO_DEFAULT_WRITER, text))
             }
             Binding::NoObjectStorage(text) => {
-                decision(Step::Rest, refused(seen, reasons::NO_OBJECT_STORAGE, text))
+                decision(Step::Idle, refused(state, reasons::NO_OBJECT_STORAGE, text))
             }
         };
     };
     let name = WriterName::named(reference, own);
-    let Some(writer) = find(seen.writers, &name) else {
-        let text = absent(seen, &name, own);
-        return decision(Step::Rest, refused(seen, reasons::WRITER_NOT_FOUND, text));
+    let Some(writer) = find(state.writers, &name) else {
+        let text = missing_writer(state, &name, own);
+        return decision(Step::Idle, refused(state, reasons::WRITER_NOT_FOUND, text));
     };
     if !allows(writer, own) {
         let text = format!(
             "Writer {name} takes Streams of its own namespace only; set its \
              spec.allowedStreams.from to All, or delete this Stream and make it with another Writer"
         );
-        let step = close_if_open(seen, writer);
-        return decision(step, refused(seen, reasons::NOT_ALLOWED_BY_WRITER, text));
+        let step = close_if_open(state, writer);
+        return decision(step, refused(state, reasons::NOT_ALLOWED_BY_WRITER, text));
     }
-    let put = match put(stream, seen.trust_domain) {
+    let put = match put(stream, state.trust_domain) {
         Ok(put) => put,
         Err(error) => {
-            let verdicts = refused(seen, reasons::INVALID_SPEC, error.to_string());
-            return decision(Step::Rest, verdicts);
+            let verdicts = refused(state, reasons::INVALID_SPEC, error.to_string());
+            return decision(Step::Idle, verdicts);
         }
     };
     let text = format!("Writer {name} keeps it");
-    let accepted = Verdict::new(types::ACCEPTED, Truth::True, reasons::ACCEPTED, text);
-    program(seen, writer, put, &accepted)
+    let accepted = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, text);
+    program(state, writer, put, &accepted)
 }
 
 /// A Stream from a time when its Writer allowed it would go on taking appends. Its records stay.
-fn close_if_open(seen: &Observed<'_>, writer: &Writer) -> Step {
-    let Some(founded) = Founded::of(writer) else { return Step::Rest };
-    let known = match seen.asked {
-        Asked::NotYet => return Step::Ask(founded),
-        Asked::Failed(_) => return Step::Retry,
-        Asked::Known(known) => known,
+fn close_if_open(state: &Observed<'_>, writer: &Writer) -> Step {
+    let Some(bootstrapped) = WriterTarget::of(writer) else { return Step::Idle };
+    let known = match state.lookup {
+        Lookup::Pending => return Step::LookUp(bootstrapped),
+        Lookup::Failed(_) => return Step::Retry,
+        Lookup::Done(known) => known,
     };
     // A recovery releases streams for the objects that have their names.
-    let owners = [seen.stream.metadata.uid.as_deref(), Some(RECOVERED_UID)];
-    let is_own = |one: &&Declared| owners.contains(&Some(&*one.object.uid));
+    let owners = [state.stream.metadata.uid.as_deref(), Some(RECOVERED_UID)];
+    let is_own = |declared: &&Declaration| owners.contains(&Some(&*declared.object.uid));
     match known.declared.as_ref().filter(is_own) {
         Some(declared) if !declared.is_closed() => {
-            Step::Close { writer: founded, stream_id: declared.stream_id }
+            Step::Close { writer: bootstrapped, stream_id: declared.stream_id }
         }
-        Some(_) | None => Step::Rest,
+        Some(_) | None => Step::Idle,
     }
 }
 
 /// What brings back a Writer that is not there. The default one is not made for Streams that had it:
 /// whoever deletes it would find it there again at once.
-fn absent(seen: &Observed<'_>, name: &WriterName, own: &str) -> String {
-    let is_default = name.namespace == seen.operators && name.name == DEFAULT_NAME;
-    let made = || binding(own, seen.writers, seen.operators, seen.default_writer);
-    if is_default && matches!(made(), Binding::Create(_)) {
+fn missing_writer(state: &Observed<'_>, name: &WriterName, own: &str) -> String {
+    let is_default = name.namespace == state.operator_namespace && name.name == DEFAULT_NAME;
+    let default = || binding(own, state.writers, state.operator_namespace, state.default_writer);
+    if is_default && matches!(default(), Binding::Create(_)) {
         format!(
             "there is no Writer {name}; create it, or a Stream without spec.writerRef in namespace \
              {own}, for which the operator makes it"
@@ -182,37 +185,37 @@ fn absent(seen: &Observed<'_>, name: &WriterName, own: &str) -> String {
 
 /// A Stream that has a Writer which takes it.
 fn program(
-    seen: &Observed<'_>,
+    state: &Observed<'_>,
     writer: &Writer,
     mut put: pb::PutStream,
-    accepted: &Verdict,
+    accepted: &DesiredCondition,
 ) -> Decision {
     let name = WriterName::of(writer);
-    let known_id = known_id(seen.stream);
-    let said = |step, stream_id, truth, reason, text: String| {
-        let programmed = Verdict::new(types::PROGRAMMED, truth, reason, text);
-        Decision { step, stream_id, verdicts: conditions(seen, accepted.clone(), programmed) }
+    let known_id = known_id(state.stream);
+    let outcome = |step, stream_id, status, reason, text: String| {
+        let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
+        Decision { step, stream_id, verdicts: conditions(state, accepted.clone(), programmed) }
     };
-    let is_going = writer.metadata.deletion_timestamp.is_some();
-    let Some(founded) = Founded::of(writer).filter(|_| !is_going) else {
-        let text = if is_going { "is being deleted" } else { "does not serve yet" };
+    let is_deleting = writer.metadata.deletion_timestamp.is_some();
+    let Some(bootstrapped) = WriterTarget::of(writer).filter(|_| !is_deleting) else {
+        let text = if is_deleting { "is being deleted" } else { "does not serve yet" };
         let text = format!("Writer {name} {text}");
-        return said(Step::Rest, known_id, Truth::False, reasons::WRITER_NOT_READY, text);
+        return outcome(Step::Idle, known_id, False, reasons::WRITER_NOT_READY, text);
     };
     let pending = |step| {
         let text = format!("it is being declared in Writer {name}");
-        said(step, known_id, Truth::Unknown, reasons::PENDING, text)
+        outcome(step, known_id, Unknown, reasons::PENDING, text)
     };
-    let known = match seen.asked {
-        Asked::NotYet => return pending(Step::Ask(founded)),
-        Asked::Failed(error) => {
-            let (truth, reason, text) = failure(error);
-            return said(Step::Retry, known_id, truth, reason, text);
+    let known = match state.lookup {
+        Lookup::Pending => return pending(Step::LookUp(bootstrapped)),
+        Lookup::Failed(error) => {
+            let (status, reason, text) = failure(error);
+            return outcome(Step::Retry, known_id, status, reason, text);
         }
-        Asked::Known(known) => known,
+        Lookup::Done(known) => known,
     };
-    let uid = seen.stream.metadata.uid.as_deref().unwrap_or_default();
-    let namespace_uid = match (&known.declared, seen.namespace_uid) {
+    let uid = state.stream.metadata.uid.as_deref().unwrap_or_default();
+    let namespace_uid = match (&known.declared, state.namespace_uid) {
         // An object never changes its namespace.
         (Some(own), _) if own.object.uid == uid => own.object.namespace_uid.clone(),
         (_, None) => return pending(Step::ReadNamespace),
@@ -222,40 +225,41 @@ fn program(
                 && left.object.uid != RECOVERED_UID
                 && !approves(writer, read) =>
         {
-            return namespace_replaced(seen, founded, left, read);
+            return namespace_replaced(state, bootstrapped, left, read);
         }
         (_, Some(read)) => read.to_owned(),
     };
     if let Some(object) = &mut put.object {
         object.namespace_uid = namespace_uid;
     }
-    let wanted = Wanted::stream(&put);
-    let Some(declared) = known.declared.as_ref().filter(|one| one.is(&wanted)) else {
+    let wanted = DesiredState::stream(&put);
+    let Some(declared) = known.declared.as_ref().filter(|declared| declared.matches(&wanted))
+    else {
         let is_drift = known.put.as_ref() == Some(&wanted);
-        return pending(Step::Put { writer: founded, put, is_drift });
+        return pending(Step::Put { writer: bootstrapped, put, is_drift });
     };
     let stream_id = declared.stream_id;
     if declared.is_closed() {
-        return pending(Step::Open { writer: founded, stream_id });
+        return pending(Step::Open { writer: bootstrapped, stream_id });
     }
-    let (reason, text) = if seen.is_reattached || was_reattached(seen.stream) {
+    let (reason, text) = if state.is_reattached || was_reattached(state.stream) {
         let text = "the records of an earlier Stream of this name are in it";
         (reasons::REATTACHED, format!("it is stream {stream_id} of Writer {name}; {text}"))
     } else {
         (reasons::PROGRAMMED, format!("it is stream {stream_id} of Writer {name}"))
     };
-    said(Step::Rest, Some(stream_id), Truth::True, reason, text)
+    outcome(Step::Idle, Some(stream_id), True, reason, text)
 }
 
 /// A Stream whose name leads to records of a deleted namespace. The owner of a new namespace of that
 /// name gets them only with the approval of the Writer's owner.
 fn namespace_replaced(
-    seen: &Observed<'_>,
-    founded: Founded,
-    left: &Declared,
+    state: &Observed<'_>,
+    bootstrapped: WriterTarget,
+    left: &Declaration,
     namespace_uid: &str,
 ) -> Decision {
-    let WriterName { namespace, name } = &founded.name;
+    let WriterName { namespace, name } = &bootstrapped.name;
     let stream_id = left.stream_id;
     let annotate =
         format!("kubectl annotate writers.pyramid.dev {name} -n {namespace} --overwrite");
@@ -266,29 +270,30 @@ fn namespace_replaced(
         annotation::APPROVED_NAMESPACES,
         annotation::PURGE_STREAMS
     );
-    let verdicts = refused(seen, reasons::NAMESPACE_REPLACED, text);
+    let verdicts = refused(state, reasons::NAMESPACE_REPLACED, text);
     let step = match left.is_closed() {
-        true => Step::Rest,
-        false => Step::Close { writer: founded, stream_id },
+        true => Step::Idle,
+        false => Step::Close { writer: bootstrapped, stream_id },
     };
     Decision { step, stream_id: None, verdicts }
 }
 
 /// A Stream that is being deleted.
-fn deletion(seen: &Observed<'_>) -> Decision {
-    let stream = seen.stream;
-    let said = |step, stream_id: Option<u64>, reason, text: String| {
-        let deleting = Verdict::new(types::DELETING, Truth::True, reason, text.clone());
+fn deletion(state: &Observed<'_>) -> Decision {
+    let stream = state.stream;
+    let outcome = |step, stream_id: Option<u64>, reason, text: String| {
+        let deleting = DesiredCondition::new(types::DELETING, True, reason, text.clone());
         let verdicts = [types::READY, types::ACCEPTED, types::PROGRAMMED]
-            .map(|one| Verdict::new(one, Truth::False, reason, text.clone()));
+            .map(|r#type| DesiredCondition::new(r#type, False, reason, text.clone()));
         let verdicts = verdicts.into_iter().chain([deleting]).collect();
         Decision { step, stream_id, verdicts }
     };
     let known_id = known_id(stream);
-    let release =
-        |text: &str| said(Step::RemoveFinalizer, known_id, reasons::PURGE_PENDING, text.to_owned());
+    let release = |text: &str| {
+        outcome(Step::RemoveFinalizer, known_id, reasons::PURGE_PENDING, text.to_owned())
+    };
     if !has_finalizer(stream) {
-        return said(Step::Rest, known_id, reasons::PURGE_PENDING, "it goes".to_owned());
+        return outcome(Step::Idle, known_id, reasons::PURGE_PENDING, "it goes".to_owned());
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !wants_purge(stream) {
@@ -299,51 +304,51 @@ fn deletion(seen: &Observed<'_>) -> Decision {
     };
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let name = WriterName::named(reference, own);
-    let Some(writer) = find(seen.writers, &name) else {
+    let Some(writer) = find(state.writers, &name) else {
         let text = format!("Writer {name} is gone");
-        return said(Step::ReleaseWithout(name), known_id, reasons::WRITER_UNREACHABLE, text);
+        return outcome(Step::ReleaseWithout(name), known_id, reasons::WRITER_UNREACHABLE, text);
     };
-    let Some(founded) = Founded::of(writer) else {
+    let Some(bootstrapped) = WriterTarget::of(writer) else {
         if known_id.is_none() {
             return release("it never was in a Writer");
         }
         let text = format!("Writer {name} does not serve yet");
-        return said(Step::Look, known_id, reasons::WRITER_UNREACHABLE, text);
+        return outcome(Step::Requeue, known_id, reasons::WRITER_UNREACHABLE, text);
     };
-    let known = match seen.asked {
-        Asked::NotYet => {
+    let known = match state.lookup {
+        Lookup::Pending => {
             let text = format!("Writer {name} is being asked");
-            return said(Step::Ask(founded), known_id, reasons::PURGE_PENDING, text);
+            return outcome(Step::LookUp(bootstrapped), known_id, reasons::PURGE_PENDING, text);
         }
-        Asked::Failed(error) => {
+        Lookup::Failed(error) => {
             let text = error.to_string();
-            return said(Step::Retry, known_id, reasons::WRITER_UNREACHABLE, text);
+            return outcome(Step::Retry, known_id, reasons::WRITER_UNREACHABLE, text);
         }
-        Asked::Known(known) => known,
+        Lookup::Done(known) => known,
     };
     let uid = stream.metadata.uid.as_deref().unwrap_or_default();
     let stream_id = match &known.declared {
         // The name means the records of another object by now, or still.
-        Some(Declared { object, .. }) if object.uid != uid => {
+        Some(Declaration { object, .. }) if object.uid != uid => {
             return release("the records of this name are another Stream's");
         }
         Some(declared) => Some(declared.stream_id),
         None => known_id,
     };
     let Some(stream_id) = stream_id else { return release("it never was in a Writer") };
-    match seen.objects_left {
+    match state.objects_left {
         Some(0) => release("its records are gone"),
-        Some(_) if seen.is_terminating => {
+        Some(_) if state.is_terminating => {
             release("its Writer erases the records, and the namespace does not wait for that")
         }
         Some(left) => {
             let text = format!("{left} objects are left in the bucket");
-            said(Step::Look, Some(stream_id), reasons::PURGE_PENDING, text)
+            outcome(Step::Requeue, Some(stream_id), reasons::PURGE_PENDING, text)
         }
         None => {
             let text = format!("Writer {name} deletes its records");
-            let step = Step::Purge { writer: founded, stream_id };
-            said(step, Some(stream_id), reasons::PURGE_PENDING, text)
+            let step = Step::Purge { writer: bootstrapped, stream_id };
+            outcome(step, Some(stream_id), reasons::PURGE_PENDING, text)
         }
     }
 }
@@ -352,9 +357,9 @@ fn deletion(seen: &Observed<'_>) -> Decision {
 fn put(
     stream: &Stream,
     trust_domain: &str,
-) -> Result<pb::PutStream, super::declaration::NoSuchName> {
+) -> Result<pb::PutStream, super::declaration::InvalidServiceAccount> {
     let metadata = &stream.metadata;
-    let generation = metadata.generation.and_then(|one| u64::try_from(one).ok());
+    let generation = metadata.generation.and_then(|generation| u64::try_from(generation).ok());
     Ok(pb::PutStream {
         object: Some(pb::ObjectRef {
             uid: metadata.uid.clone().unwrap_or_default(),
@@ -372,23 +377,27 @@ fn put(
     })
 }
 
-fn refused(seen: &Observed<'_>, reason: &'static str, text: String) -> Vec<Verdict> {
-    let accepted = Verdict::new(types::ACCEPTED, Truth::False, reason, text);
-    conditions(seen, accepted, not_programmed())
+fn refused(state: &Observed<'_>, reason: &'static str, text: String) -> Vec<DesiredCondition> {
+    let accepted = DesiredCondition::new(types::ACCEPTED, False, reason, text);
+    conditions(state, accepted, not_programmed())
 }
 
-fn not_programmed() -> Verdict {
+fn not_programmed() -> DesiredCondition {
     let text = "it is not accepted yet";
-    Verdict::new(types::PROGRAMMED, Truth::Unknown, reasons::PENDING, text)
+    DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, text)
 }
 
-fn conditions(seen: &Observed<'_>, accepted: Verdict, programmed: Verdict) -> Vec<Verdict> {
-    let ready = if seen.is_in_bootstrap {
-        Verdict::new(types::READY, Truth::True, reasons::READY, "it takes appends")
+fn conditions(
+    state: &Observed<'_>,
+    accepted: DesiredCondition,
+    programmed: DesiredCondition,
+) -> Vec<DesiredCondition> {
+    let ready = if state.is_in_bootstrap {
+        DesiredCondition::new(types::READY, True, reasons::READY, "it takes appends")
     } else {
-        no_entry(seen.is_bootstrap_full)
+        no_entry(state.is_bootstrap_full)
     };
-    with_summary(seen.service, accepted, programmed, ready)
+    with_summary(state.availability, accepted, programmed, ready)
 }
 
 fn find<'a>(writers: &'a [Arc<Writer>], name: &WriterName) -> Option<&'a Writer> {
@@ -397,13 +406,13 @@ fn find<'a>(writers: &'a [Arc<Writer>], name: &WriterName) -> Option<&'a Writer>
 
 fn wants_purge(stream: &Stream) -> bool {
     match stream.spec.deletion_policy {
-        Fate::Retain => false,
-        Fate::Delete => true,
+        DeletionPolicy::Retain => false,
+        DeletionPolicy::Delete => true,
     }
 }
 
 fn has_finalizer(stream: &Stream) -> bool {
-    stream.finalizers().iter().any(|one| one == finalizer::PURGE_STREAM)
+    stream.finalizers().iter().any(|name| name == finalizer::PURGE_STREAM)
 }
 
 pub(super) fn known_id(stream: &Stream) -> Option<u64> {
@@ -411,9 +420,9 @@ pub(super) fn known_id(stream: &Stream) -> Option<u64> {
 }
 
 fn was_reattached(stream: &Stream) -> bool {
-    let conditions = stream.status.as_ref().map(|one| &*one.conditions).unwrap_or_default();
+    let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
     let programmed = pyramid_crds::condition::find(conditions, types::PROGRAMMED);
-    programmed.is_some_and(|one| one.reason == reasons::REATTACHED)
+    programmed.is_some_and(|condition| condition.reason == reasons::REATTACHED)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::controllers::writer::quantity;
     "spec.{list} names the service account {account:?} of namespace {namespace:?}, which cannot \
      exist; take its name as kubectl get serviceaccounts shows it"
 )]
-pub(crate) struct NoSuchName {
+pub(crate) struct InvalidServiceAccount {
     list: &'static str,
     namespace: String,
     account: String,
@@ -24,14 +24,17 @@ pub(crate) struct NoSuchName {
 /// # Errors
 ///
 /// As [`NoSuchName`] says.
-pub(crate) fn rights(stream: &Stream, trust_domain: &str) -> Result<StreamRights, NoSuchName> {
+pub(crate) fn rights(
+    stream: &Stream,
+    trust_domain: &str,
+) -> Result<StreamRights, InvalidServiceAccount> {
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let list = |list: &'static str, accounts: Option<&Vec<Account>>| {
         let mut identities = Vec::new();
         for account in accounts.into_iter().flatten() {
             let namespace = account.namespace_from(own);
             let identity = identity(trust_domain, namespace, &account.service_account);
-            identities.push(identity.ok_or_else(|| NoSuchName {
+            identities.push(identity.ok_or_else(|| InvalidServiceAccount {
                 list,
                 namespace: namespace.to_owned(),
                 account: account.service_account.clone(),
@@ -57,8 +60,8 @@ pub(crate) fn identity(trust_domain: &str, namespace: &str, account: &str) -> Op
         let id = SpiffeId::service_account(trust_domain, namespace, account).ok()?;
         return Some(id.as_str().to_owned());
     }
-    let one = SpiffeId::service_account(trust_domain, namespace, "any").ok()?;
-    pyramid_protocol::Grantee::service_accounts_of(&one)
+    let example = SpiffeId::service_account(trust_domain, namespace, "any").ok()?;
+    pyramid_protocol::Grantee::service_accounts_of(&example)
 }
 
 pub(super) fn settings(stream: &Stream) -> pb::StreamSettings {
@@ -124,7 +127,7 @@ mod tests {
             let stream = stream(&format!(
                 "{{managers: [{{namespace: '{namespace}', serviceAccount: '{account}'}}]}}"
             ));
-            let expected = NoSuchName {
+            let expected = InvalidServiceAccount {
                 list: "managers",
                 namespace: if namespace.is_empty() { "shop" } else { namespace }.to_owned(),
                 account: account.to_owned(),
@@ -135,14 +138,17 @@ mod tests {
 
     #[test]
     fn how_long_records_are_kept_is_told_in_the_units_of_the_writer() {
-        let kept = |spec: &str| {
+        let retention = |spec: &str| {
             let stream = format!("metadata: {{name: orders}}\nspec: {{{spec}}}");
             let settings = settings(&serde_saphyr::from_str(&stream).unwrap());
             (settings.retention_ms, settings.retention_bytes)
         };
-        assert_eq!(kept(""), (0, 0));
-        assert_eq!(kept("retention: {maxAgeSeconds: 604800}"), (604_800_000, 0));
-        assert_eq!(kept("retention: {maxBytes: 10Gi}"), (0, 10 << 30));
-        assert_eq!(kept("retention: {maxAgeSeconds: 60, maxBytes: 1500k}"), (60_000, 1_500_000));
+        assert_eq!(retention(""), (0, 0));
+        assert_eq!(retention("retention: {maxAgeSeconds: 604800}"), (604_800_000, 0));
+        assert_eq!(retention("retention: {maxBytes: 10Gi}"), (0, 10 << 30));
+        assert_eq!(
+            retention("retention: {maxAgeSeconds: 60, maxBytes: 1500k}"),
+            (60_000, 1_500_000)
+        );
     }
 }

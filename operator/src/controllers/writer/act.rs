@@ -23,28 +23,28 @@ use serde_json::{Map, Value, json};
 
 use super::Error;
 use super::children::{self, KEK_BYTES, Parent};
-use super::observe::{Live, Pass};
+use super::observe::{LiveObjects, PassProgress};
 use super::plan::{ClusterId, Step, UNKNOWN_NODE};
 use crate::context::{Context, MANAGER};
 use crate::controllers::status;
 use crate::pki;
 
 /// What acting needs.
-pub(crate) struct Actor<'a> {
+pub(crate) struct Executor<'a> {
     pub(crate) context: &'a Context,
     pub(crate) parent: Parent<'a>,
-    pub(crate) live: &'a Live,
-    pub(crate) applied: &'a Applied,
+    pub(crate) live: &'a LiveObjects,
+    pub(crate) applied: &'a AppliedChildren,
 }
 
-impl Actor<'_> {
+impl Executor<'_> {
     /// Does a step that acts; `pass` is told what need not be done again.
-    pub(crate) async fn act(&self, step: &Step, pass: &mut Pass) -> Result<(), Error> {
+    pub(crate) async fn act(&self, step: &Step, pass: &mut PassProgress) -> Result<(), Error> {
         match step {
-            Step::Stop(_) | Step::Wait(_) | Step::Stable | Step::Gone => Ok(()),
+            Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted => Ok(()),
             Step::AddFinalizer => self.set_finalizer(true).await,
             Step::RemoveFinalizer => self.set_finalizer(false).await,
-            Step::NameCluster { recover_from } => self.name_cluster(*recover_from).await,
+            Step::AssignClusterId { recover_from } => self.assign_cluster_id(*recover_from).await,
             Step::AdoptCluster { cluster_id, volume_uid } => {
                 self.adopt_cluster(*cluster_id, volume_uid).await
             }
@@ -63,7 +63,7 @@ impl Actor<'_> {
             Step::Recover { cluster_id, is_in_place } => {
                 self.recover(*cluster_id, *is_in_place).await
             }
-            Step::EndRecovery => {
+            Step::ClearRecoveryApproval => {
                 let annotations = json!({ annotation::RECOVER: null });
                 self.patch_writer("annotations", &annotations).await
             }
@@ -90,7 +90,7 @@ impl Actor<'_> {
     }
 
     /// Applies a child, unless that would change nothing; `there` is the one that was read.
-    async fn apply<K>(&self, object: &K, there: Option<&K>) -> Result<(), Error>
+    async fn apply<K>(&self, object: &K, current: Option<&K>) -> Result<(), Error>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
@@ -98,14 +98,14 @@ impl Actor<'_> {
             + DeserializeOwned
             + Serialize,
     {
-        if self.applied.is_current(object, there) {
+        if self.applied.is_current(object, current) {
             return Ok(());
         }
         let params = PatchParams::apply(MANAGER).force();
         let api = self.api::<K>();
         let applied = api.patch(&object.name_any(), &params, &Patch::Apply(object)).await;
         let applied = applied.map_err(Error::kube("apply a child"))?;
-        self.applied.note(object, &applied);
+        self.applied.record(object, &applied);
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl Actor<'_> {
         Ok(())
     }
 
-    async fn name_cluster(&self, recover_from: Option<ClusterId>) -> Result<(), Error> {
+    async fn assign_cluster_id(&self, recover_from: Option<ClusterId>) -> Result<(), Error> {
         let mut id = [0; 16];
         SystemEntropy.fill(&mut id);
         let cluster_id = Some(recover_from.unwrap_or(ClusterId(id)).to_string());
@@ -156,7 +156,7 @@ impl Actor<'_> {
         };
         write_status(self.context, self.parent, &status).await?;
         let note = "goes on with the volume that an earlier Writer of this name has left";
-        self.tell(EventType::Normal, "AdoptingVolumes", note).await;
+        self.publish_event(EventType::Normal, "AdoptingVolumes", note).await;
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl Actor<'_> {
         write_status(self.context, self.parent, &status).await?;
         if is_new {
             let note = "the first replica has founded the cluster";
-            self.tell(EventType::Normal, "Bootstrapped", note).await;
+            self.publish_event(EventType::Normal, "Bootstrapped", note).await;
         }
         Ok(())
     }
@@ -245,7 +245,7 @@ impl Actor<'_> {
         let replica = self.context.writers.replica(namespace, name, 0)?;
         replica.recover(cluster_id.0, !is_in_place).await?;
         let note = format!("gets the data of cluster {cluster_id} from the bucket");
-        self.tell(EventType::Normal, "Recovering", &note).await;
+        self.publish_event(EventType::Normal, "Recovering", &note).await;
         Ok(())
     }
 
@@ -274,7 +274,7 @@ impl Actor<'_> {
             "spec": {"resources": {"requests": {"storage": size}}},
         });
         self.patch_claim(uid, patch).await?;
-        self.tell(EventType::Normal, "VolumeExpanding", "the volume grows").await;
+        self.publish_event(EventType::Normal, "VolumeExpanding", "the volume grows").await;
         Ok(())
     }
 
@@ -286,13 +286,14 @@ impl Actor<'_> {
         if pod.is_none_or(|pod| pod.uid().as_deref() != Some(uid)) {
             return Ok(());
         }
-        let params = EvictParams { delete_options: Some(only(uid)), ..EvictParams::default() };
+        let params =
+            EvictParams { delete_options: Some(delete_params(uid)), ..EvictParams::default() };
         match api.evict(&name, &params).await {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
             evicted => {
                 evicted.map_err(Error::kube("evict the Pod"))?;
                 let note = "replaced by one of the newest template";
-                self.tell(EventType::Normal, "PodEvicted", note).await;
+                self.publish_event(EventType::Normal, "PodEvicted", note).await;
                 Ok(())
             }
         }
@@ -305,15 +306,15 @@ impl Actor<'_> {
             + Debug
             + DeserializeOwned,
     {
-        match self.api::<K>().delete(name, &only(uid)).await {
+        match self.api::<K>().delete(name, &delete_params(uid)).await {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
             deleted => deleted.map(drop).map_err(Error::kube("delete a child")),
         }
     }
 
-    async fn tell(&self, type_: EventType, reason: &str, note: &str) {
+    async fn publish_event(&self, type_: EventType, reason: &str, note: &str) {
         let object = self.parent.writer.object_ref(&());
-        self.context.tell(&object, None, type_, reason, note.to_owned()).await;
+        self.context.publish_event(&object, None, type_, reason, note.to_owned()).await;
     }
 }
 
@@ -322,7 +323,7 @@ fn uid(object: Option<&impl Resource>) -> Option<&str> {
 }
 
 /// Deletes the object with this uid and no other of its name.
-fn only(uid: &str) -> DeleteParams {
+fn delete_params(uid: &str) -> DeleteParams {
     let uid = Some(uid.to_owned());
     DeleteParams::background().preconditions(Preconditions { uid, ..Preconditions::default() })
 }
@@ -341,19 +342,21 @@ pub(crate) async fn write_status(
 /// Changes only the conditions of a Writer that cannot be read, if they differ. The rest of its status
 /// is applied as it is: what its manager leaves out is removed, and no other manager could take the
 /// conditions back later.
-pub(crate) async fn refuse(
+pub(crate) async fn report_invalid(
     context: &Context,
     namespace: &str,
     name: &str,
     metadata: &ObjectMeta,
     conditions: &[Condition],
 ) -> Result<(), Error> {
-    let there = status::read::<Writer>(&context.client, namespace, name).await;
-    let (there, said) = there.map_err(Error::kube("read the status of the Writer"))?;
-    if there.get("observedGeneration") == Some(&json!(metadata.generation)) && said == conditions {
+    let current = status::read::<Writer>(&context.client, namespace, name).await;
+    let (current, reported) = current.map_err(Error::kube("read the status of the Writer"))?;
+    if current.get("observedGeneration") == Some(&json!(metadata.generation))
+        && reported == conditions
+    {
         return Ok(());
     }
-    let mut status = if let Value::Object(status) = there { status } else { Map::new() };
+    let mut status = if let Value::Object(status) = current { status } else { Map::new() };
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.insert("conditions".to_owned(), json!(conditions));
     apply_status(context, namespace, name, metadata, Value::Object(status)).await
@@ -386,33 +389,38 @@ async fn apply_status(
 
 /// The children of one Writer.
 #[derive(Debug, Default)]
-pub(crate) struct Applied(Mutex<HashMap<String, Prints>>);
+pub(crate) struct AppliedChildren(Mutex<HashMap<String, Fingerprints>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Prints {
+struct Fingerprints {
     wanted: u64,
-    there: u64,
+    current: u64,
 }
 
-impl Applied {
+impl AppliedChildren {
     /// Whether to apply it would change nothing. `there` is what was read just now.
-    pub(crate) fn is_current<K>(&self, wanted: &K, there: Option<&K>) -> bool
+    pub(crate) fn is_current<K>(&self, wanted: &K, current: Option<&K>) -> bool
     where
         K: Resource<DynamicType = ()> + Serialize,
     {
         let known = self.0.lock().get(&name(wanted)).copied();
-        let now =
-            there.map(|there| Prints { wanted: print(wanted, true), there: print(there, false) });
+        let now = current.map(|current| Fingerprints {
+            wanted: fingerprint(wanted, true),
+            current: fingerprint(current, false),
+        });
         known.is_some() && known == now
     }
 
     /// It was applied, and this is what came of it.
-    pub(crate) fn note<K>(&self, wanted: &K, there: &K)
+    pub(crate) fn record<K>(&self, wanted: &K, current: &K)
     where
         K: Resource<DynamicType = ()> + Serialize,
     {
-        let prints = Prints { wanted: print(wanted, true), there: print(there, false) };
-        self.0.lock().insert(name(wanted), prints);
+        let fingerprints = Fingerprints {
+            wanted: fingerprint(wanted, true),
+            current: fingerprint(current, false),
+        };
+        self.0.lock().insert(name(wanted), fingerprints);
     }
 }
 
@@ -422,7 +430,7 @@ fn name<K: Resource<DynamicType = ()>>(object: &K) -> String {
 
 /// A hash of all that an apply decides about. What is wanted of a child that is there names its uid,
 /// and is the same as what was wanted before.
-fn print<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
+fn fingerprint<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
     let mut value = serde_json::to_value(object).unwrap_or_default();
     if let Some(object) = value.as_object_mut() {
         object.remove("status");
@@ -453,17 +461,17 @@ mod tests {
         json!({"metadata": {"name": "main-writer"}, "spec": {"ports": [{"port": 7400}]}})
     }
 
-    fn there() -> Value {
+    fn current() -> Value {
         json!({
             "metadata": {"name": "main-writer", "uid": "u", "resourceVersion": "7"},
             "spec": {"ports": [{"port": 7400, "protocol": "TCP"}], "clusterIP": "10.0.0.7"},
         })
     }
 
-    fn is_current(wanted_now: &Value, there_now: Option<&Value>) -> bool {
-        let applied = Applied::default();
-        applied.note(&service(&wanted()), &service(&there()));
-        applied.is_current(&service(wanted_now), there_now.map(service).as_ref())
+    fn is_current(wanted_now: &Value, current_now: Option<&Value>) -> bool {
+        let applied = AppliedChildren::default();
+        applied.record(&service(&wanted()), &service(&current()));
+        applied.is_current(&service(wanted_now), current_now.map(service).as_ref())
     }
 
     /// A value in which one place is another.
@@ -476,9 +484,9 @@ mod tests {
 
     #[test]
     fn a_child_that_is_as_it_was_applied_is_left_alone() {
-        assert!(is_current(&wanted(), Some(&there())));
-        assert!(is_current(&with(wanted(), "/metadata/uid", json!("u")), Some(&there())));
-        let touched = with(there(), "/metadata/resourceVersion", json!("8"));
+        assert!(is_current(&wanted(), Some(&current())));
+        assert!(is_current(&with(wanted(), "/metadata/uid", json!("u")), Some(&current())));
+        let touched = with(current(), "/metadata/resourceVersion", json!("8"));
         let touched = with(touched, "/status", json!({"loadBalancer": {}}));
         assert!(is_current(&wanted(), Some(&touched)));
     }
@@ -490,21 +498,21 @@ mod tests {
             ("/metadata/labels", json!({"a": "b"})),
             ("/metadata/uid", json!("other")),
         ] {
-            assert!(!is_current(&wanted(), Some(&with(there(), place, new))), "{place}");
+            assert!(!is_current(&wanted(), Some(&with(current(), place, new))), "{place}");
         }
         assert!(!is_current(&wanted(), None));
     }
 
     #[test]
     fn a_child_that_is_to_be_different_is_applied() {
-        assert!(!is_current(&with(wanted(), "/spec/ports", json!([])), Some(&there())));
-        assert!(!is_current(&with(wanted(), "/metadata/name", json!("x")), Some(&there())));
+        assert!(!is_current(&with(wanted(), "/spec/ports", json!([])), Some(&current())));
+        assert!(!is_current(&with(wanted(), "/metadata/name", json!("x")), Some(&current())));
     }
 
     #[test]
     fn what_was_never_applied_is() {
-        let applied = Applied::default();
-        assert!(!applied.is_current(&service(&wanted()), Some(&service(&there()))));
+        let applied = AppliedChildren::default();
+        assert!(!applied.is_current(&service(&wanted()), Some(&service(&current()))));
         assert!(!applied.is_current(&service(&wanted()), None));
     }
 }

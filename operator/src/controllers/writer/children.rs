@@ -346,7 +346,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
         tolerations: scheduling.tolerations,
         topology_spread_constraints: Some(
             ["topology.kubernetes.io/zone", "kubernetes.io/hostname"]
-                .map(|key| spread(parent.name, key))
+                .map(|key| with_jitter(parent.name, key))
                 .into(),
         ),
         containers: vec![container(parent, settings, volume_bytes)],
@@ -356,7 +356,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
 }
 
 /// Soft: a cluster of one node must do for a start.
-fn spread(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
+fn with_jitter(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
     TopologySpreadConstraint {
         max_skew: 1,
         topology_key: topology_key.to_owned(),
@@ -637,7 +637,8 @@ mod tests {
             let set = value(&stateful_set(parent(&writer), &settings(), volume, 1, None));
             let container = &set["spec"]["template"]["spec"]["containers"][0];
             let mut variables = container["env"].as_array().unwrap().iter();
-            let bytes = variables.find(|one| one["name"] == "PYRAMID_WAL_BYTES_MAX").unwrap();
+            let bytes =
+                variables.find(|variable| variable["name"] == "PYRAMID_WAL_BYTES_MAX").unwrap();
             bytes["value"].as_str().unwrap().parse::<u64>().unwrap()
         };
         assert_eq!(wal(1000), 600);

@@ -3,12 +3,16 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use pyramid_crds::Writer;
+use pyramid_crds::writer::DeletionPolicy;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde_json::{Value, json};
 
 use super::children::Parent;
-use super::observe::Live;
-use super::plan::ClusterId;
+use super::observe::LiveObjects;
+use super::plan::{
+    ClusterId, DataStatus, KekState, Observed, ObservedClaim, ObservedMember, ObservedPod,
+    ObservedSet, SizeState,
+};
 use crate::settings::Settings;
 
 pub(crate) const CLUSTER: &str = "00112233445566778899aabbccddeeff";
@@ -119,15 +123,58 @@ pub(crate) fn info(shipping_error: &str) -> pb::GetInfoResponse {
 }
 
 /// A Writer that runs.
-pub(crate) fn live() -> Live {
-    Live {
+pub(crate) fn live() -> LiveObjects {
+    LiveObjects {
         is_enabled: true,
         kek: Some(Secret::default()),
         set: Some(set()),
         pod: Some(pod()),
         claim: Some(claim()),
         streams: 2,
-        answer: Some(Ok(info(""))),
-        ..Live::default()
+        response: Some(Ok(info(""))),
+        ..LiveObjects::default()
+    }
+}
+
+/// Returns the state that the planner observes for [`live`].
+pub(crate) fn observed() -> Observed {
+    let id = CLUSTER.parse().unwrap();
+    Observed {
+        replicas: 1,
+        when_deleted: DeletionPolicy::Retain,
+        deletion: None,
+        is_size_readable: true,
+        has_finalizer: false,
+        is_enabled: true,
+        cluster_id: Some(id),
+        member: Some(ObservedMember { node_id: 1, volume_uid: Some("c1".to_owned()) }),
+        recover_from: None,
+        is_recovery_approved: false,
+        foreign: None,
+        kek: KekState::Present,
+        missing: vec![],
+        are_children_applied: false,
+        is_tls_applied: false,
+        set: Some(ObservedSet {
+            uid: "s1".to_owned(),
+            is_owned: true,
+            is_terminating: false,
+            update_revision: Some("r2".to_owned()),
+        }),
+        pod: Some(ObservedPod {
+            uid: "p1".to_owned(),
+            is_owned_by_set: true,
+            revision: Some("r2".to_owned()),
+            is_ready: true,
+            is_terminating: false,
+        }),
+        claim: Some(ObservedClaim {
+            uid: "c1".to_owned(),
+            stamp: Some(CLUSTER.to_owned()),
+            is_bound: true,
+            is_terminating: false,
+            size: SizeState::Sufficient,
+        }),
+        data: DataStatus::Member { cluster_id: id, node_id: 1, leads: true },
     }
 }

@@ -27,18 +27,18 @@ use serde::de::DeserializeOwned;
 
 use super::children::{self, Names, Parent, Volume};
 use super::plan::{
-    ClaimSeen, ClusterId, DataSeen, Deletion, ForeignChild, KekSeen, MemberSeen, Observed, PodSeen,
-    SetSeen, SizeSeen, UNKNOWN_NODE,
+    ClusterId, DataStatus, Deletion, ForeignChild, KekState, Observed, ObservedClaim,
+    ObservedMember, ObservedPod, ObservedSet, SizeState, UNKNOWN_NODE,
 };
 use super::{Error, quantity};
 use crate::context::Context;
-use crate::controllers::cache::writers::{Bound, WriterName, allows};
+use crate::controllers::cache::writers::{StreamBindings, WriterName, allows};
 use crate::kubernetes::PAGE_LEN;
-use crate::writer_client;
+use crate::writer_client::AdminError;
 
 /// What one pass of the controller has done so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Pass {
+pub(crate) struct PassProgress {
     pub(crate) are_children_applied: bool,
     pub(crate) is_tls_applied: bool,
 }
@@ -48,7 +48,7 @@ const RESIZE_WAIT: Duration = Duration::from_secs(600);
 
 /// The objects of one Writer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Live {
+pub(crate) struct LiveObjects {
     pub(crate) read_at: Timestamp,
     pub(crate) is_enabled: bool,
     pub(crate) is_namespace_terminating: bool,
@@ -58,44 +58,44 @@ pub(crate) struct Live {
     pub(crate) tls: Option<Secret>,
     pub(crate) kek: Option<Secret>,
     /// What the spec names and is not there.
-    pub(crate) missing: Vec<Missing>,
+    pub(crate) missing: Vec<MissingInput>,
     pub(crate) set: Option<StatefulSet>,
     pub(crate) pod: Option<Pod>,
     pub(crate) claim: Option<PersistentVolumeClaim>,
     /// Whether the claim's class lets volumes grow; known only if one has to.
-    pub(crate) class_grows: bool,
+    pub(crate) is_expandable: bool,
     pub(crate) streams: usize,
-    pub(crate) answer: Option<Result<pb::GetInfoResponse, writer_client::Error>>,
+    pub(crate) response: Option<Result<pb::GetInfoResponse, AdminError>>,
 }
 
 /// Something that the spec names and that is not there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Missing {
-    pub(crate) input: Input,
+pub(crate) struct MissingInput {
+    pub(crate) input: InputKind,
     /// What to make.
     pub(crate) text: String,
 }
 
 /// What the spec names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Input {
+pub(crate) enum InputKind {
     Key,
     Credentials,
-    Authorities,
+    CaBundle,
 }
 
 /// Reads all that belongs to a Writer.
 pub(crate) async fn read(
     context: &Context,
-    bound: &Bound,
+    bound: &StreamBindings,
     parent: Parent<'_>,
-) -> Result<Live, Error> {
+) -> Result<LiveObjects, Error> {
     let reader = Reader { context, namespace: parent.namespace };
     let is_deleting = parent.writer.metadata.deletion_timestamp.is_some();
     let is_namespace_terminating = is_deleting && reader.is_namespace_terminating().await?;
     if !context.settings.enables(parent.namespace) {
         // We may not even look at what it has.
-        return Ok(Live { is_namespace_terminating, ..Live::default() });
+        return Ok(LiveObjects { is_namespace_terminating, ..LiveObjects::default() });
     }
     let names = parent.names();
     let (main, peers, tls, kek) = (names.main(), names.peers(), names.tls(), names.kek());
@@ -113,7 +113,7 @@ pub(crate) async fn read(
         reader.get(&claim),
         reader.missing(parent.writer),
     )?;
-    let mut live = Live {
+    let mut live = LiveObjects {
         read_at: super::now().0,
         is_enabled: true,
         is_namespace_terminating,
@@ -126,25 +126,25 @@ pub(crate) async fn read(
         set,
         pod,
         claim,
-        ..Live::default()
+        ..LiveObjects::default()
     };
     live.streams = if is_deleting {
         // The number decides about volumes.
         reader.streams(parent.writer).await?
     } else {
-        shown_streams(bound, parent)
+        displayed_stream_count(bound, parent)
     };
     if live.claim_size(parent.writer).is_some_and(|size| size.is_too_small()) {
-        live.class_grows = reader.class_grows(live.claim.as_ref()).await?;
+        live.is_expandable = reader.is_expandable(live.claim.as_ref()).await?;
     }
-    if live.pod.as_ref().is_some_and(runs) {
-        live.answer = Some(ask(context, parent).await);
+    if live.pod.as_ref().is_some_and(is_running) {
+        live.response = Some(get_info(context, parent).await);
     }
     Ok(live)
 }
 
 /// How many Streams the Writer has. Until they are counted, what was shown before stays.
-fn shown_streams(bound: &Bound, parent: Parent<'_>) -> usize {
+fn displayed_stream_count(bound: &StreamBindings, parent: Parent<'_>) -> usize {
     let writer = WriterName { namespace: parent.namespace.into(), name: parent.name.into() };
     bound.count(&writer).unwrap_or_else(|| {
         let shown = parent.writer.status.as_ref().and_then(|status| status.streams);
@@ -153,7 +153,7 @@ fn shown_streams(bound: &Bound, parent: Parent<'_>) -> usize {
 }
 
 /// Whether it is worth asking: a name that is looked up too early is unknown for a while.
-fn runs(pod: &Pod) -> bool {
+fn is_running(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| {
         let states = status.container_statuses.iter().flatten();
         let mut states = states.filter_map(|container| container.state.as_ref());
@@ -161,10 +161,10 @@ fn runs(pod: &Pod) -> bool {
     })
 }
 
-async fn ask(
+async fn get_info(
     context: &Context,
     parent: Parent<'_>,
-) -> Result<pb::GetInfoResponse, writer_client::Error> {
+) -> Result<pb::GetInfoResponse, AdminError> {
     context.writers.replica(parent.namespace, parent.name, 0)?.get_info().await
 }
 
@@ -209,9 +209,9 @@ impl Reader<'_> {
     }
 
     /// What the spec names and is not there.
-    async fn missing(&self, writer: &Writer) -> Result<Vec<Missing>, Error> {
+    async fn missing(&self, writer: &Writer) -> Result<Vec<MissingInput>, Error> {
         let mut missing = Vec::new();
-        let mut miss = |input, text| missing.push(Missing { input, text });
+        let mut miss = |input, text| missing.push(MissingInput { input, text });
         let namespace = self.namespace;
         if let Some(encryption) = &writer.spec.encryption {
             let name = &encryption.key_secret_ref.name;
@@ -221,7 +221,7 @@ impl Reader<'_> {
                     "Secret {namespace}/{name} with the key \"{}\" of 32 bytes",
                     children::FIRST_KEK
                 );
-                miss(Input::Key, text);
+                miss(InputKind::Key, text);
             }
         }
         if let Some(reference) = &writer.spec.object_storage.credentials_secret_ref {
@@ -233,7 +233,7 @@ impl Reader<'_> {
                     "Secret {namespace}/{name} with the keys \"{CREDENTIALS_ACCESS_KEY_ID}\" and \
                      \"{CREDENTIALS_SECRET_ACCESS_KEY}\""
                 );
-                miss(Input::Credentials, text);
+                miss(InputKind::Credentials, text);
             }
         }
         if let Some(reference) = &writer.spec.object_storage.ca_config_map_ref {
@@ -243,13 +243,13 @@ impl Reader<'_> {
                 map.and_then(|map| map.data).is_some_and(|data| data.contains_key(CA_KEY));
             if !has_key {
                 let text = format!("ConfigMap {namespace}/{name} with the key \"{CA_KEY}\"");
-                miss(Input::Authorities, text);
+                miss(InputKind::CaBundle, text);
             }
         }
         Ok(missing)
     }
 
-    async fn class_grows(&self, claim: Option<&PersistentVolumeClaim>) -> Result<bool, Error> {
+    async fn is_expandable(&self, claim: Option<&PersistentVolumeClaim>) -> Result<bool, Error> {
         let class = claim.and_then(|claim| claim.spec.as_ref()?.storage_class_name.clone());
         let Some(class) = class.filter(|class| !class.is_empty()) else {
             return Ok(false);
@@ -300,7 +300,7 @@ impl ClaimSize {
     }
 }
 
-impl Live {
+impl LiveObjects {
     fn claim_size(&self, writer: &Writer) -> Option<ClaimSize> {
         let claim = self.claim.as_ref()?;
         let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
@@ -323,7 +323,7 @@ impl Live {
         });
         let claim_size = template.unwrap_or(size);
         let wanted = quantity::bytes(size).filter(|bytes| *bytes > 0)?;
-        let there = self
+        let current = self
             .claim_size(writer)
             .and_then(|size| size.capacity)
             // Some drivers say 0 of a volume that has no bound.
@@ -331,11 +331,15 @@ impl Live {
             .or_else(|| quantity::bytes(claim_size))
             .unwrap_or(wanted);
         // A local volume is as large as its disk, which is not all ours.
-        Some(Volume { claim_size, bytes: there.min(wanted) })
+        Some(Volume { claim_size, bytes: current.min(wanted) })
     }
 
     /// What decides about the next step.
-    pub(crate) fn observed(&self, parent: Parent<'_>, pass: Pass) -> Result<Observed, Error> {
+    pub(crate) fn observed(
+        &self,
+        parent: Parent<'_>,
+        pass: PassProgress,
+    ) -> Result<Observed, Error> {
         let writer = parent.writer;
         let status = writer.status.as_ref();
         let annotated = |key: &str| writer.annotations().get(key).map(String::as_str);
@@ -363,19 +367,21 @@ impl Live {
                 && annotated(annotation::RECOVER) == cluster_id,
             foreign: self.foreign(parent),
             kek: match (&writer.spec.encryption, &self.kek) {
-                (Some(_), _) if self.missing.iter().any(|missing| missing.input == Input::Key) => {
-                    KekSeen::OfUserAbsent
+                (Some(_), _)
+                    if self.missing.iter().any(|missing| missing.input == InputKind::Key) =>
+                {
+                    KekState::UserProvidedMissing
                 }
-                (Some(_), _) => KekSeen::OfUser,
-                (None, Some(_)) => KekSeen::Present,
-                (None, None) => KekSeen::Absent,
+                (Some(_), _) => KekState::UserProvided,
+                (None, Some(_)) => KekState::Present,
+                (None, None) => KekState::Absent,
             },
             missing: self.missing.iter().map(|missing| missing.text.clone()).collect(),
             are_children_applied: pass.are_children_applied,
             is_tls_applied: pass.is_tls_applied || pass.are_children_applied,
-            set: self.set.as_ref().map(|set| set_seen(set, parent)),
-            pod: self.pod.as_ref().map(|pod| pod_seen(pod, self.set.as_ref())),
-            claim: self.claim.as_ref().map(|claim| self.claim_seen(claim, writer)),
+            set: self.set.as_ref().map(|set| observe_set(set, parent)),
+            pod: self.pod.as_ref().map(|pod| observe_pod(pod, self.set.as_ref())),
+            claim: self.claim.as_ref().map(|claim| self.observe_claim(claim, writer)),
             data: self.data(),
         })
     }
@@ -391,18 +397,18 @@ impl Live {
         children.into_iter().find_map(|(kind, metadata)| foreign_child(kind, metadata?, parent))
     }
 
-    fn claim_seen(&self, claim: &PersistentVolumeClaim, writer: &Writer) -> ClaimSeen {
+    fn observe_claim(&self, claim: &PersistentVolumeClaim, writer: &Writer) -> ObservedClaim {
         let is_bound =
             claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
         let size = match self.claim_size(writer) {
-            Some(size) if size.is_too_small() && self.class_grows => SizeSeen::Small,
-            Some(size) if size.is_too_small() => SizeSeen::Fixed,
+            Some(size) if size.is_too_small() && self.is_expandable => SizeState::Expandable,
+            Some(size) if size.is_too_small() => SizeState::NotExpandable,
             Some(size) if size.capacity.is_some_and(|capacity| capacity < size.requested) => {
-                if self.grows_at_start(claim) { SizeSeen::GrowsAtStart } else { SizeSeen::Growing }
+                if self.needs_restart(claim) { SizeState::NeedsRestart } else { SizeState::Growing }
             }
-            Some(_) | None => SizeSeen::Enough,
+            Some(_) | None => SizeState::Sufficient,
         };
-        ClaimSeen {
+        ObservedClaim {
             uid: claim.uid().unwrap_or_default(),
             stamp: claim.annotations().get(annotation::CLUSTER_ID).cloned(),
             is_bound,
@@ -413,39 +419,38 @@ impl Live {
 
     /// Whether the file system waits for a start of the Pod. Drivers that can do it sooner need a
     /// moment, and a Pod that has started since does not help.
-    fn grows_at_start(&self, claim: &PersistentVolumeClaim) -> bool {
+    fn needs_restart(&self, claim: &PersistentVolumeClaim) -> bool {
         let conditions = claim.status.as_ref().and_then(|status| status.conditions.as_ref());
-        let pending = conditions
-            .into_iter()
-            .flatten()
-            .find(|one| one.type_ == "FileSystemResizePending" && one.status == "True");
-        let since = pending.and_then(|one| Some(one.last_transition_time.as_ref()?.0));
+        let pending = conditions.into_iter().flatten().find(|condition| {
+            condition.type_ == "FileSystemResizePending" && condition.status == "True"
+        });
+        let since = pending.and_then(|condition| Some(condition.last_transition_time.as_ref()?.0));
         let pod = self.pod.as_ref().and_then(|pod| Some(pod.creation_timestamp()?.0));
         let (Some(since), Some(started)) = (since, pod) else { return false };
         let elapsed = Duration::try_from(self.read_at.duration_since(since));
         started < since && elapsed.unwrap_or_default() >= RESIZE_WAIT
     }
 
-    fn data(&self) -> DataSeen {
-        let Some(Ok(info)) = &self.answer else {
-            return DataSeen::Unknown;
+    fn data(&self) -> DataStatus {
+        let Some(Ok(info)) = &self.response else {
+            return DataStatus::Unknown;
         };
         match info.data_state() {
-            DataState::Unspecified => DataSeen::Unknown,
+            DataState::Unspecified => DataStatus::Unknown,
             DataState::Empty => match &info.recovery {
-                Some(recovery) if !recovery.step.is_empty() => DataSeen::Recovering,
-                Some(recovery) if !recovery.error.is_empty() => DataSeen::NotRecovered,
-                Some(_) | None => DataSeen::Empty,
+                Some(recovery) if !recovery.step.is_empty() => DataStatus::Recovering,
+                Some(recovery) if !recovery.error.is_empty() => DataStatus::RecoveryFailed,
+                Some(_) | None => DataStatus::Empty,
             },
-            DataState::ForeignData => DataSeen::Foreign,
-            DataState::DamagedData => DataSeen::Damaged,
+            DataState::ForeignData => DataStatus::Foreign,
+            DataState::DamagedData => DataStatus::Damaged,
             DataState::Member => match <[u8; 16]>::try_from(&*info.cluster_id) {
-                Ok(id) => DataSeen::Member {
+                Ok(id) => DataStatus::Member {
                     cluster_id: ClusterId(id),
                     node_id: info.node_id,
                     leads: info.leader,
                 },
-                Err(_) => DataSeen::Unknown,
+                Err(_) => DataStatus::Unknown,
             },
         }
     }
@@ -455,9 +460,9 @@ fn parse_cluster_id(text: &str) -> Result<ClusterId, Error> {
     text.parse().map_err(|source| Error::ClusterId { text: text.to_owned(), source })
 }
 
-fn member(status: &WriterStatus, names: &Names) -> Option<MemberSeen> {
+fn member(status: &WriterStatus, names: &Names) -> Option<ObservedMember> {
     let member = status.members.iter().find(|member| member.name == names.pod())?;
-    Some(MemberSeen {
+    Some(ObservedMember {
         node_id: member.id.parse().unwrap_or(UNKNOWN_NODE),
         volume_uid: member.volume_uid.clone(),
     })
@@ -472,9 +477,13 @@ fn foreign_child(kind: &str, metadata: &ObjectMeta, parent: Parent<'_>) -> Optio
         let is = |key: &str, value: &str| {
             labels.and_then(|labels| labels.get(key)).is_some_and(|found| found == value)
         };
-        let is_ours = is(label::MANAGED_BY, label::OPERATOR) && is(label::INSTANCE, parent.name);
+        let is_owned = is(label::MANAGED_BY, label::OPERATOR) && is(label::INSTANCE, parent.name);
         let owner = "nobody".to_owned();
-        return (!is_ours).then_some(ForeignChild { child, owner, is_of_earlier: false });
+        return (!is_owned).then_some(ForeignChild {
+            child,
+            owner,
+            is_from_previous_writer: false,
+        });
     };
     if Some(&owner.uid) == parent.writer.metadata.uid.as_ref() {
         return None;
@@ -483,7 +492,7 @@ fn foreign_child(kind: &str, metadata: &ObjectMeta, parent: Parent<'_>) -> Optio
     Some(ForeignChild {
         child,
         owner: format!("{} {}", owner.kind, owner.name),
-        is_of_earlier: owner.kind == ours.kind
+        is_from_previous_writer: owner.kind == ours.kind
             && owner.api_version == ours.api_version
             && owner.name == ours.name,
     })
@@ -495,14 +504,14 @@ fn controller(
     metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-fn set_seen(set: &StatefulSet, parent: Parent<'_>) -> SetSeen {
+fn observe_set(set: &StatefulSet, parent: Parent<'_>) -> ObservedSet {
     let status = set.status.as_ref();
     let is_current = status
         .and_then(|status| status.observed_generation)
         .is_some_and(|observed| Some(observed) == set.metadata.generation);
-    SetSeen {
+    ObservedSet {
         uid: set.uid().unwrap_or_default(),
-        is_ours: foreign_child("StatefulSet", &set.metadata, parent).is_none(),
+        is_owned: foreign_child("StatefulSet", &set.metadata, parent).is_none(),
         is_terminating: set.metadata.deletion_timestamp.is_some(),
         // Right after an apply it is still that of the old template.
         update_revision: status
@@ -512,11 +521,11 @@ fn set_seen(set: &StatefulSet, parent: Parent<'_>) -> SetSeen {
     }
 }
 
-fn pod_seen(pod: &Pod, set: Option<&StatefulSet>) -> PodSeen {
+fn observe_pod(pod: &Pod, set: Option<&StatefulSet>) -> ObservedPod {
     let owner = controller(&pod.metadata).map(|owner| &owner.uid);
-    PodSeen {
+    ObservedPod {
         uid: pod.uid().unwrap_or_default(),
-        is_of_set: owner.is_some() && owner == set.and_then(|set| set.metadata.uid.as_ref()),
+        is_owned_by_set: owner.is_some() && owner == set.and_then(|set| set.metadata.uid.as_ref()),
         revision: pod.labels().get("controller-revision-hash").cloned(),
         is_ready: is_pod_ready(pod),
         is_terminating: pod.metadata.deletion_timestamp.is_some(),
@@ -533,58 +542,19 @@ pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_crds::writer::{AllowedFrom, Fate};
+    use pyramid_crds::writer::AllowedFrom;
     use serde_json::json;
 
     use super::super::fixture::{self, CLUSTER, from, live, parent, writer};
     use super::*;
 
-    fn observed(live: &Live) -> Observed {
-        live.observed(parent(&writer()), Pass::default()).unwrap()
+    fn observed(live: &LiveObjects) -> Observed {
+        live.observed(parent(&writer()), PassProgress::default()).unwrap()
     }
 
     #[test]
     fn a_writer_that_runs_is_seen_whole() {
-        let id = CLUSTER.parse().unwrap();
-        let expected = Observed {
-            replicas: 1,
-            when_deleted: Fate::Retain,
-            deletion: None,
-            is_size_readable: true,
-            has_finalizer: false,
-            is_enabled: true,
-            cluster_id: Some(id),
-            member: Some(MemberSeen { node_id: 1, volume_uid: Some("c1".to_owned()) }),
-            recover_from: None,
-            is_recovery_approved: false,
-            foreign: None,
-            kek: KekSeen::Present,
-            missing: vec![],
-            are_children_applied: false,
-            is_tls_applied: false,
-            set: Some(SetSeen {
-                uid: "s1".to_owned(),
-                is_ours: true,
-                is_terminating: false,
-                update_revision: Some("r2".to_owned()),
-            }),
-            pod: Some(PodSeen {
-                uid: "p1".to_owned(),
-                is_of_set: true,
-                revision: Some("r2".to_owned()),
-                is_ready: true,
-                is_terminating: false,
-            }),
-            claim: Some(ClaimSeen {
-                uid: "c1".to_owned(),
-                stamp: Some(CLUSTER.to_owned()),
-                is_bound: true,
-                is_terminating: false,
-                size: SizeSeen::Enough,
-            }),
-            data: DataSeen::Member { cluster_id: id, node_id: 1, leads: true },
-        };
-        assert_eq!(observed(&live()), expected);
+        assert_eq!(observed(&live()), fixture::observed());
     }
 
     #[test]
@@ -609,20 +579,20 @@ mod tests {
             "app.kubernetes.io/managed-by": "pyramid-operator",
             "app.kubernetes.io/instance": "billing",
         });
-        let foreign = |owner: &str, is_of_earlier| {
+        let foreign = |owner: &str, is_from_previous_writer| {
             Some(ForeignChild {
                 child: "Service billing-writer".to_owned(),
                 owner: owner.to_owned(),
-                is_of_earlier,
+                is_from_previous_writer,
             })
         };
-        let somebody = json!({
+        let deployment = json!({
             "apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "d", "controller": true,
         });
         for (service, expected) in [
             (of(Some(fixture::owner("w1")), json!({})), None),
             (of(Some(fixture::owner("w0")), ours.clone()), foreign("Writer billing", true)),
-            (of(Some(somebody), ours.clone()), foreign("Deployment web", false)),
+            (of(Some(deployment), ours.clone()), foreign("Deployment web", false)),
             (of(None, json!({})), foreign("nobody", false)),
             (of(None, ours), None),
         ] {
@@ -635,14 +605,14 @@ mod tests {
     fn a_pod_of_an_earlier_set_is_not_of_this_one() {
         let mut live = live();
         live.set.as_mut().unwrap().metadata.uid = Some("s2".to_owned());
-        assert!(!observed(&live).pod.unwrap().is_of_set);
+        assert!(!observed(&live).pod.unwrap().is_owned_by_set);
     }
 
     #[test]
     fn sizes_are_compared_with_what_is_asked_for() {
         let mut live = live();
         let mut writer = writer();
-        let mut size = |wanted: &str, requested: &str, capacity: &str, class_grows| {
+        let mut size = |wanted: &str, requested: &str, capacity: &str, is_expandable| {
             writer.spec.storage.size = wanted.to_owned();
             let mut claim = fixture::claim();
             let requests = [("storage".to_owned(), from(json!(requested)))].into();
@@ -650,23 +620,23 @@ mod tests {
             let capacity = [("storage".to_owned(), from(json!(capacity)))].into();
             claim.status.as_mut().unwrap().capacity = Some(capacity);
             live.claim = Some(claim);
-            live.class_grows = class_grows;
-            let seen = live.observed(parent(&writer), Pass::default()).unwrap();
-            (seen.claim.unwrap().size, live.volume(&writer).unwrap().bytes >> 30)
+            live.is_expandable = is_expandable;
+            let observed = live.observed(parent(&writer), PassProgress::default()).unwrap();
+            (observed.claim.unwrap().size, live.volume(&writer).unwrap().bytes >> 30)
         };
-        assert_eq!(size("10Gi", "10Gi", "10Gi", false), (SizeSeen::Enough, 10));
+        assert_eq!(size("10Gi", "10Gi", "10Gi", false), (SizeState::Sufficient, 10));
         // A local volume is as large as its disk.
-        assert_eq!(size("10Gi", "10Gi", "900Gi", false), (SizeSeen::Enough, 10));
-        assert_eq!(size("20Gi", "10Gi", "10Gi", true), (SizeSeen::Small, 10));
-        assert_eq!(size("20Gi", "10Gi", "10Gi", false), (SizeSeen::Fixed, 10));
-        assert_eq!(size("20Gi", "20Gi", "10Gi", true), (SizeSeen::Growing, 10));
-        assert_eq!(size("20Gi", "20Gi", "20Gi", true), (SizeSeen::Enough, 20));
+        assert_eq!(size("10Gi", "10Gi", "900Gi", false), (SizeState::Sufficient, 10));
+        assert_eq!(size("20Gi", "10Gi", "10Gi", true), (SizeState::Expandable, 10));
+        assert_eq!(size("20Gi", "10Gi", "10Gi", false), (SizeState::NotExpandable, 10));
+        assert_eq!(size("20Gi", "20Gi", "10Gi", true), (SizeState::Growing, 10));
+        assert_eq!(size("20Gi", "20Gi", "20Gi", true), (SizeState::Sufficient, 20));
     }
 
     #[test]
     fn a_volume_that_grows_only_at_a_start_gets_one() {
         let size = |started: &str, now: &str| {
-            let mut live = Live { read_at: now.parse().unwrap(), ..live() };
+            let mut live = LiveObjects { read_at: now.parse().unwrap(), ..live() };
             live.pod.as_mut().unwrap().metadata.creation_timestamp = Some(from(json!(started)));
             let mut claim = serde_json::to_value(fixture::claim()).unwrap();
             claim["spec"]["resources"]["requests"]["storage"] = json!("20Gi");
@@ -678,22 +648,24 @@ mod tests {
             observed(&live).claim.unwrap().size
         };
         let (before, after) = ("2030-01-01T11:00:00Z", "2030-01-01T12:00:01Z");
-        assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeSeen::Growing);
-        assert_eq!(size(before, "2030-01-01T12:10:00Z"), SizeSeen::GrowsAtStart);
-        assert_eq!(size(after, "2030-01-01T13:00:00Z"), SizeSeen::Growing);
+        assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeState::Growing);
+        assert_eq!(size(before, "2030-01-01T12:10:00Z"), SizeState::NeedsRestart);
+        assert_eq!(size(after, "2030-01-01T13:00:00Z"), SizeState::Growing);
     }
 
     #[test]
     fn a_key_of_the_user_that_is_gone_is_seen() {
         let mut writer = writer();
         writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "acme-key"}})));
-        let kek = |live: &Live| live.observed(parent(&writer), Pass::default()).unwrap().kek;
-        assert_eq!(kek(&live()), KekSeen::OfUser);
-        let missing = |input| vec![Missing { input, text: "Secret shop/acme-key".to_owned() }];
-        let gone = Live { missing: missing(Input::Key), ..live() };
-        assert_eq!(kek(&gone), KekSeen::OfUserAbsent);
-        let other = Live { missing: missing(Input::Credentials), ..live() };
-        assert_eq!(kek(&other), KekSeen::OfUser);
+        let kek = |live: &LiveObjects| {
+            live.observed(parent(&writer), PassProgress::default()).unwrap().kek
+        };
+        assert_eq!(kek(&live()), KekState::UserProvided);
+        let missing = |input| vec![MissingInput { input, text: "Secret shop/acme-key".to_owned() }];
+        let gone = LiveObjects { missing: missing(InputKind::Key), ..live() };
+        assert_eq!(kek(&gone), KekState::UserProvidedMissing);
+        let other = LiveObjects { missing: missing(InputKind::Credentials), ..live() };
+        assert_eq!(kek(&other), KekState::UserProvided);
     }
 
     #[test]
@@ -701,8 +673,8 @@ mod tests {
         let mut writer = writer();
         let mut readable = |size: &str| {
             writer.spec.storage.size = size.to_owned();
-            let seen = live().observed(parent(&writer), Pass::default()).unwrap();
-            (seen.is_size_readable, live().volume(&writer).map(|volume| volume.bytes >> 30))
+            let observed = live().observed(parent(&writer), PassProgress::default()).unwrap();
+            (observed.is_size_readable, live().volume(&writer).map(|volume| volume.bytes >> 30))
         };
         assert_eq!(readable("15Ei"), (true, Some(10)));
         for size in ["16Ei", "99999999Ei", "1073741824000m", "0"] {
@@ -726,7 +698,7 @@ mod tests {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
         assert_eq!(live().volume(&writer).unwrap().claim_size, "10Gi");
-        let new = Live { set: None, claim: None, ..live() };
+        let new = LiveObjects { set: None, claim: None, ..live() };
         let volume = Volume { claim_size: "20Gi", bytes: 20 << 30 };
         assert_eq!(new.volume(&writer), Some(volume));
     }
@@ -734,8 +706,8 @@ mod tests {
     #[test]
     fn answers_about_data_are_taken_as_they_are_meant() {
         let mut live = live();
-        let mut data = |answer: Result<pb::GetInfoResponse, writer_client::Error>| {
-            live.answer = Some(answer);
+        let mut data = |response: Result<pb::GetInfoResponse, AdminError>| {
+            live.response = Some(response);
             observed(&live).data
         };
         let info = |state: DataState, id: &[u8]| {
@@ -745,7 +717,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert_eq!(data(info(DataState::Empty, &[])), DataSeen::Empty);
+        assert_eq!(data(info(DataState::Empty, &[])), DataStatus::Empty);
         let recovery = |step: &str, error: &str| {
             let recovery = pb::Recovery {
                 step: step.to_owned(),
@@ -758,18 +730,18 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert_eq!(data(recovery("reads", "no answer")), DataSeen::Recovering);
-        assert_eq!(data(recovery("", "another key")), DataSeen::NotRecovered);
-        assert_eq!(data(info(DataState::ForeignData, &[])), DataSeen::Foreign);
-        assert_eq!(data(info(DataState::DamagedData, &[])), DataSeen::Damaged);
-        assert_eq!(data(info(DataState::Unspecified, &[])), DataSeen::Unknown);
-        assert_eq!(data(info(DataState::Member, &[1; 15])), DataSeen::Unknown);
+        assert_eq!(data(recovery("reads", "no answer")), DataStatus::Recovering);
+        assert_eq!(data(recovery("", "another key")), DataStatus::RecoveryFailed);
+        assert_eq!(data(info(DataState::ForeignData, &[])), DataStatus::Foreign);
+        assert_eq!(data(info(DataState::DamagedData, &[])), DataStatus::Damaged);
+        assert_eq!(data(info(DataState::Unspecified, &[])), DataStatus::Unknown);
+        assert_eq!(data(info(DataState::Member, &[1; 15])), DataStatus::Unknown);
         let cluster_id = ClusterId([1; 16]);
-        let member = DataSeen::Member { cluster_id, node_id: 0, leads: false };
+        let member = DataStatus::Member { cluster_id, node_id: 0, leads: false };
         assert_eq!(data(info(DataState::Member, &[1; 16])), member);
         let message = "starts".to_owned();
-        let later = writer_client::Error::Later { message, retry_after: Duration::ZERO };
-        assert_eq!(data(Err(later)), DataSeen::Unknown);
+        let later = AdminError::Unavailable { message, retry_after: Duration::ZERO };
+        assert_eq!(data(Err(later)), DataStatus::Unknown);
     }
 
     #[test]
@@ -778,11 +750,16 @@ mod tests {
         let mut is_approved = |value: &str| {
             let annotation = ("pyramid.dev/recover".to_owned(), value.to_owned());
             writer.metadata.annotations = Some([annotation].into());
-            live().observed(parent(&writer), Pass::default()).unwrap().is_recovery_approved
+            live().observed(parent(&writer), PassProgress::default()).unwrap().is_recovery_approved
         };
         assert!(is_approved(CLUSTER) && !is_approved("true") && !is_approved(""));
         writer.status = None;
-        assert!(!live().observed(parent(&writer), Pass::default()).unwrap().is_recovery_approved);
+        assert!(
+            !live()
+                .observed(parent(&writer), PassProgress::default())
+                .unwrap()
+                .is_recovery_approved
+        );
     }
 
     #[test]
@@ -790,13 +767,14 @@ mod tests {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!("2026-01-01T00:00:00Z")));
         writer.metadata.finalizers = Some(vec!["pyramid.dev/protect-volumes".to_owned()]);
-        let look = |writer: &Writer| live().observed(parent(writer), Pass::default()).unwrap();
+        let observation =
+            |writer: &Writer| live().observed(parent(writer), PassProgress::default()).unwrap();
         let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 2 };
-        let seen = look(&writer);
-        assert_eq!((seen.deletion, seen.has_finalizer), (Some(deletion), true));
+        let observed = observation(&writer);
+        assert_eq!((observed.deletion, observed.has_finalizer), (Some(deletion), true));
         let forced = [("pyramid.dev/force-delete".to_owned(), "true".to_owned())];
         writer.metadata.annotations = Some(forced.into());
-        assert_eq!(look(&writer).deletion, Some(Deletion { is_forced: true, ..deletion }));
+        assert_eq!(observation(&writer).deletion, Some(Deletion { is_forced: true, ..deletion }));
     }
 
     #[test]
@@ -828,7 +806,7 @@ mod tests {
     fn a_cluster_id_that_somebody_wrote_by_hand_is_an_error() {
         let mut writer = writer();
         writer.status.as_mut().unwrap().cluster_id = Some("mine".to_owned());
-        let error = live().observed(parent(&writer), Pass::default()).unwrap_err();
+        let error = live().observed(parent(&writer), PassProgress::default()).unwrap_err();
         assert!(matches!(error, Error::ClusterId { .. }), "{error:?}");
     }
 
@@ -846,10 +824,10 @@ mod tests {
                 },
             }))
         };
-        assert!(runs(&pod(Some("10.0.0.1"), "running")));
-        assert!(!runs(&pod(None, "running")));
-        assert!(!runs(&pod(Some("10.0.0.1"), "waiting")));
-        assert!(!runs(&fixture::pod()));
+        assert!(is_running(&pod(Some("10.0.0.1"), "running")));
+        assert!(!is_running(&pod(None, "running")));
+        assert!(!is_running(&pod(Some("10.0.0.1"), "waiting")));
+        assert!(!is_running(&fixture::pod()));
     }
 
     #[test]

@@ -13,14 +13,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use pyramid_crds::Writer;
-use pyramid_crds::condition::{Truth, find, reasons, types};
+use pyramid_crds::condition::ConditionStatus::True;
+use pyramid_crds::condition::{find, reasons, types};
 
 use crate::controllers::cache::writers::WriterName;
 use crate::settings::Settings;
 
 /// After this time a Writer no longer blocks others with the same image if another one is stable with
 /// the newest template: then something else is wrong, and its owner must not be able to stop all updates.
-const TURN_MAX: Duration = Duration::from_secs(600);
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The Writer that has to be stable before `own` may lose a Pod that serves.
 pub(super) fn blocker(
@@ -37,7 +38,8 @@ pub(super) fn blocker(
     // the image.
     let works = |writer: &Writer| {
         let running = writer.status.as_ref().and_then(|status| status.image.as_ref());
-        let is_stable = progressing(writer).is_some_and(|one| one.reason == reasons::STABLE);
+        let is_stable =
+            progressing(writer).is_some_and(|condition| condition.reason == reasons::STABLE);
         is_ready(writer) && is_stable && running == Some(&image)
     };
     let is_other = |writer: &&Writer| WriterName::of(writer) != own;
@@ -51,7 +53,7 @@ pub(super) fn blocker(
                 // A time in the future comes from another clock.
                 let elapsed = now.duration_since(rolling.last_transition_time.0);
                 let elapsed = Duration::try_from(elapsed).unwrap_or_default();
-                elapsed < TURN_MAX || !(is_ready(writer) || has_worked)
+                elapsed < BLOCKING_TIMEOUT || !(is_ready(writer) || has_worked)
             })
     };
     writers.iter().filter(is_other).find(blocks).map(WriterName::of)
@@ -72,7 +74,7 @@ fn progressing(writer: &Writer) -> Option<&Condition> {
 
 fn is_ready(writer: &Writer) -> bool {
     let conditions = writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
-    find(conditions, types::READY).is_some_and(|ready| ready.status == Truth::True.as_str())
+    find(conditions, types::READY).is_some_and(|ready| ready.status == True.as_str())
 }
 
 #[cfg(test)]
@@ -112,14 +114,14 @@ mod tests {
         blocker(&own, writers, &settings(), now).map(|writer| writer.to_string())
     }
 
-    const AT_ONCE: &str = "2030-01-01T00:00:01Z";
+    const ONE_SECOND_LATER: &str = "2030-01-01T00:00:01Z";
     const NEXT_DAY: &str = "2030-01-02T00:00:00Z";
 
     #[test]
     fn a_bad_image_stops_at_the_first_writer() {
         let first = writer("first", NEW, "False", "RollingUpdate");
         let others = [first, writer("other", OLD, "True", "Stable")];
-        for time in [AT_ONCE, NEXT_DAY] {
+        for time in [ONE_SECOND_LATER, NEXT_DAY] {
             assert_eq!(at(time, &others).as_deref(), Some("shop/first"), "{time}");
         }
         assert_eq!(at(NEXT_DAY, &[writer("first", NEW, "True", "Stable")]), None);
@@ -137,17 +139,20 @@ mod tests {
     fn writers_are_replaced_one_after_the_other() {
         // Its Pod was evicted a moment ago: the status does not show it yet.
         let evicted = [writer("a", OLD, "True", "RollingUpdate")];
-        assert_eq!(at(AT_ONCE, &evicted).as_deref(), Some("shop/a"));
+        assert_eq!(at(ONE_SECOND_LATER, &evicted).as_deref(), Some("shop/a"));
         // The eviction is refused, for example by a PodDisruptionBudget.
         assert_eq!(at(NEXT_DAY, &evicted), None);
     }
 
     #[test]
     fn a_writer_that_is_broken_for_another_reason_does_not_stop_all_updates() {
-        assert_eq!(at(AT_ONCE, &[writer("a", NEW, "False", "Starting")]), None);
+        assert_eq!(at(ONE_SECOND_LATER, &[writer("a", NEW, "False", "Starting")]), None);
         let broken = writer("a", NEW, "False", "RollingUpdate");
         let works = writer("b", NEW, "True", "Stable");
-        assert_eq!(at(AT_ONCE, &[broken.clone(), works.clone()]).as_deref(), Some("shop/a"));
+        assert_eq!(
+            at(ONE_SECOND_LATER, &[broken.clone(), works.clone()]).as_deref(),
+            Some("shop/a")
+        );
         assert_eq!(at(NEXT_DAY, &[broken.clone(), works]), None);
         let with = |place: &str, value: Value| {
             let mut changed = serde_json::to_value(&broken).unwrap();
@@ -157,7 +162,7 @@ mod tests {
         };
         assert_eq!(with("metadata.namespace", json!("shop")).as_deref(), Some("shop/a"));
         assert_eq!(with("spec.image", json!("own:1")), None);
-        assert_eq!(with("metadata.deletionTimestamp", json!(AT_ONCE)), None);
+        assert_eq!(with("metadata.deletionTimestamp", json!(ONE_SECOND_LATER)), None);
         assert_eq!(with("metadata.namespace", json!("not-enabled")), None);
     }
 }

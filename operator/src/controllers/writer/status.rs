@@ -4,36 +4,37 @@ use k8s_openapi::api::core::v1::{ContainerState, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::runtime::events::EventType;
 use pyramid_crds::annotation;
-use pyramid_crds::condition::{Observation, Truth, find, reasons, types};
+use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
+use pyramid_crds::condition::{Observation, find, reasons, types};
 use pyramid_crds::writer::{Recovered, RecoveredStream, WriterStatus};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::truncate;
 
 use super::children::{self, Parent};
-use super::observe::{self, Input, Live};
-use super::plan::{DataSeen, Observed, SizeSeen, Step, Stop, UNKNOWN_NODE, Wait};
+use super::observe::{self, InputKind, LiveObjects};
+use super::plan::{DataStatus, Observed, SizeState, StallReason, Step, UNKNOWN_NODE, WaitFor};
 use super::rollout;
 use crate::controllers::status::log_time;
 use crate::settings::Settings;
 
 /// Text of the cluster's own that is repeated at most. Unit: bytes.
-const TROUBLE_BYTES_MAX: usize = 512;
+const DETAIL_BYTES_MAX: usize = 512;
 
 /// All that the status is made from.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts<'a> {
+pub(crate) struct StatusInputs<'a> {
     pub(crate) parent: Parent<'a>,
     pub(crate) settings: &'a Settings,
-    pub(crate) live: &'a Live,
-    pub(crate) seen: &'a Observed,
+    pub(crate) live: &'a LiveObjects,
+    pub(crate) observed: &'a Observed,
     /// With which the pass ended.
     pub(crate) step: &'a Step,
 }
 
 /// Whether, why, and what to do.
-type Verdict = (Truth, &'static str, String);
+type ConditionValue = (ConditionStatus, &'static str, String);
 
-impl Facts<'_> {
+impl StatusInputs<'_> {
     /// The whole status. Conditions that did not change keep their time.
     pub(crate) fn status(&self, now: &Time) -> WriterStatus {
         let writer = self.parent.writer;
@@ -72,18 +73,19 @@ impl Facts<'_> {
     }
 
     fn leads(&self) -> bool {
-        matches!(self.seen.data, DataSeen::Member { leads: true, .. })
+        matches!(self.observed.data, DataStatus::Member { leads: true, .. })
     }
 
     /// The recovery that the replica runs or has run.
     fn recovery(&self) -> Option<&pb::Recovery> {
-        self.live.answer.as_ref()?.as_ref().ok()?.recovery.as_ref()
+        self.live.response.as_ref()?.as_ref().ok()?.recovery.as_ref()
     }
 
     /// What it has brought back. The replica forgets it when it restarts.
     fn recovered(&self) -> Option<Recovered> {
-        let ended = |one: &&pb::Recovery| one.step.is_empty() && one.error.is_empty();
-        let recovery = self.recovery().filter(ended)?;
+        let finished =
+            |recovery: &&pb::Recovery| recovery.step.is_empty() && recovery.error.is_empty();
+        let recovery = self.recovery().filter(finished)?;
         let offset = |offset: u64| i64::try_from(offset).unwrap_or(i64::MAX);
         let streams = recovery.streams.iter().map(|stream| RecoveredStream {
             name: stream.name.clone(),
@@ -101,18 +103,18 @@ impl Facts<'_> {
         let recovery = self.recovery().cloned().unwrap_or_default();
         let pb::Recovery { step, error, .. } = recovery;
         let failed = if error.is_empty() { error } else { format!("; it failed before: {error}") };
-        format!("gets its data from the bucket: {step}{}", shortened(&failed))
+        format!("gets its data from the bucket: {step}{}", truncated(&failed))
     }
 
     /// Whether a Pod that served is being replaced by one of the newest template. It is until the Writer is
     /// stable, however many templates are tried.
     fn is_rolling(&self) -> bool {
-        let is_served = self.seen.pod.as_ref().is_some_and(|pod| pod.is_ready);
+        let is_served = self.observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
         (matches!(self.step, Step::EvictPod { .. }) && is_served)
             || rollout::is_rolling(self.parent.writer)
     }
 
-    fn conditions(&self, look: &Observation<'_>) -> Vec<Condition> {
+    fn conditions(&self, observation: &Observation<'_>) -> Vec<Condition> {
         let verdicts = [
             (types::READY, Some(self.ready())),
             (types::PROGRESSING, Some(self.progressing())),
@@ -124,100 +126,100 @@ impl Facts<'_> {
         verdicts
             .into_iter()
             .filter_map(|(r#type, verdict)| {
-                let (truth, reason, message) = verdict?;
-                Some(look.condition(r#type, truth, reason, message))
+                let (status, reason, message) = verdict?;
+                Some(observation.condition(r#type, status, reason, message))
             })
             .collect()
     }
 
-    fn ready(&self) -> Verdict {
-        if let Step::Stop(stop) = self.step
-            && !(stop.leaves_it_serving() && self.seen.serves())
+    fn ready(&self) -> ConditionValue {
+        if let Step::Stall(stop) = self.step
+            && !(stop.keeps_serving() && self.observed.is_serving())
         {
             let (reason, message) = self.stop(stop);
-            return (Truth::False, reason, message);
+            return (False, reason, message);
         }
-        if self.seen.data == DataSeen::Recovering {
-            return (Truth::False, reasons::RECOVERING, self.recovery_progress());
+        if self.observed.data == DataStatus::Recovering {
+            return (False, reasons::RECOVERING, self.recovery_progress());
         }
-        if self.step == &Step::Wait(Wait::EarlierWriter)
-            || self.step == &Step::Wait(Wait::EarlierClaim)
+        if self.step == &Step::Wait(WaitFor::PreviousWriter)
+            || self.step == &Step::Wait(WaitFor::PreviousClaim)
         {
             let message = "waits until what an earlier Writer of this name has left is gone";
-            return (Truth::False, reasons::PENDING, message.to_owned());
+            return (False, reasons::PENDING, message.to_owned());
         }
-        if self.step == &Step::Wait(Wait::Missing) && !self.seen.serves() {
-            return (Truth::False, reasons::INPUT_MISSING, format!("make {}", self.missing()));
+        if self.step == &Step::Wait(WaitFor::MissingInput) && !self.observed.is_serving() {
+            return (False, reasons::INPUT_MISSING, format!("make {}", self.missing()));
         }
-        let Some(member) = &self.seen.member else {
-            let message = format!("waits for the first replica{}", self.trouble());
-            return (Truth::False, reasons::BOOTSTRAPPING, message);
+        let Some(member) = &self.observed.member else {
+            let message = format!("waits for the first replica{}", self.pod_problem());
+            return (False, reasons::BOOTSTRAPPING, message);
         };
-        if self.seen.serves() {
-            return (Truth::True, reasons::READY, "takes appends".to_owned());
+        if self.observed.is_serving() {
+            return (True, reasons::READY, "takes appends".to_owned());
         }
         if member.node_id == UNKNOWN_NODE {
             let message = format!(
                 "goes on with the volume of an earlier Writer; waits for the replica{}",
-                self.trouble()
+                self.pod_problem()
             );
-            return (Truth::False, reasons::ADOPTING_VOLUMES, message);
+            return (False, reasons::ADOPTING_VOLUMES, message);
         }
-        let is_pod_ready = self.seen.pod.as_ref().is_some_and(|pod| pod.is_ready);
-        if let (true, Some(Err(error))) = (is_pod_ready, &self.live.answer) {
+        let is_pod_ready = self.observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
+        if let (true, Some(Err(error))) = (is_pod_ready, &self.live.response) {
             let message = format!("the replica is ready, but the operator cannot ask it: {error}");
-            return (Truth::Unknown, reasons::ADMIN_UNREACHABLE, message);
+            return (Unknown, reasons::ADMIN_UNREACHABLE, message);
         }
-        let message = format!("no replica leads{}", self.trouble());
-        (Truth::False, reasons::NO_LEADER, message)
+        let message = format!("no replica leads{}", self.pod_problem());
+        (False, reasons::NO_LEADER, message)
     }
 
-    fn progressing(&self) -> Verdict {
-        let yes = |reason, message: &str| (Truth::True, reason, message.to_owned());
+    fn progressing(&self) -> ConditionValue {
+        let yes = |reason, message: &str| (True, reason, message.to_owned());
         match self.step {
             // Its reason keeps other Writers from getting the same template.
-            Step::Stop(_) if self.is_rolling() => {
+            Step::Stall(_) if self.is_rolling() => {
                 let message = "the replica does not serve with the newest template; see Stalled";
-                (Truth::False, reasons::ROLLING_UPDATE, message.to_owned())
+                (False, reasons::ROLLING_UPDATE, message.to_owned())
             }
-            Step::Wait(Wait::Rollout { writer }) => {
+            Step::Wait(WaitFor::Rollout { writer }) => {
                 let message = format!(
                     "the Pod is replaced once Writer {writer} is ready, whose Pod was replaced first; \
                      if that takes minutes, see the conditions of that Writer"
                 );
-                (Truth::False, reasons::ROLLOUT_BLOCKED, message)
+                (False, reasons::ROLLOUT_BLOCKED, message)
             }
-            Step::Stop(_) => {
-                (Truth::False, reasons::STALLED, "stands still until somebody acts".to_owned())
+            Step::Stall(_) => {
+                (False, reasons::STALLED, "stands still until somebody acts".to_owned())
             }
-            Step::Stable | Step::Gone => (Truth::False, reasons::STABLE, String::new()),
-            Step::Wait(Wait::Growth) | Step::GrowClaim { .. } => {
+            Step::Stable | Step::Deleted => (False, reasons::STABLE, String::new()),
+            Step::Wait(WaitFor::Expansion) | Step::GrowClaim { .. } => {
                 yes(reasons::EXPANDING_VOLUMES, "the volume grows")
             }
-            Step::Wait(Wait::Streams | Wait::Deletion)
+            Step::Wait(WaitFor::Streams | WaitFor::Deletion)
             | Step::DeleteSet { .. }
             | Step::DeleteClaim { .. } => yes(reasons::DELETING, "the Writer is being deleted"),
-            Step::Wait(Wait::Recovery) if !self.is_rolling() => {
+            Step::Wait(WaitFor::Recovery) if !self.is_rolling() => {
                 yes(reasons::RECOVERING, "the replica gets its data from the bucket")
             }
-            Step::Wait(Wait::Missing) if self.seen.serves() => {
+            Step::Wait(WaitFor::MissingInput) if self.observed.is_serving() => {
                 let message = format!("make {}; then the Pod is replaced", self.missing());
-                (Truth::True, reasons::INPUT_MISSING, message)
+                (True, reasons::INPUT_MISSING, message)
             }
             Step::Wait(_)
             | Step::AddFinalizer
             | Step::RemoveFinalizer
-            | Step::NameCluster { .. }
+            | Step::AssignClusterId { .. }
             | Step::AdoptCluster { .. }
             | Step::CreateKek
             | Step::ApplyTls
             | Step::ApplyChildren
             | Step::Bootstrap { .. }
             | Step::Recover { .. }
-            | Step::EndRecovery
+            | Step::ClearRecoveryApproval
             | Step::RecordMember { .. }
             | Step::StampClaim { .. }
-            | Step::EvictPod { .. } => match &self.seen.member {
+            | Step::EvictPod { .. } => match &self.observed.member {
                 _ if self.is_rolling() => yes(
                     reasons::ROLLING_UPDATE,
                     "the Pod is replaced by one of the newest template",
@@ -231,95 +233,99 @@ impl Facts<'_> {
         }
     }
 
-    fn storage_ready(&self) -> Verdict {
-        if let Step::Stop(stop @ (Stop::VolumeLost | Stop::ForeignVolume(_))) = self.step {
+    fn storage_ready(&self) -> ConditionValue {
+        if let Step::Stall(stop @ (StallReason::VolumeLost | StallReason::ForeignVolume(_))) =
+            self.step
+        {
             let (reason, message) = self.stop(stop);
-            return (Truth::False, reason, message);
+            return (False, reason, message);
         }
         let name = self.parent.names().claim();
-        let Some(claim) = self.seen.claim.as_ref().filter(|claim| claim.is_bound) else {
-            let message = format!("PersistentVolumeClaim {name} is not bound{}", self.trouble());
-            return (Truth::False, reasons::VOLUMES_PENDING, message);
+        let Some(claim) = self.observed.claim.as_ref().filter(|claim| claim.is_bound) else {
+            let message =
+                format!("PersistentVolumeClaim {name} is not bound{}", self.pod_problem());
+            return (False, reasons::VOLUMES_PENDING, message);
         };
         let size = &self.parent.writer.spec.storage.size;
         match claim.size {
-            SizeSeen::Fixed => {
+            SizeState::NotExpandable => {
                 let message = format!(
                     "PersistentVolumeClaim {name} is smaller than storage.size {size}, and its \
                      StorageClass does not let volumes grow; the Writer goes on with what it has"
                 );
-                (Truth::False, reasons::EXPANSION_UNSUPPORTED, message)
+                (False, reasons::EXPANSION_UNSUPPORTED, message)
             }
-            SizeSeen::Enough | SizeSeen::Growing | SizeSeen::GrowsAtStart | SizeSeen::Small => {
-                (Truth::True, reasons::VOLUMES_BOUND, String::new())
-            }
+            SizeState::Sufficient
+            | SizeState::Growing
+            | SizeState::NeedsRestart
+            | SizeState::Expandable => (True, reasons::VOLUMES_BOUND, String::new()),
         }
     }
 
-    fn object_storage_ready(&self) -> Verdict {
-        let inputs = [Input::Credentials, Input::Authorities];
+    fn object_storage_ready(&self) -> ConditionValue {
+        let inputs = [InputKind::Credentials, InputKind::CaBundle];
         let missing = self.live.missing.iter().find(|missing| inputs.contains(&missing.input));
         if let Some(missing) = missing {
             let reason = match missing.input {
-                Input::Credentials => reasons::CREDENTIALS_MISSING,
-                Input::Key | Input::Authorities => reasons::INPUT_MISSING,
+                InputKind::Credentials => reasons::CREDENTIALS_MISSING,
+                InputKind::Key | InputKind::CaBundle => reasons::INPUT_MISSING,
             };
-            return (Truth::False, reason, format!("make {}", missing.text));
+            return (False, reason, format!("make {}", missing.text));
         }
-        match &self.live.answer {
+        match &self.live.response {
             Some(Ok(info)) if !info.shipping_error.is_empty() => {
                 let message = format!(
                     "chunks wait in the Writer and are shipped later: {}",
-                    shortened(&info.shipping_error)
+                    truncated(&info.shipping_error)
                 );
-                (Truth::False, reasons::UNREACHABLE, message)
+                (False, reasons::UNREACHABLE, message)
             }
-            Some(Ok(_)) if self.leads() => (Truth::True, reasons::REACHABLE, String::new()),
-            Some(_) | None => (Truth::Unknown, reasons::PENDING, "no replica leads".to_owned()),
+            Some(Ok(_)) if self.leads() => (True, reasons::REACHABLE, String::new()),
+            Some(_) | None => (Unknown, reasons::PENDING, "no replica leads".to_owned()),
         }
     }
 
-    fn stalled(&self) -> Option<Verdict> {
-        let Step::Stop(stop) = self.step else {
+    fn stalled(&self) -> Option<ConditionValue> {
+        let Step::Stall(stop) = self.step else {
             return None;
         };
         let (reason, message) = self.stop(stop);
-        Some((Truth::True, reason, message))
+        Some((True, reason, message))
     }
 
-    fn deleting(&self) -> Option<Verdict> {
-        let deletion = self.seen.deletion?;
+    fn deleting(&self) -> Option<ConditionValue> {
+        let deletion = self.observed.deletion?;
         if deletion.streams > 0 {
             let message = format!(
                 "{} Streams are bound to this Writer and would lose their records; delete them first",
                 deletion.streams
             );
-            return Some((Truth::False, reasons::STREAMS_BOUND, message));
+            return Some((False, reasons::STREAMS_BOUND, message));
         }
-        Some((Truth::True, reasons::DELETING, "replicas and volumes go".to_owned()))
+        Some((True, reasons::DELETING, "replicas and volumes go".to_owned()))
     }
 
     /// Reason, and what a person has to do.
-    fn stop(&self, stop: &Stop) -> (&'static str, String) {
+    fn stop(&self, stop: &StallReason) -> (&'static str, String) {
         let namespace = self.parent.namespace;
         let names = self.parent.names();
         match stop {
-            Stop::NamespaceNotEnabled => (
+            StallReason::NamespaceNotEnabled => (
                 reasons::NAMESPACE_NOT_ENABLED,
                 format!(
                     "the operator may not run Writers in namespace {namespace}; add it to the \
                      chart's writerNamespaces"
                 ),
             ),
-            Stop::ReplicasNotSupported => (
+            StallReason::ReplicasNotSupported => (
                 reasons::REPLICAS_NOT_SUPPORTED,
                 format!(
                     "this version runs Writers of one replica; nothing was changed for {} replicas, \
                      set spec.replicas to 1",
-                    self.seen.replicas
+                    self.observed.replicas
                 ),
             ),
-            Stop::SizeUnreadable => (
+            StallReason::SizeUnreadable => (
                 reasons::INVALID_SPEC,
                 format!(
                     "storage.size {} is no size that the operator can reckon with; nothing was \
@@ -327,22 +333,22 @@ impl Facts<'_> {
                     self.parent.writer.spec.storage.size
                 ),
             ),
-            Stop::Refused(words) => (
+            StallReason::Refused(detail) => (
                 reasons::REFUSED_BY_SERVER,
                 format!(
                     "the API server refuses a step towards the spec, which is tried again; mend the \
                      spec, or what forbids it: {}",
-                    shortened(words)
+                    truncated(detail)
                 ),
             ),
-            Stop::ForeignChild(foreign) => (
+            StallReason::ForeignChild(foreign) => (
                 reasons::FOREIGN_CHILD,
                 format!(
                     "{} belongs to {} and is left alone; remove it, or give the Writer another name",
                     foreign.child, foreign.owner
                 ),
             ),
-            Stop::KekLost => (
+            StallReason::KekLost => (
                 reasons::KEY_LOST,
                 format!(
                     "Secret {namespace}/{} with the key of all data in the bucket is missing; restore \
@@ -351,12 +357,12 @@ impl Facts<'_> {
                     self.kek()
                 ),
             ),
-            Stop::VolumeLost => (reasons::VOLUME_LOST, self.volume_loss()),
-            Stop::NotRecovered => (reasons::RECOVERY_FAILED, self.recovery_failure()),
-            Stop::ForeignVolume(words) => (
+            StallReason::VolumeLost => (reasons::VOLUME_LOST, self.volume_loss()),
+            StallReason::RecoveryFailed => (reasons::RECOVERY_FAILED, self.recovery_failure()),
+            StallReason::ForeignVolume(detail) => (
                 reasons::FOREIGN_VOLUME,
                 format!(
-                    "PersistentVolumeClaim {namespace}/{} is not this Writer's: {words}; bring the \
+                    "PersistentVolumeClaim {namespace}/{} is not this Writer's: {detail}; bring the \
                      right volume back, or give the Writer another name",
                     names.claim()
                 ),
@@ -365,7 +371,7 @@ impl Facts<'_> {
     }
 
     fn cluster_id(&self) -> String {
-        self.seen.cluster_id.map(|id| id.to_string()).unwrap_or_default()
+        self.observed.cluster_id.map(|id| id.to_string()).unwrap_or_default()
     }
 
     fn volume_loss(&self) -> String {
@@ -387,7 +393,7 @@ impl Facts<'_> {
             "the data of cluster {} did not come back from the bucket: {}; remove the cause, then delete \
              the Pod {} to try again",
             self.cluster_id(),
-            shortened(error),
+            truncated(error),
             self.parent.names().pod()
         )
     }
@@ -399,21 +405,21 @@ impl Facts<'_> {
     }
 
     fn missing(&self) -> String {
-        self.seen.missing.join(", and ")
+        self.observed.missing.join(", and ")
     }
 
     /// What keeps the Pod from being ready, with a colon in front; empty if nothing is known.
-    fn trouble(&self) -> String {
-        if !self.seen.missing.is_empty() {
+    fn pod_problem(&self) -> String {
+        if !self.observed.missing.is_empty() {
             return format!(": make {}", self.missing());
         }
-        let trouble = self.live.pod.as_ref().and_then(trouble);
-        trouble.map_or_else(String::new, |trouble| format!(": {}", shortened(&trouble)))
+        let pod_problem = self.live.pod.as_ref().and_then(pod_problem);
+        pod_problem.map_or_else(String::new, |pod_problem| format!(": {}", truncated(&pod_problem)))
     }
 }
 
 /// Why a Pod is not ready, in the words of the cluster.
-fn trouble(pod: &Pod) -> Option<String> {
+fn pod_problem(pod: &Pod) -> Option<String> {
     if observe::is_pod_ready(pod) {
         return None;
     }
@@ -427,11 +433,11 @@ fn trouble(pod: &Pod) -> Option<String> {
         return condition.message.clone();
     }
     let container = status.container_statuses.iter().flatten().next()?;
-    let ended = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+    let finished = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     // The last line of its log says more than that it is started again later.
-    if let Some(ended) = ended.filter(|ended| ended.exit_code != 0) {
-        let text = last_words(ended.message.as_deref().unwrap_or_default());
-        return Some(format!("it ended with code {}: {text}", ended.exit_code));
+    if let Some(finished) = finished.filter(|finished| finished.exit_code != 0) {
+        let text = last_log_message(finished.message.as_deref().unwrap_or_default());
+        return Some(format!("it ended with code {}: {text}", finished.exit_code));
     }
     let ContainerState { waiting, .. } = container.state.as_ref()?;
     let waiting = waiting.as_ref()?;
@@ -442,21 +448,21 @@ fn trouble(pod: &Pod) -> Option<String> {
 }
 
 /// What the end of a log says: its last line. Of a line in JSON the message and the error.
-fn last_words(log: &str) -> String {
+fn last_log_message(log: &str) -> String {
     let last = log.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
     let line: serde_json::Value = serde_json::from_str(last).unwrap_or_default();
     let fields = ["message", "error"].map(|name| line.get(name).and_then(|value| value.as_str()));
-    let words: Vec<&str> = fields.into_iter().flatten().collect();
-    if words.is_empty() { last.to_owned() } else { words.join(": ") }
+    let detail: Vec<&str> = fields.into_iter().flatten().collect();
+    if detail.is_empty() { last.to_owned() } else { detail.join(": ") }
 }
 
-fn shortened(text: &str) -> &str {
-    truncate(text, TROUBLE_BYTES_MAX)
+fn truncated(text: &str) -> &str {
+    truncate(text, DETAIL_BYTES_MAX)
 }
 
 /// A change of the status that a person should hear of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct StatusEvent {
     pub(crate) type_: EventType,
     pub(crate) reason: String,
     pub(crate) note: String,
@@ -464,20 +470,20 @@ pub(crate) struct News {
 
 /// What a new status tells that the one before did not: that the Writer has stalled, that it serves, or what
 /// has come back from the bucket.
-pub(crate) fn news(before: &WriterStatus, after: &WriterStatus) -> Vec<News> {
+pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<StatusEvent> {
     let changed = |r#type: &str| {
         let condition = find(&after.conditions, r#type)?;
         let old = find(&before.conditions, r#type);
         let is_same =
             old.is_some_and(|old| old.status == condition.status && old.reason == condition.reason);
-        (condition.status == Truth::True.as_str() && !is_same).then_some(condition)
+        (condition.status == True.as_str() && !is_same).then_some(condition)
     };
-    let stalled = changed(types::STALLED).map(|condition| News {
+    let stalled = changed(types::STALLED).map(|condition| StatusEvent {
         type_: EventType::Warning,
         reason: condition.reason.clone(),
         note: condition.message.clone(),
     });
-    let ready = changed(types::READY).map(|condition| News {
+    let ready = changed(types::READY).map(|condition| StatusEvent {
         type_: EventType::Normal,
         reason: condition.reason.clone(),
         note: condition.message.clone(),
@@ -485,7 +491,7 @@ pub(crate) fn news(before: &WriterStatus, after: &WriterStatus) -> Vec<News> {
     let recovered = after.recovery.as_ref().filter(|_| before.recovery != after.recovery);
     let recovered = recovered.map(|Recovered { stream_count, streams }| {
         let losses = streams.iter().filter(|stream| stream.loss.is_some()).count();
-        News {
+        StatusEvent {
             type_: if losses == 0 { EventType::Normal } else { EventType::Warning },
             reason: "Recovered".to_owned(),
             note: format!(
@@ -504,19 +510,20 @@ mod tests {
     use serde_json::json;
 
     use super::super::fixture::{CLUSTER, from, info, live, parent, settings, writer};
-    use super::super::observe::{Missing, Pass};
+    use super::super::observe::{MissingInput, PassProgress};
     use super::super::plan::ForeignChild;
     use super::*;
     use crate::controllers::cache::writers::WriterName;
-    use crate::writer_client;
+    use crate::writer_client::AdminError;
 
     const NOW: &str = "2026-03-01T00:00:00Z";
 
-    fn status_of(writer: &Writer, live: &Live, step: &Step) -> WriterStatus {
+    fn status_of(writer: &Writer, live: &LiveObjects, step: &Step) -> WriterStatus {
         let parent = parent(writer);
-        let seen = live.observed(parent, Pass::default()).unwrap();
-        let facts = Facts { parent, settings: &settings(), live, seen: &seen, step };
-        facts.status(&from(json!(NOW)))
+        let observed = live.observed(parent, PassProgress::default()).unwrap();
+        let inputs =
+            StatusInputs { parent, settings: &settings(), live, observed: &observed, step };
+        inputs.status(&from(json!(NOW)))
     }
 
     /// Type, status and reason of all conditions.
@@ -560,19 +567,19 @@ mod tests {
         let mut later = writer();
         later.status = Some(status.clone());
         later.metadata.generation = Some(4);
-        let again = status_of(&later, &live(), &Step::Stable);
+        let requeue = status_of(&later, &live(), &Step::Stable);
         let times = |status: &WriterStatus| {
             status.conditions.iter().map(|of| of.last_transition_time.clone()).collect::<Vec<_>>()
         };
-        assert_eq!(times(&again), times(&status));
-        assert_eq!(again.conditions[0].observed_generation, Some(4));
+        assert_eq!(times(&requeue), times(&status));
+        assert_eq!(requeue.conditions[0].observed_generation, Some(4));
     }
 
     #[test]
     fn a_new_writer_says_what_it_waits_for() {
         let mut writer = writer();
         writer.status = None;
-        let mut live = Live { claim: None, answer: None, ..live() };
+        let mut live = LiveObjects { claim: None, response: None, ..live() };
         live.pod = Some(from(json!({
             "metadata": {"name": "billing-writer-0"},
             "status": {
@@ -582,7 +589,7 @@ mod tests {
                 }],
             },
         })));
-        let status = status_of(&writer, &live, &Step::Wait(Wait::Pod));
+        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Pod));
         assert_eq!(
             verdicts(&status),
             [
@@ -600,7 +607,7 @@ mod tests {
 
     #[test]
     fn a_lost_volume_stalls_and_is_news_once() {
-        let step = Step::Stop(Stop::VolumeLost);
+        let step = Step::Stall(StallReason::VolumeLost);
         let mut writer = writer();
         let status = status_of(&writer, &live(), &step);
         assert_eq!(
@@ -614,12 +621,12 @@ mod tests {
             ]
         );
         let before = writer.status.clone().unwrap();
-        let told = news(&before, &status);
-        assert_eq!(told.len(), 1);
-        assert_eq!((told[0].type_, &*told[0].reason), (EventType::Warning, "VolumeLost"));
+        let events = status_events(&before, &status);
+        assert_eq!(events.len(), 1);
+        assert_eq!((events[0].type_, &*events[0].reason), (EventType::Warning, "VolumeLost"));
         writer.status = Some(status.clone());
-        assert_eq!(news(&status, &status_of(&writer, &live(), &step)), []);
-        let healed = news(&status, &status_of(&writer, &live(), &Step::Stable));
+        assert_eq!(status_events(&status, &status_of(&writer, &live(), &step)), []);
+        let healed = status_events(&status, &status_of(&writer, &live(), &Step::Stable));
         assert_eq!(healed.len(), 1);
         assert_eq!((healed[0].type_, &*healed[0].reason), (EventType::Normal, "Ready"));
     }
@@ -629,51 +636,63 @@ mod tests {
         let foreign = ForeignChild {
             child: "Service billing-writer".to_owned(),
             owner: "nobody".to_owned(),
-            is_of_earlier: false,
+            is_from_previous_writer: false,
         };
-        for (stop, reason, does) in [
-            (Stop::NamespaceNotEnabled, "NamespaceNotEnabled", "writerNamespaces"),
-            (Stop::ReplicasNotSupported, "ReplicasNotSupported", "set spec.replicas to 1"),
-            (Stop::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is no size"),
+        for (stop, reason, advice) in [
+            (StallReason::NamespaceNotEnabled, "NamespaceNotEnabled", "writerNamespaces"),
+            (StallReason::ReplicasNotSupported, "ReplicasNotSupported", "set spec.replicas to 1"),
+            (StallReason::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is no size"),
             (
-                Stop::ForeignChild(foreign),
+                StallReason::ForeignChild(foreign),
                 "ForeignChild",
                 "Service billing-writer belongs to nobody",
             ),
             (
-                Stop::KekLost,
+                StallReason::KekLost,
                 "KeyLost",
                 "restore it from your copy, and do not restart the Pod meanwhile",
             ),
             (
-                Stop::VolumeLost,
+                StallReason::VolumeLost,
                 "VolumeLost",
                 "billing -n shop --overwrite pyramid.dev/recover=00112233445566778899aabbccddeeff",
             ),
-            (Stop::NotRecovered, "RecoveryFailed", "delete the Pod billing-writer-0 to try again"),
-            (Stop::ForeignVolume("odd".to_owned()), "ForeignVolume", "is not this Writer's: odd"),
+            (
+                StallReason::RecoveryFailed,
+                "RecoveryFailed",
+                "delete the Pod billing-writer-0 to try again",
+            ),
+            (
+                StallReason::ForeignVolume("odd".to_owned()),
+                "ForeignVolume",
+                "is not this Writer's: odd",
+            ),
         ] {
-            let silent = Live { answer: None, ..live() };
-            let status = status_of(&writer(), &silent, &Step::Stop(stop));
+            let silent = LiveObjects { response: None, ..live() };
+            let status = status_of(&writer(), &silent, &Step::Stall(stop));
             for r#type in ["Ready", "Stalled"] {
                 let condition = find(&status.conditions, r#type).unwrap();
                 assert_eq!(condition.reason, reason, "{type}", type = r#type);
-                assert!(condition.message.contains(does), "{}", condition.message);
+                assert!(condition.message.contains(advice), "{}", condition.message);
             }
         }
     }
 
     /// The types of conditions that hold, and the reason of `Stalled`.
-    fn stands(live: &Live, stop: Stop) -> (Vec<(String, String)>, String) {
-        let status = status_of(&writer(), live, &Step::Stop(stop));
+    fn stalled_conditions(
+        live: &LiveObjects,
+        stop: StallReason,
+    ) -> (Vec<(String, String)>, String) {
+        let status = status_of(&writer(), live, &Step::Stall(stop));
         assert_eq!(status.observed_generation, Some(3));
-        let said = verdicts(&status).into_iter().map(|(r#type, is, _)| (r#type.into(), is.into()));
-        (said.collect(), message(&status, "Stalled").to_owned())
+        let reported =
+            verdicts(&status).into_iter().map(|(r#type, is, _)| (r#type.into(), is.into()));
+        (reported.collect(), message(&status, "Stalled").to_owned())
     }
 
     #[test]
     fn what_the_server_refuses_stalls_and_leaves_a_replica_that_serves_ready() {
-        let said = |ready: &str, objects: &str| {
+        let reported = |ready: &str, objects: &str| {
             [
                 ("Ready", ready),
                 ("Progressing", "False"),
@@ -684,42 +703,48 @@ mod tests {
             .map(|(r#type, is)| (r#type.to_owned(), is.to_owned()))
             .to_vec()
         };
-        let refused = || Stop::Refused("requests: must be less than the limit".to_owned());
-        let (conditions, words) = stands(&live(), refused());
-        assert_eq!(conditions, said("True", "True"));
-        assert!(words.ends_with(": requests: must be less than the limit"), "{words}");
-        let silent = Live { answer: None, ..live() };
-        assert_eq!(stands(&silent, refused()).0, said("False", "Unknown"));
-        assert_eq!(stands(&live(), Stop::SizeUnreadable).0, said("True", "True"));
-        assert_eq!(stands(&live(), Stop::KekLost).0, said("False", "True"));
-        let long = "x".repeat(2 * TROUBLE_BYTES_MAX);
-        assert!(stands(&live(), Stop::Refused(long)).1.len() < 2 * TROUBLE_BYTES_MAX);
+        let refused = || StallReason::Refused("requests: must be less than the limit".to_owned());
+        let (conditions, detail) = stalled_conditions(&live(), refused());
+        assert_eq!(conditions, reported("True", "True"));
+        assert!(detail.ends_with(": requests: must be less than the limit"), "{detail}");
+        let silent = LiveObjects { response: None, ..live() };
+        assert_eq!(stalled_conditions(&silent, refused()).0, reported("False", "Unknown"));
+        assert_eq!(
+            stalled_conditions(&live(), StallReason::SizeUnreadable).0,
+            reported("True", "True")
+        );
+        assert_eq!(stalled_conditions(&live(), StallReason::KekLost).0, reported("False", "True"));
+        let long = "x".repeat(2 * DETAIL_BYTES_MAX);
+        assert!(
+            stalled_conditions(&live(), StallReason::Refused(long)).1.len() < 2 * DETAIL_BYTES_MAX
+        );
     }
 
     #[test]
     fn a_recovery_shows_its_steps_and_then_what_came_back() {
         let mut writer = writer();
-        let answer = |data: DataState, recovery: pb::Recovery| {
+        let response = |data: DataState, recovery: pb::Recovery| {
             let info = pb::GetInfoResponse {
                 data_state: data.into(),
                 recovery: Some(recovery),
                 ..info("")
             };
-            Live { answer: Some(Ok(info)), ..live() }
+            LiveObjects { response: Some(Ok(info)), ..live() }
         };
         let running = pb::Recovery {
             step: "lists the objects".to_owned(),
             error: "no answer".to_owned(),
             ..pb::Recovery::default()
         };
-        let running = answer(DataState::Empty, running);
-        let status = status_of(&writer, &running, &Step::Wait(Wait::Recovery));
+        let running = response(DataState::Empty, running);
+        let status = status_of(&writer, &running, &Step::Wait(WaitFor::Recovery));
         assert_eq!(
             verdicts(&status)[..2],
             [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
         );
-        let words = "gets its data from the bucket: lists the objects; it failed before: no answer";
-        assert_eq!(message(&status, "Ready"), words);
+        let detail =
+            "gets its data from the bucket: lists the objects; it failed before: no answer";
+        assert_eq!(message(&status, "Ready"), detail);
         assert_eq!(status.recovery, None);
 
         let stream = pb::RecoveredStream {
@@ -729,18 +754,21 @@ mod tests {
             newest_ms: 1_893_456_000_999,
             loss: "offsets 4 to below 5 are missing".to_owned(),
         };
-        let ended =
+        let finished =
             pb::Recovery { stream_count: 2, streams: vec![stream], ..pb::Recovery::default() };
-        let status = status_of(&writer, &answer(DataState::Member, ended), &Step::Stable);
+        let status = status_of(&writer, &response(DataState::Member, finished), &Step::Stable);
         let expected = json!({"streamCount": 2, "streams": [{
             "name": "shop/orders", "firstOffset": 3, "nextOffset": 9,
             "newestTime": "2030-01-01T00:00:00Z", "loss": "offsets 4 to below 5 are missing",
         }]});
         assert_eq!(serde_json::to_value(&status.recovery).unwrap(), expected);
         let before = writer.status.clone().unwrap();
-        let told = news(&before, &status);
-        let told: Vec<_> = told.iter().map(|news| (news.type_, &*news.reason)).collect();
-        assert_eq!(told, [(EventType::Normal, "Ready"), (EventType::Warning, "Recovered")]);
+        let events = status_events(&before, &status);
+        let events: Vec<_> = events
+            .iter()
+            .map(|status_events| (status_events.type_, &*status_events.reason))
+            .collect();
+        assert_eq!(events, [(EventType::Normal, "Ready"), (EventType::Warning, "Recovered")]);
         // A replica that has restarted does not know it any more.
         writer.status = Some(status.clone());
         assert_eq!(status_of(&writer, &live(), &Step::Stable).recovery, status.recovery);
@@ -748,7 +776,7 @@ mod tests {
 
     #[test]
     fn trouble_with_the_bucket_is_told_and_leaves_the_writer_ready() {
-        let live = Live { answer: Some(Ok(info("connection refused"))), ..live() };
+        let live = LiveObjects { response: Some(Ok(info("connection refused"))), ..live() };
         let status = status_of(&writer(), &live, &Step::Stable);
         assert_eq!(
             verdicts(&status)[..4],
@@ -764,9 +792,11 @@ mod tests {
 
     #[test]
     fn missing_credentials_are_named() {
-        let missing = Missing { input: Input::Credentials, text: "Secret shop/acme-s3".to_owned() };
-        let live = Live { missing: vec![missing], set: None, pod: None, answer: None, ..live() };
-        let status = status_of(&writer(), &live, &Step::Wait(Wait::Missing));
+        let missing =
+            MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
+        let live =
+            LiveObjects { missing: vec![missing], set: None, pod: None, response: None, ..live() };
+        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::MissingInput));
         let [ready, _, _, objects] = verdicts(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "False", "InputMissing"));
         assert_eq!(objects, ("ObjectStorageReady", "False", "CredentialsMissing"));
@@ -775,9 +805,10 @@ mod tests {
 
     #[test]
     fn a_replica_that_serves_is_ready_though_its_successor_would_miss_something() {
-        let missing = Missing { input: Input::Credentials, text: "Secret shop/acme-s3".to_owned() };
-        let live = Live { missing: vec![missing], ..live() };
-        let status = status_of(&writer(), &live, &Step::Wait(Wait::Missing));
+        let missing =
+            MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
+        let live = LiveObjects { missing: vec![missing], ..live() };
+        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::MissingInput));
         let [ready, progressing, _, objects] = verdicts(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "True", "Ready"));
         assert_eq!(progressing, ("Progressing", "True", "InputMissing"));
@@ -788,12 +819,12 @@ mod tests {
     fn a_replica_that_is_ready_but_not_to_be_asked_is_unknown() {
         let message = "timed out".to_owned();
         let address = "a:1".to_owned();
-        let answer = Some(Err(writer_client::Error::Unreachable { address, message }));
-        let mut live = Live { answer, ..live() };
-        let status = status_of(&writer(), &live, &Step::Wait(Wait::Answer));
+        let response = Some(Err(AdminError::Unreachable { address, message }));
+        let mut live = LiveObjects { response, ..live() };
+        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::Response));
         assert_eq!(verdicts(&status)[0], ("Ready", "Unknown", "AdminUnreachable"));
         live.pod.as_mut().unwrap().status = None;
-        let status = status_of(&writer(), &live, &Step::Wait(Wait::Answer));
+        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::Response));
         assert_eq!(verdicts(&status)[0], ("Ready", "False", "NoLeader"));
         assert_eq!(verdicts(&status)[1], ("Progressing", "True", "Starting"));
     }
@@ -801,23 +832,26 @@ mod tests {
     #[test]
     fn a_pod_that_served_is_being_replaced_until_the_writer_is_stable() {
         let mut writer = writer();
-        let mut progressing = |live: &Live, step: &Step| {
+        let mut progressing = |live: &LiveObjects, step: &Step| {
             let status = status_of(&writer, live, step);
             let (_, status_text, reason) = verdicts(&status)[1];
-            let said = format!("{status_text}/{reason}");
+            let reported = format!("{status_text}/{reason}");
             writer.status = Some(status);
-            said
+            reported
         };
         let evict = Step::EvictPod { uid: "p1".to_owned() };
-        let mut starting = Live { answer: None, ..live() };
+        let mut starting = LiveObjects { response: None, ..live() };
         starting.pod.as_mut().unwrap().status = None;
         assert_eq!(progressing(&live(), &evict), "True/RollingUpdate");
-        assert_eq!(progressing(&starting, &Step::Wait(Wait::Pod)), "True/RollingUpdate");
-        assert_eq!(progressing(&starting, &Step::Stop(Stop::VolumeLost)), "False/RollingUpdate");
-        assert_eq!(progressing(&starting, &Step::Wait(Wait::Recovery)), "True/RollingUpdate");
+        assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Pod)), "True/RollingUpdate");
+        assert_eq!(
+            progressing(&starting, &Step::Stall(StallReason::VolumeLost)),
+            "False/RollingUpdate"
+        );
+        assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Recovery)), "True/RollingUpdate");
         // The Pod of a later template takes the place of one that never served, and may not serve either.
         assert_eq!(progressing(&starting, &evict), "True/RollingUpdate");
-        assert_eq!(progressing(&starting, &Step::Wait(Wait::Pod)), "True/RollingUpdate");
+        assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Pod)), "True/RollingUpdate");
         assert_eq!(progressing(&live(), &Step::Stable), "False/Stable");
         // Now no Pod that serves is lost.
         assert_eq!(progressing(&starting, &evict), "True/Starting");
@@ -826,7 +860,7 @@ mod tests {
     #[test]
     fn a_writer_that_waits_for_the_rollout_of_another_one_names_it_and_is_ready() {
         let first = WriterName { namespace: "bank".to_owned(), name: "main".to_owned() };
-        let status = status_of(&writer(), &live(), &Step::Wait(Wait::Rollout { writer: first }));
+        let status = status_of(&writer(), &live(), &Step::Wait(WaitFor::Rollout { writer: first }));
         assert_eq!(
             verdicts(&status)[..2],
             [("Ready", "True", "Ready"), ("Progressing", "False", "RolloutBlocked")]
@@ -839,8 +873,8 @@ mod tests {
     fn a_kept_volume_is_taken_over_until_its_replica_serves() {
         let mut writer = writer();
         writer.status.as_mut().unwrap().members[0].id = UNKNOWN_NODE.to_string();
-        let live = Live { answer: None, ..live() };
-        let status = status_of(&writer, &live, &Step::Wait(Wait::Answer));
+        let live = LiveObjects { response: None, ..live() };
+        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Response));
         assert_eq!(
             verdicts(&status)[..2],
             [("Ready", "False", "AdoptingVolumes"), ("Progressing", "True", "AdoptingVolumes")]
@@ -861,18 +895,19 @@ mod tests {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!(NOW)));
         let mut live = live();
-        let status = status_of(&writer, &live, &Step::Wait(Wait::Streams));
+        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Streams));
         let deleting = *verdicts(&status).last().unwrap();
         assert_eq!(deleting, ("Deleting", "False", "StreamsBound"));
         live.streams = 0;
-        let status = status_of(&writer, &live, &Step::Wait(Wait::Deletion));
+        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Deletion));
         assert_eq!(*verdicts(&status).last().unwrap(), ("Deleting", "True", "Deleting"));
     }
 
     #[test]
     fn why_a_pod_is_not_ready_is_told_in_the_words_of_the_cluster() {
-        let pod =
-            |status: serde_json::Value| trouble(&from(json!({"metadata": {}, "status": status})));
+        let pod = |status: serde_json::Value| {
+            pod_problem(&from(json!({"metadata": {}, "status": status})))
+        };
         let unscheduled = json!({
             "conditions": [{"type": "PodScheduled", "status": "False", "message": "0/3 nodes"}],
         });
@@ -904,7 +939,7 @@ mod tests {
             (r#"sage":"cut off"}"#.to_owned(), r#"sage":"cut off"}"#),
             (" \n".to_owned(), ""),
         ] {
-            assert_eq!(last_words(&log), expected, "{log}");
+            assert_eq!(last_log_message(&log), expected, "{log}");
         }
     }
 }

@@ -1,12 +1,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_crds::condition::Truth;
 use serde_json::json;
 
 use super::*;
-use crate::controllers::cache::declarations::{Known, StreamNumbers};
-use crate::writer_client;
+use crate::controllers::cache::declarations::{DeclarationState, StreamStats};
+use crate::writer_client::AdminError;
 
 const WRITER: &str = "
 metadata: {name: w, namespace: pyramid-system}
@@ -32,11 +31,11 @@ fn writer(yaml: &str) -> Arc<Writer> {
 }
 
 /// What is there, beside the Stream.
-struct Scene {
+struct Fixture {
     writers: Vec<Arc<Writer>>,
-    service: Service,
+    availability: Availability,
     settings: DefaultWriter,
-    asked: Asked,
+    lookup: Lookup,
     objects_left: Option<u64>,
     is_reattached: bool,
     is_in_bootstrap: bool,
@@ -45,13 +44,13 @@ struct Scene {
     namespace_uid: Option<&'static str>,
 }
 
-impl Scene {
-    fn new(asked: Asked) -> Self {
+impl Fixture {
+    fn new(lookup: Lookup) -> Self {
         Self {
             writers: vec![writer(WRITER)],
-            service: Service::Up,
+            availability: Availability::Up,
             settings: DefaultWriter::default(),
-            asked,
+            lookup,
             objects_left: None,
             is_reattached: false,
             is_in_bootstrap: true,
@@ -67,11 +66,11 @@ impl Scene {
             is_terminating: self.is_terminating,
             namespace_uid: self.namespace_uid,
             writers: &self.writers,
-            service: &self.service,
-            operators: "pyramid-system",
+            availability: &self.availability,
+            operator_namespace: "pyramid-system",
             default_writer: &self.settings,
             trust_domain: "td",
-            asked: &self.asked,
+            lookup: &self.lookup,
             objects_left: self.objects_left,
             is_reattached: self.is_reattached,
             is_in_bootstrap: self.is_in_bootstrap,
@@ -80,8 +79,8 @@ impl Scene {
     }
 }
 
-fn founded() -> Founded {
-    Founded::of(&writer(WRITER)).unwrap()
+fn bootstrapped() -> WriterTarget {
+    WriterTarget::of(&writer(WRITER)).unwrap()
 }
 
 fn object(uid: &str, generation: u64) -> pb::ObjectRef {
@@ -99,62 +98,63 @@ fn declaration() -> pb::PutStream {
     }
 }
 
-fn declared(uid: &str, generation: u64, closed: bool) -> Asked {
-    let wanted = Wanted::stream(&declaration());
-    let info = Some(StreamNumbers { closed, ..StreamNumbers::default() });
-    let declared = Declared { object: object(uid, generation), ..wanted.declared(7, info) };
-    Asked::Known(Known { declared: Some(declared), put: None })
+fn declared(uid: &str, generation: u64, closed: bool) -> Lookup {
+    let wanted = DesiredState::stream(&declaration());
+    let info = Some(StreamStats { closed, ..StreamStats::default() });
+    let declared = Declaration { object: object(uid, generation), ..wanted.declared(7, info) };
+    Lookup::Done(DeclarationState { declared: Some(declared), put: None })
 }
 
-fn nothing() -> Asked {
-    Asked::Known(Known::default())
+fn nothing() -> Lookup {
+    Lookup::Done(DeclarationState::default())
 }
 
-fn unreachable() -> Asked {
-    Asked::Failed(writer_client::Error::Unreachable {
-        address: "w:1".into(),
-        message: "gone".into(),
-    })
+fn unreachable() -> Lookup {
+    Lookup::Failed(AdminError::Unreachable { address: "w:1".into(), message: "gone".into() })
 }
 
 /// Type, status and reason of each condition.
-fn said(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
-    decision.verdicts.iter().map(|one| (one.r#type, one.truth.as_str(), one.reason)).collect()
+fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
+    decision
+        .verdicts
+        .iter()
+        .map(|condition| (condition.r#type, condition.status.as_str(), condition.reason))
+        .collect()
 }
 
 #[test]
 fn a_bare_stream_is_bound_asked_for_declared_and_ready() {
-    let mut scene = Scene::new(Asked::NotYet);
+    let mut fixture = Fixture::new(Lookup::Pending);
     let default = WRITER.replace(
         "pyramid-system}\nspec",
         "pyramid-system, annotations: {pyramid.dev/is-default-writer: 'true'}}\nspec",
     );
-    scene.writers = vec![writer(&default)];
+    fixture.writers = vec![writer(&default)];
     let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
-    let bare = scene.decide(&stream("", "", ""));
+    let bare = fixture.decide(&stream("", "", ""));
     assert_eq!(bare.step, Step::Bind { writer: name, ignored: Vec::new() });
-    let unknown = |one| (one, "Unknown", "Pending");
-    assert_eq!(said(&bare), [unknown("Ready"), unknown("Accepted"), unknown("Programmed")]);
+    let unknown = |r#type| (r#type, "Unknown", "Pending");
+    assert_eq!(summary(&bare), [unknown("Ready"), unknown("Accepted"), unknown("Programmed")]);
 
     let bound = stream("", BOUND, "");
     let accepted = ("Accepted", "True", "Accepted");
-    let asking = scene.decide(&bound);
-    assert_eq!(asking.step, Step::Ask(founded()));
-    assert_eq!(said(&asking), [unknown("Ready"), accepted, unknown("Programmed")]);
+    let looking_up = fixture.decide(&bound);
+    assert_eq!(looking_up.step, Step::LookUp(bootstrapped()));
+    assert_eq!(summary(&looking_up), [unknown("Ready"), accepted, unknown("Programmed")]);
 
-    let absent = Scene::new(nothing()).decide(&bound);
+    let absent = Fixture::new(nothing()).decide(&bound);
     let put = declaration();
-    assert_eq!(absent.step, Step::Put { writer: founded(), put, is_drift: false });
+    assert_eq!(absent.step, Step::Put { writer: bootstrapped(), put, is_drift: false });
 
-    let done = Scene::new(declared("mine", 2, false)).decide(&bound);
+    let done = Fixture::new(declared("mine", 2, false)).decide(&bound);
     let text = "it is stream 7 of Writer pyramid-system/w";
     let expected = Decision {
-        step: Step::Rest,
+        step: Step::Idle,
         stream_id: Some(7),
         verdicts: vec![
-            Verdict::new("Ready", Truth::True, "Ready", "it takes appends"),
-            Verdict::new("Accepted", Truth::True, "Accepted", "Writer pyramid-system/w keeps it"),
-            Verdict::new("Programmed", Truth::True, "Programmed", text),
+            DesiredCondition::new("Ready", True, "Ready", "it takes appends"),
+            DesiredCondition::new("Accepted", True, "Accepted", "Writer pyramid-system/w keeps it"),
+            DesiredCondition::new("Programmed", True, "Programmed", text),
         ],
     };
     assert_eq!(done, expected);
@@ -162,59 +162,64 @@ fn a_bare_stream_is_bound_asked_for_declared_and_ready() {
 
 #[test]
 fn it_is_ready_only_after_its_namespace_was_told() {
-    let mut scene = Scene::new(declared("mine", 2, false));
-    scene.is_in_bootstrap = false;
-    let decision = scene.decide(&stream("", BOUND, ""));
+    let mut fixture = Fixture::new(declared("mine", 2, false));
+    fixture.is_in_bootstrap = false;
+    let decision = fixture.decide(&stream("", BOUND, ""));
     assert_eq!(
-        said(&decision),
+        summary(&decision),
         [
             ("Ready", "False", "Pending"),
             ("Accepted", "True", "Accepted"),
             ("Programmed", "True", "Programmed")
         ]
     );
-    scene.is_bootstrap_full = true;
-    let decision = scene.decide(&stream("", BOUND, ""));
-    assert_eq!(said(&decision)[0], ("Ready", "False", "BootstrapFull"));
-    assert_eq!(said(&decision)[3], ("Stalled", "True", "BootstrapFull"));
+    fixture.is_bootstrap_full = true;
+    let decision = fixture.decide(&stream("", BOUND, ""));
+    assert_eq!(summary(&decision)[0], ("Ready", "False", "BootstrapFull"));
+    assert_eq!(summary(&decision)[3], ("Stalled", "True", "BootstrapFull"));
 }
 
 #[test]
 fn a_writer_that_is_down_makes_its_streams_not_ready_and_leaves_them_programmed() {
     let bound = stream("", BOUND, "");
-    let ready_of = |service: Service, asked: Asked| {
-        let mut scene = Scene::new(asked);
-        scene.service = service;
-        let decision = scene.decide(&bound);
-        let said: Vec<_> = decision.verdicts.iter().map(|one| (one.truth, one.reason)).collect();
-        (decision.verdicts[0].message.clone(), said)
+    let ready_of = |availability: Availability, lookup: Lookup| {
+        let mut fixture = Fixture::new(lookup);
+        fixture.availability = availability;
+        let decision = fixture.decide(&bound);
+        let summary: Vec<_> = decision
+            .verdicts
+            .iter()
+            .map(|condition| (condition.status, condition.reason))
+            .collect();
+        (decision.verdicts[0].message.clone(), summary)
     };
-    let down = || Service::Down("Writer a/w is away".to_owned());
-    let accepted = (Truth::True, "Accepted");
-    let programmed = (Truth::True, "Programmed");
-    let not_ready = (Truth::False, "WriterNotReady");
+    let down = || Availability::Down("Writer a/w is away".to_owned());
+    let accepted = (True, "Accepted");
+    let programmed = (True, "Programmed");
+    let not_ready = (False, "WriterNotReady");
     let declared = || declared("mine", 2, false);
     assert_eq!(
         ready_of(down(), declared()),
         ("Writer a/w is away".to_owned(), vec![not_ready, accepted, programmed])
     );
-    let restarting = ready_of(Service::Failing(Duration::from_secs(1)), declared());
-    assert_eq!(restarting.1, [(Truth::True, "Ready"), accepted, programmed]);
-    let silent = (Truth::Unknown, "AdminUnreachable");
-    assert_eq!(ready_of(down(), unreachable()).1, [not_ready, accepted, silent]);
-    let refused = Asked::Failed(writer_client::Error::Invalid { message: "no".into() });
-    assert_eq!(ready_of(down(), refused).1[0], (Truth::False, "RejectedByWriter"));
+    let restarting = ready_of(Availability::Restarting(Duration::from_secs(1)), declared());
+    assert_eq!(restarting.1, [(True, "Ready"), accepted, programmed]);
+    let no_response = (Unknown, "AdminUnreachable");
+    assert_eq!(ready_of(down(), unreachable()).1, [not_ready, accepted, no_response]);
+    let refused = Lookup::Failed(AdminError::Invalid { message: "no".into() });
+    assert_eq!(ready_of(down(), refused).1[0], (False, "RejectedByWriter"));
 }
 
 #[test]
 fn what_is_declared_otherwise_is_declared_again_and_what_we_put_has_drifted() {
     let bound = stream("", BOUND, "");
-    for asked in [declared("mine", 1, false), declared("other", 2, false), nothing()] {
-        let step = Scene::new(asked.clone()).decide(&bound).step;
+    for lookup in [declared("mine", 1, false), declared("other", 2, false), nothing()] {
+        let step = Fixture::new(lookup.clone()).decide(&bound).step;
         assert!(matches!(step, Step::Put { is_drift: false, .. }), "{step:?}");
-        let Asked::Known(known) = asked else { panic!("known") };
-        let put = Some(Wanted::stream(&declaration()));
-        let step = Scene::new(Asked::Known(Known { put, ..known })).decide(&bound).step;
+        let Lookup::Done(known) = lookup else { panic!("known") };
+        let put = Some(DesiredState::stream(&declaration()));
+        let step =
+            Fixture::new(Lookup::Done(DeclarationState { put, ..known })).decide(&bound).step;
         assert!(matches!(step, Step::Put { is_drift: true, .. }), "{step:?}");
     }
 }
@@ -222,66 +227,66 @@ fn what_is_declared_otherwise_is_declared_again_and_what_we_put_has_drifted() {
 #[test]
 fn a_stream_that_comes_back_is_opened_and_says_so_from_then_on() {
     let bound = stream("", BOUND, "");
-    let closed = Scene::new(declared("mine", 2, true)).decide(&bound);
-    assert_eq!(closed.step, Step::Open { writer: founded(), stream_id: 7 });
-    let mut scene = Scene::new(declared("mine", 2, false));
-    scene.is_reattached = true;
-    assert_eq!(said(&scene.decide(&bound))[2], ("Programmed", "True", "Reattached"));
+    let closed = Fixture::new(declared("mine", 2, true)).decide(&bound);
+    assert_eq!(closed.step, Step::Open { writer: bootstrapped(), stream_id: 7 });
+    let mut fixture = Fixture::new(declared("mine", 2, false));
+    fixture.is_reattached = true;
+    assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Reattached"));
     let later = stream(
         "",
         BOUND,
         "conditions: [{type: Programmed, status: 'True', reason: Reattached, message: '',
             lastTransitionTime: '2030-01-01T00:00:00Z'}]",
     );
-    let scene = Scene::new(declared("mine", 2, false));
-    assert_eq!(said(&scene.decide(&later))[2], ("Programmed", "True", "Reattached"));
-    assert_eq!(said(&scene.decide(&bound))[2], ("Programmed", "True", "Programmed"));
+    let fixture = Fixture::new(declared("mine", 2, false));
+    assert_eq!(summary(&fixture.decide(&later))[2], ("Programmed", "True", "Reattached"));
+    assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Programmed"));
 }
 
 #[test]
 fn a_writer_that_is_absent_elsewhere_or_not_founded_is_told_apart() {
     let bound = stream("", BOUND, "");
     let with = |writers: Vec<Arc<Writer>>| {
-        let mut scene = Scene::new(Asked::NotYet);
-        scene.writers = writers;
-        let decision = scene.decide(&bound);
-        let all = said(&decision);
+        let mut fixture = Fixture::new(Lookup::Pending);
+        fixture.writers = writers;
+        let decision = fixture.decide(&bound);
+        let all = summary(&decision);
         let (_, status, reason) =
             *all[1..].iter().find(|(_, status, _)| *status != "True").unwrap();
         assert_eq!(all[0], ("Ready", status, reason));
-        let stalled = all.iter().any(|(one, ..)| *one == "Stalled");
+        let stalled = all.iter().any(|(r#type, ..)| *r#type == "Stalled");
         (all[0].2, stalled, decision.step)
     };
-    assert_eq!(with(Vec::new()), ("WriterNotFound", false, Step::Rest));
+    assert_eq!(with(Vec::new()), ("WriterNotFound", false, Step::Idle));
     let closed = WRITER.replace("from: All", "from: Same");
-    let asking = Step::Ask(founded());
-    assert_eq!(with(vec![writer(&closed)]), ("NotAllowedByWriter", true, asking));
+    let looking_up = Step::LookUp(bootstrapped());
+    assert_eq!(with(vec![writer(&closed)]), ("NotAllowedByWriter", true, looking_up));
     let empty = WRITER.replace("[{name: w-writer-0, id: '1'}]", "[]");
-    assert_eq!(with(vec![writer(&empty)]), ("WriterNotReady", false, Step::Rest));
-    let going = WRITER.replace(
+    assert_eq!(with(vec![writer(&empty)]), ("WriterNotReady", false, Step::Idle));
+    let deleting = WRITER.replace(
         "pyramid-system}\nspec",
         "pyramid-system, deletionTimestamp: '2030-01-01T00:00:00Z'}\nspec",
     );
-    assert_eq!(with(vec![writer(&going)]), ("WriterNotReady", false, Step::Rest));
+    assert_eq!(with(vec![writer(&deleting)]), ("WriterNotReady", false, Step::Idle));
     let pending = with(vec![writer(WRITER)]);
-    assert_eq!(pending, ("Pending", false, Step::Ask(founded())));
+    assert_eq!(pending, ("Pending", false, Step::LookUp(bootstrapped())));
 }
 
 #[test]
 fn a_stream_that_its_writer_no_longer_allows_is_closed() {
     let bound = stream("", BOUND, "");
-    let step = |asked: Asked| {
-        let mut scene = Scene::new(asked);
-        scene.writers = vec![writer(&WRITER.replace("from: All", "from: Same"))];
-        let decision = scene.decide(&bound);
-        assert_eq!(said(&decision)[1], ("Accepted", "False", "NotAllowedByWriter"));
+    let step = |lookup: Lookup| {
+        let mut fixture = Fixture::new(lookup);
+        fixture.writers = vec![writer(&WRITER.replace("from: All", "from: Same"))];
+        let decision = fixture.decide(&bound);
+        assert_eq!(summary(&decision)[1], ("Accepted", "False", "NotAllowedByWriter"));
         decision.step
     };
-    let close = Step::Close { writer: founded(), stream_id: 7 };
+    let close = Step::Close { writer: bootstrapped(), stream_id: 7 };
     assert_eq!(step(declared("mine", 2, false)), close);
     assert_eq!(step(declared(RECOVERED_UID, 0, false)), close);
-    for at_rest in [declared("mine", 2, true), declared("other", 2, false), nothing()] {
-        assert_eq!(step(at_rest), Step::Rest);
+    for idle in [declared("mine", 2, true), declared("other", 2, false), nothing()] {
+        assert_eq!(step(idle), Step::Idle);
     }
     assert_eq!(step(unreachable()), Step::Retry);
 }
@@ -289,14 +294,14 @@ fn a_stream_that_its_writer_no_longer_allows_is_closed() {
 #[test]
 fn a_default_writer_that_is_gone_is_told_how_to_be_made_again() {
     let text = |writer: &str, create: bool| {
-        let mut scene = Scene::new(Asked::NotYet);
-        scene.writers = Vec::new();
+        let mut fixture = Fixture::new(Lookup::Pending);
+        fixture.writers = Vec::new();
         let spec = Some(json!({"objectStorage": {"bucket": "acme"}}));
-        scene.settings = DefaultWriter { create, spec };
+        fixture.settings = DefaultWriter { create, spec };
         let bound = stream("", &format!("writerRef: {{{writer}}}"), "");
-        let decision = scene.decide(&bound);
-        assert_eq!(said(&decision)[0], ("Ready", "False", "WriterNotFound"));
-        assert_eq!(decision.step, Step::Rest);
+        let decision = fixture.decide(&bound);
+        assert_eq!(summary(&decision)[0], ("Ready", "False", "WriterNotFound"));
+        assert_eq!(decision.step, Step::Idle);
         decision.verdicts[0].message.clone()
     };
     let default = "name: default, namespace: pyramid-system";
@@ -315,21 +320,21 @@ fn a_default_writer_that_is_gone_is_told_how_to_be_made_again() {
 #[test]
 fn a_writer_that_refuses_stalls_and_one_that_is_silent_is_unknown() {
     let bound = stream("", BOUND, "");
-    let silent = Scene::new(unreachable()).decide(&bound);
-    assert_eq!(silent.step, Step::Retry);
+    let no_response = Fixture::new(unreachable()).decide(&bound);
+    assert_eq!(no_response.step, Step::Retry);
     assert_eq!(
-        said(&silent),
+        summary(&no_response),
         [
             ("Ready", "Unknown", "AdminUnreachable"),
             ("Accepted", "True", "Accepted"),
             ("Programmed", "Unknown", "AdminUnreachable")
         ]
     );
-    let refused = Asked::Failed(writer_client::Error::Invalid { message: "no".into() });
-    let refused = Scene::new(refused).decide(&bound);
+    let refused = Lookup::Failed(AdminError::Invalid { message: "no".into() });
+    let refused = Fixture::new(refused).decide(&bound);
     assert_eq!(refused.step, Step::Retry);
     assert_eq!(
-        said(&refused),
+        summary(&refused),
         [
             ("Ready", "False", "RejectedByWriter"),
             ("Accepted", "True", "Accepted"),
@@ -341,13 +346,13 @@ fn a_writer_that_refuses_stalls_and_one_that_is_silent_is_unknown() {
 
 #[test]
 fn without_a_bucket_it_is_stalled_with_the_command_that_mends_it() {
-    let mut scene = Scene::new(Asked::NotYet);
-    scene.writers = Vec::new();
-    scene.settings = DefaultWriter { create: true, spec: None };
-    let decision = scene.decide(&stream("", "", ""));
-    assert_eq!(decision.step, Step::Rest);
+    let mut fixture = Fixture::new(Lookup::Pending);
+    fixture.writers = Vec::new();
+    fixture.settings = DefaultWriter { create: true, spec: None };
+    let decision = fixture.decide(&stream("", "", ""));
+    assert_eq!(decision.step, Step::Idle);
     assert_eq!(
-        said(&decision),
+        summary(&decision),
         [
             ("Ready", "False", "NoObjectStorage"),
             ("Accepted", "False", "NoObjectStorage"),
@@ -358,102 +363,102 @@ fn without_a_bucket_it_is_stalled_with_the_command_that_mends_it() {
     let command = "--reset-then-reuse-values --set defaultWriter.spec.objectStorage.bucket=";
     assert!(decision.verdicts[0].message.contains(command));
     let spec = json!({"objectStorage": {"bucket": "acme"}});
-    scene.settings = DefaultWriter { create: true, spec: Some(spec) };
-    assert!(matches!(scene.decide(&stream("", "", "")).step, Step::CreateDefault(_)));
+    fixture.settings = DefaultWriter { create: true, spec: Some(spec) };
+    assert!(matches!(fixture.decide(&stream("", "", "")).step, Step::CreateDefault(_)));
 }
 
 #[test]
 fn the_finalizer_is_there_exactly_while_the_policy_is_delete() {
-    let scene = Scene::new(nothing());
+    let fixture = Fixture::new(nothing());
     let finalizer = ", finalizers: [pyramid.dev/purge-stream]";
     let delete = "deletionPolicy: Delete";
-    assert_eq!(scene.decide(&stream("", delete, "")).step, Step::AddFinalizer);
-    assert_eq!(scene.decide(&stream(finalizer, BOUND, "")).step, Step::RemoveFinalizer);
+    assert_eq!(fixture.decide(&stream("", delete, "")).step, Step::AddFinalizer);
+    assert_eq!(fixture.decide(&stream(finalizer, BOUND, "")).step, Step::RemoveFinalizer);
     let both = stream(finalizer, &format!("{delete}, {BOUND}"), "");
-    assert!(matches!(scene.decide(&both).step, Step::Put { .. }));
-    let mut terminating = Scene::new(nothing());
+    assert!(matches!(fixture.decide(&both).step, Step::Put { .. }));
+    let mut terminating = Fixture::new(nothing());
     terminating.is_terminating = true;
     assert_eq!(terminating.decide(&stream("", delete, "")).step, Step::AddFinalizer);
 }
 
-const GOING: &str =
+const DELETING: &str =
     ", deletionTimestamp: '2030-01-01T00:00:00Z', finalizers: [pyramid.dev/purge-stream]";
 
-fn going(more: &str, status: &str) -> Stream {
-    stream(&format!("{GOING} {more}"), &format!("deletionPolicy: Delete, {BOUND}"), status)
+fn deleting(more: &str, status: &str) -> Stream {
+    stream(&format!("{DELETING} {more}"), &format!("deletionPolicy: Delete, {BOUND}"), status)
 }
 
 #[test]
 fn a_stream_that_goes_is_purged_until_no_object_is_left() {
-    let mut scene = Scene::new(Asked::NotYet);
-    let stream = going("", "streamID: '7'");
-    assert_eq!(scene.decide(&stream).step, Step::Ask(founded()));
-    scene.asked = declared("mine", 1, false);
-    let purge = scene.decide(&stream);
-    assert_eq!(purge.step, Step::Purge { writer: founded(), stream_id: 7 });
-    assert!(said(&purge).contains(&("Deleting", "True", "PurgePending")));
+    let mut fixture = Fixture::new(Lookup::Pending);
+    let stream = deleting("", "streamID: '7'");
+    assert_eq!(fixture.decide(&stream).step, Step::LookUp(bootstrapped()));
+    fixture.lookup = declared("mine", 1, false);
+    let purge = fixture.decide(&stream);
+    assert_eq!(purge.step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
+    assert!(summary(&purge).contains(&("Deleting", "True", "PurgePending")));
     // The Writer has forgotten it, and its objects are still there.
-    scene.asked = nothing();
-    assert_eq!(scene.decide(&stream).step, Step::Purge { writer: founded(), stream_id: 7 });
-    scene.objects_left = Some(1);
-    assert_eq!(scene.decide(&stream).step, Step::Look);
-    scene.objects_left = Some(0);
-    assert_eq!(scene.decide(&stream).step, Step::RemoveFinalizer);
-    scene.asked = unreachable();
-    let silent = scene.decide(&stream);
-    assert_eq!(silent.step, Step::Retry);
-    assert!(said(&silent).contains(&("Deleting", "True", "WriterUnreachable")));
+    fixture.lookup = nothing();
+    assert_eq!(fixture.decide(&stream).step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
+    fixture.objects_left = Some(1);
+    assert_eq!(fixture.decide(&stream).step, Step::Requeue);
+    fixture.objects_left = Some(0);
+    assert_eq!(fixture.decide(&stream).step, Step::RemoveFinalizer);
+    fixture.lookup = unreachable();
+    let no_response = fixture.decide(&stream);
+    assert_eq!(no_response.step, Step::Retry);
+    assert!(summary(&no_response).contains(&("Deleting", "True", "WriterUnreachable")));
 }
 
 #[test]
 fn a_stream_that_goes_waits_for_nothing_that_cannot_come() {
     let known = || declared("mine", 2, false);
-    let step = |change: &dyn Fn(&mut Scene), stream: &Stream| {
-        let mut scene = Scene::new(known());
-        change(&mut scene);
-        scene.decide(stream).step
+    let step = |change: &dyn Fn(&mut Fixture), stream: &Stream| {
+        let mut fixture = Fixture::new(known());
+        change(&mut fixture);
+        fixture.decide(stream).step
     };
-    let keep = |_: &mut Scene| {};
-    assert!(matches!(step(&keep, &going("", "")), Step::Purge { .. }));
-    let forced = going(", annotations: {pyramid.dev/force-delete: 'true'}", "");
+    let keep = |_: &mut Fixture| {};
+    assert!(matches!(step(&keep, &deleting("", "")), Step::Purge { .. }));
+    let forced = deleting(", annotations: {pyramid.dev/force-delete: 'true'}", "");
     assert_eq!(step(&keep, &forced), Step::RemoveFinalizer);
-    let not_forced = going(", annotations: {pyramid.dev/force-delete: 'false'}", "");
+    let not_forced = deleting(", annotations: {pyramid.dev/force-delete: 'false'}", "");
     assert!(matches!(step(&keep, &not_forced), Step::Purge { .. }));
     let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
-    let gone = step(&|scene| scene.writers.clear(), &going("", ""));
+    let gone = step(&|fixture| fixture.writers.clear(), &deleting("", ""));
     assert_eq!(gone, Step::ReleaseWithout(name));
-    assert_eq!(step(&keep, &stream(GOING, BOUND, "")), Step::RemoveFinalizer);
-    assert_eq!(step(&keep, &stream(GOING, "deletionPolicy: Delete", "")), Step::RemoveFinalizer);
+    assert_eq!(step(&keep, &stream(DELETING, BOUND, "")), Step::RemoveFinalizer);
+    assert_eq!(step(&keep, &stream(DELETING, "deletionPolicy: Delete", "")), Step::RemoveFinalizer);
     let no_finalizer = ", deletionTimestamp: '2030-01-01T00:00:00Z'";
-    assert_eq!(step(&keep, &stream(no_finalizer, BOUND, "")), Step::Rest);
+    assert_eq!(step(&keep, &stream(no_finalizer, BOUND, "")), Step::Idle);
 }
 
 #[test]
 fn a_namespace_that_goes_waits_only_until_the_writer_has_taken_the_purge() {
-    let stream = going("", "streamID: '7'");
-    let mut scene = Scene::new(declared("mine", 2, false));
-    scene.is_terminating = true;
-    assert_eq!(scene.decide(&stream).step, Step::Purge { writer: founded(), stream_id: 7 });
-    scene.asked = unreachable();
-    assert_eq!(scene.decide(&stream).step, Step::Retry);
-    scene.asked = nothing();
-    scene.objects_left = Some(9);
-    assert_eq!(scene.decide(&stream).step, Step::RemoveFinalizer);
+    let stream = deleting("", "streamID: '7'");
+    let mut fixture = Fixture::new(declared("mine", 2, false));
+    fixture.is_terminating = true;
+    assert_eq!(fixture.decide(&stream).step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
+    fixture.lookup = unreachable();
+    assert_eq!(fixture.decide(&stream).step, Step::Retry);
+    fixture.lookup = nothing();
+    fixture.objects_left = Some(9);
+    assert_eq!(fixture.decide(&stream).step, Step::RemoveFinalizer);
 }
 
 #[test]
 fn records_of_a_deleted_namespace_need_the_approval_of_the_writers_owner() {
     let bound = stream("", BOUND, "");
-    let mut scene = Scene::new(declared("other", 2, false));
-    scene.namespace_uid = None;
-    assert_eq!(scene.decide(&bound).step, Step::ReadNamespace);
-    scene.namespace_uid = Some("new");
-    assert_eq!(scene.decide(&bound).step, Step::Close { writer: founded(), stream_id: 7 });
-    scene.asked = declared("other", 2, true);
-    let refused = scene.decide(&bound);
-    assert_eq!((refused.step.clone(), refused.stream_id), (Step::Rest, None));
-    assert_eq!(said(&refused)[1], ("Accepted", "False", "NamespaceReplaced"));
-    assert_eq!(said(&refused)[3], ("Stalled", "True", "NamespaceReplaced"));
+    let mut fixture = Fixture::new(declared("other", 2, false));
+    fixture.namespace_uid = None;
+    assert_eq!(fixture.decide(&bound).step, Step::ReadNamespace);
+    fixture.namespace_uid = Some("new");
+    assert_eq!(fixture.decide(&bound).step, Step::Close { writer: bootstrapped(), stream_id: 7 });
+    fixture.lookup = declared("other", 2, true);
+    let refused = fixture.decide(&bound);
+    assert_eq!((refused.step.clone(), refused.stream_id), (Step::Idle, None));
+    assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceReplaced"));
+    assert_eq!(summary(&refused)[3], ("Stalled", "True", "NamespaceReplaced"));
     let text = &refused.verdicts[1].message;
     let commands = ["w -n pyramid-system", "approved-namespaces=new", "purge-streams=7"];
     assert!(commands.iter().all(|command| text.contains(command)), "{text}");
@@ -462,16 +467,16 @@ fn records_of_a_deleted_namespace_need_the_approval_of_the_writers_owner() {
         "pyramid-system}\nspec",
         "pyramid-system, annotations: {pyramid.dev/approved-namespaces: 'old new'}}\nspec",
     );
-    scene.writers = vec![writer(&approving)];
-    let Step::Put { put, .. } = scene.decide(&bound).step else { panic!("it is not declared") };
+    fixture.writers = vec![writer(&approving)];
+    let Step::Put { put, .. } = fixture.decide(&bound).step else { panic!("it is not declared") };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
 }
 
 #[test]
 fn recovered_records_go_to_the_namespace_that_has_the_name_now() {
-    let mut scene = Scene::new(declared(RECOVERED_UID, 0, true));
-    scene.namespace_uid = Some("new");
-    let Step::Put { put, .. } = scene.decide(&stream("", BOUND, "")).step else {
+    let mut fixture = Fixture::new(declared(RECOVERED_UID, 0, true));
+    fixture.namespace_uid = Some("new");
+    let Step::Put { put, .. } = fixture.decide(&stream("", BOUND, "")).step else {
         panic!("it is not declared")
     };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
@@ -479,14 +484,14 @@ fn recovered_records_go_to_the_namespace_that_has_the_name_now() {
 
 #[test]
 fn records_of_another_stream_are_never_purged() {
-    let stream = going("", "streamID: '7'");
+    let stream = deleting("", "streamID: '7'");
     assert!(matches!(
-        Scene::new(declared("mine", 2, false)).decide(&stream).step,
+        Fixture::new(declared("mine", 2, false)).decide(&stream).step,
         Step::Purge { .. }
     ));
-    let others = Scene::new(declared("other", 2, false)).decide(&stream);
+    let others = Fixture::new(declared("other", 2, false)).decide(&stream);
     assert_eq!(others.step, Step::RemoveFinalizer);
-    let never = Scene::new(nothing()).decide(&going("", ""));
+    let never = Fixture::new(nothing()).decide(&deleting("", ""));
     assert_eq!(never.step, Step::RemoveFinalizer);
 }
 
@@ -495,19 +500,19 @@ mod any_state {
 
     use super::*;
 
-    fn asked() -> impl Strategy<Value = Asked> {
+    fn lookup() -> impl Strategy<Value = Lookup> {
         prop_oneof![
-            Just(Asked::NotYet),
+            Just(Lookup::Pending),
             Just(nothing()),
             Just(unreachable()),
-            Just(Asked::Failed(writer_client::Error::Later {
+            Just(Lookup::Failed(AdminError::Unavailable {
                 message: "later".into(),
                 retry_after: Duration::ZERO
             })),
             ("(mine|other)", 1..4_u64, any::<bool>())
                 .prop_map(|(uid, generation, closed)| declared(&uid, generation, closed)),
-            Just(Asked::Known(Known {
-                declared: Some(Declared {
+            Just(Lookup::Done(DeclarationState {
+                declared: Some(Declaration {
                     object: object("mine", 2),
                     content_sha256: Bytes::from_static(b"other"),
                     stream_id: 7,
@@ -523,8 +528,8 @@ mod any_state {
         /// are this object's. Ready needs all of: declared as it is now, open, and told.
         #[test]
         fn nothing_is_purged_or_ready_without_cause(
-            asked in asked(),
-            is_going in any::<bool>(),
+            lookup in lookup(),
+            is_deleting in any::<bool>(),
             has_finalizer in any::<bool>(),
             wants_purge in any::<bool>(),
             is_bound in any::<bool>(),
@@ -533,7 +538,7 @@ mod any_state {
             is_in_bootstrap in any::<bool>(),
             is_terminating in any::<bool>(),
         ) {
-            let deletion = if is_going { ", deletionTimestamp: '2030-01-01T00:00:00Z'" } else { "" };
+            let deletion = if is_deleting { ", deletionTimestamp: '2030-01-01T00:00:00Z'" } else { "" };
             let finalizer =
                 if has_finalizer { ", finalizers: [pyramid.dev/purge-stream]" } else { "" };
             let policy = if wants_purge { "Delete" } else { "Retain" };
@@ -543,35 +548,35 @@ mod any_state {
                 &format!("deletionPolicy: {policy}, {bound}"),
                 if has_id { "streamID: '7'" } else { "" },
             );
-            let mut scene = Scene::new(asked.clone());
-            scene.objects_left = objects_left;
-            scene.is_in_bootstrap = is_in_bootstrap;
-            scene.is_terminating = is_terminating;
-            let decision = scene.decide(&stream);
-            let is_ours = match &asked {
-                Asked::Known(Known { declared: Some(declared), .. }) => {
+            let mut fixture = Fixture::new(lookup.clone());
+            fixture.objects_left = objects_left;
+            fixture.is_in_bootstrap = is_in_bootstrap;
+            fixture.is_terminating = is_terminating;
+            let decision = fixture.decide(&stream);
+            let is_ours = match &lookup {
+                Lookup::Done(DeclarationState { declared: Some(declared), .. }) => {
                     declared.object.uid == "mine"
                 }
-                Asked::Known(Known { declared: None, .. }) => has_id,
-                Asked::NotYet | Asked::Failed(_) => false,
+                Lookup::Done(DeclarationState { declared: None, .. }) => has_id,
+                Lookup::Pending | Lookup::Failed(_) => false,
             };
             if matches!(decision.step, Step::Purge { .. }) {
-                prop_assert!(is_going && has_finalizer && wants_purge && is_bound && is_ours);
+                prop_assert!(is_deleting && has_finalizer && wants_purge && is_bound && is_ours);
             }
             if matches!(decision.step, Step::Put { .. } | Step::Open { .. }) {
-                prop_assert!(!is_going && is_bound);
+                prop_assert!(!is_deleting && is_bound);
             }
-            let is_ready = said(&decision)[0] == ("Ready", "True", "Ready");
-            let is_as_declared = asked == declared("mine", 2, false);
+            let is_ready = summary(&decision)[0] == ("Ready", "True", "Ready");
+            let is_as_declared = lookup == declared("mine", 2, false);
             let is_settled = wants_purge == has_finalizer;
-            let shall_be =
-                is_as_declared && is_bound && is_in_bootstrap && !is_going && is_settled;
-            prop_assert_eq!(is_ready, shall_be, "{:?}", decision);
+            let should_be_ready =
+                is_as_declared && is_bound && is_in_bootstrap && !is_deleting && is_settled;
+            prop_assert_eq!(is_ready, should_be_ready, "{:?}", decision);
             let types: std::collections::BTreeSet<_> =
-                decision.verdicts.iter().map(|one| one.r#type).collect();
+                decision.verdicts.iter().map(|condition| condition.r#type).collect();
             prop_assert_eq!(types.len(), decision.verdicts.len());
-            for one in ["Ready", "Accepted", "Programmed"] {
-                prop_assert!(types.contains(one));
+            for r#type in ["Ready", "Accepted", "Programmed"] {
+                prop_assert!(types.contains(r#type));
             }
         }
     }

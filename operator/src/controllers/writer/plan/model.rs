@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// An event, and perhaps one that comes between deciding and doing.
-fn happening(events: Vec<Event>) -> impl Strategy<Value = (Event, Option<Event>)> {
+fn event_pair(events: Vec<Event>) -> impl Strategy<Value = (Event, Option<Event>)> {
     let event = proptest::sample::select(events);
     // Mostly the operator and the cluster work.
     let what = prop_oneof![
@@ -23,14 +23,14 @@ fn happening(events: Vec<Event>) -> impl Strategy<Value = (Event, Option<Event>)
     (what, proptest::option::weighted(0.2, event))
 }
 
-fn follow(happenings: &[(Event, Option<Event>)]) -> World {
+fn run_events(events: &[(Event, Option<Event>)]) -> World {
     let mut world = World::default();
-    world.happen(Event::CreateWriter);
-    for (event, meanwhile) in happenings {
+    world.apply_event(Event::CreateWriter);
+    for (event, interleaved) in events {
         if *event == Event::Operate {
-            world.operate(*meanwhile);
+            world.operate(*interleaved);
         } else {
-            world.happen(*event);
+            world.apply_event(*event);
         }
     }
     world
@@ -38,15 +38,15 @@ fn follow(happenings: &[(Event, Option<Event>)]) -> World {
 
 /// The user comes to rest: one Writer, not being deleted, of one replica.
 fn settle_user(world: &mut World) {
-    for event in [Event::Rejoin, Event::WantOne] {
-        world.happen(event);
+    for event in [Event::Rejoin, Event::ScaleToOne] {
+        world.apply_event(event);
     }
     if world.writer.as_ref().is_some_and(|writer| writer.is_deleting) {
         world.streams = 0;
-        world.rest();
+        world.run_until_idle();
         assert!(world.writer.is_none(), "it cannot be deleted: {:?}", world.done);
     }
-    world.happen(Event::CreateWriter);
+    world.apply_event(Event::CreateWriter);
 }
 
 proptest! {
@@ -58,24 +58,24 @@ proptest! {
 
     #[test]
     fn whatever_is_lost_nothing_is_founded_or_destroyed_twice(
-        happenings in proptest::collection::vec(
-            happening([&HARMLESS[..], &LOSSES[..]].concat()), 0..120,
+        events in proptest::collection::vec(
+            event_pair([&HARMLESS[..], &LOSSES[..]].concat()), 0..120,
         )
     ) {
-        let mut world = follow(&happenings);
+        let mut world = run_events(&events);
         settle_user(&mut world);
-        let last = world.rest();
+        let last = world.run_until_idle();
         // It serves what it has always served, or asks for a person.
-        prop_assert!(matches!(last, Some(Step::Stable | Step::Stop(_))), "{:?}", world.done);
+        prop_assert!(matches!(last, Some(Step::Stable | Step::Stall(_))), "{:?}", world.done);
     }
 
     #[test]
     fn with_a_healthy_volume_every_writer_becomes_stable(
-        happenings in proptest::collection::vec(happening(HARMLESS.to_vec()), 0..120)
+        events in proptest::collection::vec(event_pair(HARMLESS.to_vec()), 0..120)
     ) {
-        let mut world = follow(&happenings);
+        let mut world = run_events(&events);
         settle_user(&mut world);
-        prop_assert_eq!(world.rest(), Some(Step::Stable), "{:?}", world.done);
+        prop_assert_eq!(world.run_until_idle(), Some(Step::Stable), "{:?}", world.done);
         let steps = world.done.len();
         world.operate(None);
         // At rest it looks after its children, and changes nothing.
@@ -87,34 +87,34 @@ proptest! {
 #[test]
 fn a_new_writer_comes_up_in_this_order() {
     let mut world = World::default();
-    world.happen(Event::CreateWriter);
-    assert_eq!(world.rest(), Some(Step::Stable));
+    world.apply_event(Event::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(Step::Stable));
     let mut acts = world.done;
     acts.retain(|step| !matches!(step, Step::Wait(_) | Step::Stable | Step::ApplyChildren));
     let names: Vec<_> = acts.iter().map(|step| format!("{step:?}")).collect();
-    let begins = ["NameCluster", "CreateKek", "Bootstrap", "StampClaim", "RecordMember"];
-    assert_eq!(names.len(), begins.len(), "{names:?}");
-    for (name, begin) in names.iter().zip(begins) {
-        assert!(name.starts_with(begin), "{names:?}");
+    let prefixes = ["NameCluster", "CreateKek", "Bootstrap", "StampClaim", "RecordMember"];
+    assert_eq!(names.len(), prefixes.len(), "{names:?}");
+    for (name, prefix) in names.iter().zip(prefixes) {
+        assert!(name.starts_with(prefix), "{names:?}");
     }
     assert_eq!(world.bootstrapped.len(), 1);
 }
 
 /// When the operator dies: right before a step has its effect, or right after.
 #[derive(Clone, Copy, Debug)]
-enum Death {
+enum CrashPoint {
     Before,
     After,
 }
 
 /// A new Writer after so many steps of the operator, with the controllers of the cluster going on
 /// whenever it waits. `None` if that Writer is stable before.
-fn alive_for(steps: usize) -> Option<World> {
+fn world_after(steps: usize) -> Option<World> {
     let mut world = World::default();
-    world.happen(Event::CreateWriter);
+    world.apply_event(Event::CreateWriter);
     for _ in 0..steps {
         match world.operate(None) {
-            Some(Step::Wait(_)) => world.happen(Event::Controllers),
+            Some(Step::Wait(_)) => world.apply_event(Event::Controllers),
             Some(Step::Stable) => return None,
             Some(_) => {}
             None => unreachable!("nobody deletes it"),
@@ -127,27 +127,28 @@ fn alive_for(steps: usize) -> Option<World> {
 /// gone on without it.
 #[test]
 fn wherever_the_operator_dies_one_cluster_is_founded() {
-    let lives = (0..).map_while(|steps| Some((steps, alive_for(steps)?)));
-    let mut died_at = Vec::new();
-    for (steps, world) in lives {
-        died_at.extend(world.observe().map(|seen| plan(&seen)));
-        for (death, is_late) in
-            [Death::Before, Death::After].into_iter().flat_map(|d| [(d, false), (d, true)])
+    let worlds = (0..).map_while(|steps| Some((steps, world_after(steps)?)));
+    let mut crashed_at = Vec::new();
+    for (steps, world) in worlds {
+        crashed_at.extend(world.observe().map(|state| plan(&state)));
+        for (crash_point, is_late) in [CrashPoint::Before, CrashPoint::After]
+            .into_iter()
+            .flat_map(|d| [(d, false), (d, true)])
         {
             let mut world = world.clone();
-            match death {
-                Death::Before => {}
-                Death::After => drop(world.operate(None)),
+            match crash_point {
+                CrashPoint::Before => {}
+                CrashPoint::After => drop(world.operate(None)),
             }
-            world.happen(Event::Crash);
+            world.apply_event(Event::Crash);
             if is_late {
-                world.happen(Event::Controllers);
+                world.apply_event(Event::Controllers);
             }
-            let named = world.observe().and_then(|seen| seen.cluster_id);
-            let what = format!("{death:?} step {steps}, late: {is_late}");
-            assert_eq!(world.rest(), Some(Step::Stable), "{what}: {:?}", world.done);
-            let seen = world.observe().expect("there is a Writer");
-            let cluster_id = seen.cluster_id.expect("it has a name");
+            let named = world.observe().and_then(|state| state.cluster_id);
+            let what = format!("{crash_point:?} step {steps}, late: {is_late}");
+            assert_eq!(world.run_until_idle(), Some(Step::Stable), "{what}: {:?}", world.done);
+            let state = world.observe().expect("there is a Writer");
+            let cluster_id = state.cluster_id.expect("it has a name");
             assert_eq!(named.unwrap_or(cluster_id), cluster_id, "{what}: {:?}", world.done);
             assert_eq!(
                 world.bootstrapped,
@@ -155,17 +156,20 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
                 "{what}: {:?}",
                 world.done
             );
-            let claim = seen.claim.expect("it has a volume");
+            let claim = state.claim.expect("it has a volume");
             assert_eq!(claim.stamp, Some(cluster_id.to_string()), "{what}: {:?}", world.done);
-            let member = MemberSeen { node_id: 1, volume_uid: Some(claim.uid) };
-            assert_eq!(seen.member, Some(member), "{what}: {:?}", world.done);
+            let member = ObservedMember { node_id: 1, volume_uid: Some(claim.uid) };
+            assert_eq!(state.member, Some(member), "{what}: {:?}", world.done);
         }
     }
-    let died_at: Vec<_> = died_at.iter().map(|step| format!("{step:?}")).collect();
+    let crashed_at: Vec<_> = crashed_at.iter().map(|step| format!("{step:?}")).collect();
     for step in
         ["NameCluster", "CreateKek", "ApplyChildren", "Bootstrap", "StampClaim", "RecordMember"]
     {
-        assert!(died_at.iter().any(|died| died.starts_with(step)), "{step}: {died_at:?}");
+        assert!(
+            crashed_at.iter().any(|crashed| crashed.starts_with(step)),
+            "{step}: {crashed_at:?}"
+        );
     }
 }
 
@@ -173,15 +177,15 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
 #[test]
 fn a_lost_key_of_a_kept_volume_is_never_replaced() {
     let mut world = World::default();
-    world.happen(Event::CreateWriter);
+    world.apply_event(Event::CreateWriter);
     while !matches!(world.done.last(), Some(Step::RecordMember { .. })) {
         world.operate(None);
-        world.happen(Event::Controllers);
+        world.apply_event(Event::Controllers);
     }
-    world.happen(Event::DeleteWriter);
-    world.happen(Event::LoseKek);
-    world.happen(Event::CreateWriter);
-    assert_eq!(world.rest(), Some(Step::Stop(Stop::KekLost)));
+    world.apply_event(Event::DeleteWriter);
+    world.apply_event(Event::LoseKek);
+    world.apply_event(Event::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(Step::Stall(StallReason::KekLost)));
     assert_eq!(world.kek, None);
 }
 
@@ -190,28 +194,28 @@ fn a_lost_key_of_a_kept_volume_is_never_replaced() {
 fn a_key_that_is_lost_before_its_volume_is_in_use_is_made_anew() {
     let mut world = World::default();
     for last in ["Bootstrap", "AdoptCluster"] {
-        world.happen(Event::CreateWriter);
+        world.apply_event(Event::CreateWriter);
         while !world.done.last().is_some_and(|step| format!("{step:?}").starts_with(last)) {
             world.operate(None);
-            world.happen(Event::Controllers);
+            world.apply_event(Event::Controllers);
         }
-        world.happen(Event::DeleteWriter);
-        world.happen(Event::LoseKek);
+        world.apply_event(Event::DeleteWriter);
+        world.apply_event(Event::LoseKek);
     }
-    world.happen(Event::CreateWriter);
-    assert_eq!(world.rest(), Some(Step::Stable), "{:?}", world.done);
+    world.apply_event(Event::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(Step::Stable), "{:?}", world.done);
     assert_eq!(world.bootstrapped.len(), 1);
 }
 
 #[test]
 fn the_model_notices_a_cluster_that_is_founded_twice() {
     let mut world = World::default();
-    world.happen(Event::CreateWriter);
-    assert_eq!(world.rest(), Some(Step::Stable));
-    let seen = world.observe().expect("there is a Writer");
-    let cluster_id = seen.cluster_id.expect("it has a name");
+    world.apply_event(Event::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(Step::Stable));
+    let state = world.observe().expect("there is a Writer");
+    let cluster_id = state.cluster_id.expect("it has a name");
     let found =
-        std::panic::AssertUnwindSafe(|| world.check(&seen, &Step::Bootstrap { cluster_id }));
+        std::panic::AssertUnwindSafe(|| world.check(&state, &Step::Bootstrap { cluster_id }));
     assert!(std::panic::catch_unwind(found).is_err());
 }
 
@@ -221,13 +225,13 @@ struct WriterObject {
     version: u64,
     replicas: i32,
     template: u64,
-    when_deleted: Fate,
+    when_deleted: DeletionPolicy,
     is_deleting: bool,
     is_forced: bool,
     is_recovery_approved: bool,
     has_finalizer: bool,
     cluster_id: Option<ClusterId>,
-    member: Option<MemberSeen>,
+    member: Option<ObservedMember>,
 }
 
 #[derive(Clone, Debug)]
@@ -270,7 +274,7 @@ struct World {
     are_children_applied: bool,
     is_tls_applied: bool,
     /// The key that was in use when a cluster was recorded as founded.
-    founded: BTreeMap<String, u64>,
+    keys_by_cluster: BTreeMap<String, u64>,
     /// Clusters that were founded, ever.
     bootstrapped: BTreeSet<String>,
     /// What was done, for the message of a failure.
@@ -294,8 +298,8 @@ enum Event {
     ChangeTemplate,
     KeepVolumes,
     DropVolumes,
-    WantThree,
-    WantOne,
+    ScaleToThree,
+    ScaleToOne,
     Bind,
     Unbind,
     CutOff,
@@ -320,8 +324,8 @@ const HARMLESS: [Event; 17] = [
     Event::ChangeTemplate,
     Event::KeepVolumes,
     Event::DropVolumes,
-    Event::WantThree,
-    Event::WantOne,
+    Event::ScaleToThree,
+    Event::ScaleToOne,
     Event::Bind,
     Event::Unbind,
     Event::CutOff,
@@ -341,16 +345,16 @@ impl World {
     fn observe(&self) -> Option<Observed> {
         let writer = self.writer.as_ref()?;
         let set = self.set.as_ref();
-        let is_ours = |set: &SetObject| set.owner == writer.uid;
+        let is_owned = |set: &SetObject| set.owner == writer.uid;
         let deletion = writer.is_deleting.then_some(Deletion {
             is_namespace_terminating: false,
             is_forced: writer.is_forced,
             streams: self.streams,
         });
-        let foreign = set.filter(|set| !is_ours(set)).map(|_| ForeignChild {
+        let foreign = set.filter(|set| !is_owned(set)).map(|_| ForeignChild {
             child: "StatefulSet w-writer".to_owned(),
             owner: "Writer w".to_owned(),
-            is_of_earlier: true,
+            is_from_previous_writer: true,
         });
         Some(Observed {
             replicas: writer.replicas,
@@ -364,56 +368,56 @@ impl World {
             recover_from: None,
             is_recovery_approved: writer.is_recovery_approved,
             foreign,
-            kek: if self.kek.is_some() { KekSeen::Present } else { KekSeen::Absent },
+            kek: if self.kek.is_some() { KekState::Present } else { KekState::Absent },
             missing: Vec::new(),
             are_children_applied: self.are_children_applied,
             is_tls_applied: self.is_tls_applied || self.are_children_applied,
-            set: set.map(|set| SetSeen {
+            set: set.map(|set| ObservedSet {
                 uid: set.uid.to_string(),
-                is_ours: is_ours(set),
+                is_owned: is_owned(set),
                 is_terminating: false,
                 update_revision: set
                     .observed
-                    .filter(|observed| *observed == set.template)
-                    .map(|observed| observed.to_string()),
+                    .filter(|template| *template == set.template)
+                    .map(|template| template.to_string()),
             }),
-            pod: self.pod.as_ref().map(|pod| PodSeen {
+            pod: self.pod.as_ref().map(|pod| ObservedPod {
                 uid: pod.uid.to_string(),
-                is_of_set: set.is_some_and(|set| set.uid == pod.set),
+                is_owned_by_set: set.is_some_and(|set| set.uid == pod.set),
                 revision: Some(pod.template.to_string()),
                 is_ready: pod.is_up && self.claim.as_ref().is_some_and(|c| c.data.is_some()),
                 is_terminating: pod.is_terminating,
             }),
-            claim: self.claim.as_ref().map(|claim| ClaimSeen {
+            claim: self.claim.as_ref().map(|claim| ObservedClaim {
                 uid: claim.uid.to_string(),
                 stamp: claim.stamp.map(|id| id.to_string()),
                 is_bound: claim.is_bound,
                 is_terminating: claim.is_terminating,
-                size: SizeSeen::Enough,
+                size: SizeState::Sufficient,
             }),
             data: self.data(),
         })
     }
 
-    fn data(&self) -> DataSeen {
+    fn data(&self) -> DataStatus {
         let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up);
         match &self.claim {
             Some(claim) if is_up && !self.is_cut_off => match claim.data {
-                None => DataSeen::Empty,
-                Some(cluster_id) => DataSeen::Member { cluster_id, node_id: 1, leads: true },
+                None => DataStatus::Empty,
+                Some(cluster_id) => DataStatus::Member { cluster_id, node_id: 1, leads: true },
             },
-            Some(_) | None => DataSeen::Unknown,
+            Some(_) | None => DataStatus::Unknown,
         }
     }
 
     /// One step, with something that happens between deciding and doing it.
-    fn operate(&mut self, meanwhile: Option<Event>) -> Option<Step> {
-        let seen = self.observe()?;
+    fn operate(&mut self, interleaved: Option<Event>) -> Option<Step> {
+        let state = self.observe()?;
         let version = self.writer.as_ref().map(|writer| (writer.uid, writer.version));
-        let step = plan(&seen);
-        self.check(&seen, &step);
-        if let Some(event) = meanwhile {
-            self.happen(event);
+        let step = plan(&state);
+        self.check(&state, &step);
+        if let Some(event) = interleaved {
+            self.apply_event(event);
         }
         self.act(&step, version);
         self.done.push(step.clone());
@@ -421,45 +425,55 @@ impl World {
     }
 
     /// The rules that no step may break.
-    fn check(&self, seen: &Observed, step: &Step) {
+    fn check(&self, state: &Observed, step: &Step) {
         let done = &self.done;
         match step {
             Step::Bootstrap { cluster_id } => assert!(
-                !self.founded.contains_key(&cluster_id.to_string()),
+                !self.keys_by_cluster.contains_key(&cluster_id.to_string()),
                 "a cluster is founded twice: {done:?}"
             ),
             Step::Recover { is_in_place, .. } => {
-                assert!(*is_in_place && seen.is_recovery_approved, "it was not approved: {done:?}");
+                assert!(
+                    *is_in_place && state.is_recovery_approved,
+                    "it was not approved: {done:?}"
+                );
             }
             Step::CreateKek => {
-                let id = seen.cluster_id.map(|id| id.to_string()).unwrap_or_default();
-                assert!(!self.founded.contains_key(&id), "a key is made twice: {done:?}");
+                let id = state.cluster_id.map(|id| id.to_string()).unwrap_or_default();
+                assert!(!self.keys_by_cluster.contains_key(&id), "a key is made twice: {done:?}");
             }
             Step::DeleteClaim { .. } | Step::DeleteSet { .. } => {
-                let deletion = seen.deletion.expect("only a Writer that is being deleted");
+                let deletion = state.deletion.expect("only a Writer that is being deleted");
                 assert_eq!((deletion.streams, deletion.is_forced), (0, false), "{done:?}");
-                assert!(seen.has_finalizer && seen.when_deleted == Fate::Delete, "{done:?}");
+                assert!(
+                    state.has_finalizer && state.when_deleted == DeletionPolicy::Delete,
+                    "{done:?}"
+                );
                 if matches!(step, Step::DeleteClaim { .. }) {
-                    assert_eq!((&seen.set, &seen.pod), (&None, &None), "{done:?}");
+                    assert_eq!((&state.set, &state.pod), (&None, &None), "{done:?}");
                 }
             }
             Step::Stable => {
-                let id = seen.cluster_id.expect("a name").to_string();
-                assert_eq!(self.founded.get(&id).copied(), self.kek, "another key: {done:?}");
+                let id = state.cluster_id.expect("a name").to_string();
+                assert_eq!(
+                    self.keys_by_cluster.get(&id).copied(),
+                    self.kek,
+                    "another key: {done:?}"
+                );
                 let data = self.claim.as_ref().and_then(|claim| claim.data);
                 let data = data.map(|cluster_id| cluster_id.to_string());
                 assert_eq!(data, Some(id), "no data, or another cluster's: {done:?}");
             }
-            Step::Stop(_)
+            Step::Stall(_)
             | Step::Wait(_)
-            | Step::Gone
+            | Step::Deleted
             | Step::AddFinalizer
             | Step::RemoveFinalizer
-            | Step::NameCluster { .. }
+            | Step::AssignClusterId { .. }
             | Step::AdoptCluster { .. }
             | Step::ApplyTls
             | Step::ApplyChildren
-            | Step::EndRecovery
+            | Step::ClearRecoveryApproval
             | Step::RecordMember { .. }
             | Step::StampClaim { .. }
             | Step::GrowClaim { .. }
@@ -474,7 +488,7 @@ impl World {
         let is_same = self.writer.as_ref().map(|writer| (writer.uid, writer.version)) == version;
         let writer = self.writer.as_mut().filter(|_| is_same);
         match step {
-            Step::Stop(_) | Step::Wait(_) | Step::Stable | Step::Gone => self.end_pass(),
+            Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted => self.end_pass(),
             Step::AddFinalizer => {
                 if let Some(writer) = writer.filter(|writer| !writer.is_deleting) {
                     writer.has_finalizer = true;
@@ -490,7 +504,7 @@ impl World {
                     }
                 }
             }
-            Step::NameCluster { .. } => {
+            Step::AssignClusterId { .. } => {
                 if let Some(writer) = writer {
                     writer.cluster_id = Some(ClusterId(u128::from(fresh).to_be_bytes()));
                     writer.version += 1;
@@ -500,14 +514,14 @@ impl World {
                 if let Some(writer) = writer {
                     let volume_uid = Some(volume_uid.clone());
                     writer.cluster_id = Some(*cluster_id);
-                    writer.member = Some(MemberSeen { node_id: UNKNOWN_NODE, volume_uid });
+                    writer.member = Some(ObservedMember { node_id: UNKNOWN_NODE, volume_uid });
                     writer.version += 1;
                     let (id, kek) = (cluster_id.to_string(), kek.unwrap_or_default());
                     // A volume without a mark never held anything under a key that may be lost.
                     if self.claim.as_ref().is_some_and(|claim| claim.stamp.is_none()) {
-                        self.founded.insert(id, kek);
+                        self.keys_by_cluster.insert(id, kek);
                     } else {
-                        self.founded.entry(id).or_insert(kek);
+                        self.keys_by_cluster.entry(id).or_insert(kek);
                     }
                 }
             }
@@ -515,9 +529,9 @@ impl World {
                 if let Some(writer) = writer {
                     let id = writer.cluster_id.expect("a name").to_string();
                     let volume_uid = Some(volume_uid.clone());
-                    writer.member = Some(MemberSeen { node_id: *node_id, volume_uid });
+                    writer.member = Some(ObservedMember { node_id: *node_id, volume_uid });
                     writer.version += 1;
-                    self.founded.entry(id).or_insert(kek.unwrap_or_default());
+                    self.keys_by_cluster.entry(id).or_insert(kek.unwrap_or_default());
                 }
             }
             Step::CreateKek => self.kek = self.kek.or(Some(fresh)),
@@ -538,7 +552,7 @@ impl World {
                     claim.data.get_or_insert(*cluster_id);
                 }
             }
-            Step::EndRecovery => {
+            Step::ClearRecoveryApproval => {
                 if let Some(writer) = writer {
                     writer.is_recovery_approved = false;
                     writer.version += 1;
@@ -621,7 +635,7 @@ impl World {
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         let fresh = self.uid();
         let change = |writer: Option<&mut WriterObject>, how: fn(&mut WriterObject)| {
             if let Some(writer) = writer {
@@ -633,7 +647,7 @@ impl World {
             Event::Operate => drop(self.operate(None)),
             Event::Crash => self.end_pass(),
             Event::CrashAmongChildren => {
-                let decided = self.observe().map(|seen| plan(&seen));
+                let decided = self.observe().map(|state| plan(&state));
                 if decided == Some(Step::ApplyChildren) {
                     self.apply_children(fresh);
                     self.end_pass();
@@ -646,7 +660,7 @@ impl World {
                     version: 0,
                     replicas: 1,
                     template: 1,
-                    when_deleted: Fate::Retain,
+                    when_deleted: DeletionPolicy::Retain,
                     is_deleting: false,
                     is_forced: false,
                     is_recovery_approved: false,
@@ -662,13 +676,13 @@ impl World {
             Event::ForceDelete => change(self.writer.as_mut(), |writer| writer.is_forced = true),
             Event::ChangeTemplate => change(self.writer.as_mut(), |writer| writer.template += 1),
             Event::KeepVolumes => {
-                change(self.writer.as_mut(), |writer| writer.when_deleted = Fate::Retain);
+                change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Retain);
             }
             Event::DropVolumes => {
-                change(self.writer.as_mut(), |writer| writer.when_deleted = Fate::Delete);
+                change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Delete);
             }
-            Event::WantThree => change(self.writer.as_mut(), |writer| writer.replicas = 3),
-            Event::WantOne => change(self.writer.as_mut(), |writer| writer.replicas = 1),
+            Event::ScaleToThree => change(self.writer.as_mut(), |writer| writer.replicas = 3),
+            Event::ScaleToOne => change(self.writer.as_mut(), |writer| writer.replicas = 1),
             Event::Bind => self.streams += 1,
             Event::Unbind => self.streams = self.streams.saturating_sub(1),
             Event::CutOff => self.is_cut_off = true,
@@ -689,13 +703,14 @@ impl World {
     }
 
     /// Time passes, the operator works, and nothing else happens. The last step.
-    fn rest(&mut self) -> Option<Step> {
+    fn run_until_idle(&mut self) -> Option<Step> {
         let mut last = None;
         for _ in 0..80 {
             for _ in 0..24 {
                 last = self.operate(None);
-                let ends = |step| matches!(step, &Step::Stop(_) | &Step::Wait(_) | &Step::Stable);
-                if last.as_ref().is_none_or(ends) {
+                let is_final =
+                    |step| matches!(step, &Step::Stall(_) | &Step::Wait(_) | &Step::Stable);
+                if last.as_ref().is_none_or(is_final) {
                     break;
                 }
             }
