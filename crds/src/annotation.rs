@@ -1,44 +1,47 @@
-//! Annotations: what a user asks for on Pods and objects, and what the operator notes.
+//! The annotations that users and the operator set on Pods and on Pyramid objects.
 
-/// On a Pod: up to 16 Subscriptions of its namespace, separated by commas. Asks for a pusher.
+/// Pod annotation that injects a pusher for up to 16 comma-separated Subscriptions in the Pod's
+/// namespace.
 pub const SUBSCRIPTIONS: &str = "pyramid.dev/subscriptions";
-/// On a Pod: Streams to append to (`name` or `namespace/name`, separated by commas) or `*`. Asks
-/// for a pusher.
+/// Pod annotation that injects a pusher for appending. The value is `*` or a comma-separated list
+/// of Streams (`name` or `namespace/name`).
 pub const APPEND: &str = "pyramid.dev/append";
-/// On a Pod: [`FALSE`] opts out.
+/// Pod annotation that disables injection if it is [`FALSE`].
 pub const INJECT: &str = "pyramid.dev/inject";
-/// On a Pod: the port on which the application takes pushes, in place of the Subscription's.
+/// Pod annotation that overrides the Subscription's target port.
 pub const APP_PORT: &str = "pyramid.dev/app-port";
-/// On a Pod: when the pusher counts as ready: `Local`, `Connected` or `CaughtUp`.
+/// Pod annotation that selects when the pusher is ready: `Local`, `Connected` or `CaughtUp`.
 pub const READINESS: &str = "pyramid.dev/readiness";
-/// On a Pod: CPU request of the pusher, a quantity.
+/// Pod annotation that sets the pusher's CPU request.
 pub const PUSHER_CPU_REQUEST: &str = "pyramid.dev/pusher-cpu-request";
-/// On a Pod: CPU limit of the pusher, a quantity.
+/// Pod annotation that sets the pusher's CPU limit.
 pub const PUSHER_CPU_LIMIT: &str = "pyramid.dev/pusher-cpu-limit";
-/// On a Pod: memory request of the pusher, a quantity.
+/// Pod annotation that sets the pusher's memory request.
 pub const PUSHER_MEMORY_REQUEST: &str = "pyramid.dev/pusher-memory-request";
-/// On a Pod: memory limit of the pusher, a quantity.
+/// Pod annotation that sets the pusher's memory limit.
 pub const PUSHER_MEMORY_LIMIT: &str = "pyramid.dev/pusher-memory-limit";
-/// On a Pod, written at injection: version of the operator and hash of what was injected.
+/// Pod annotation in which the webhook records the operator version and a hash of the injection.
 pub const INJECTED_BY: &str = "pyramid.dev/injected-by";
 
-/// On a Writer: [`TRUE`] makes it the Writer of Streams that name none.
+/// Writer annotation that, if [`TRUE`], marks the default Writer for Streams without a `writerRef`.
 pub const IS_DEFAULT_WRITER: &str = "pyramid.dev/is-default-writer";
-/// On a Writer: uids of namespaces, separated by commas or spaces. Their Streams may take over the
-/// records that deleted namespaces of the same names have left.
+/// Writer annotation that lists namespace UIDs, separated by commas or spaces. Streams in these
+/// namespaces may adopt the records of a deleted namespace with the same name.
 pub const APPROVED_NAMESPACES: &str = "pyramid.dev/approved-namespaces";
-/// On a Writer: ids of streams, separated by commas or spaces. The Writer erases their records if
-/// the Streams that declared them are gone.
+/// Writer annotation that lists stream ids, separated by commas or spaces. Their records are purged
+/// if the Streams that declared them no longer exist.
 pub const PURGE_STREAMS: &str = "pyramid.dev/purge-streams";
-/// On a Writer whose volume is lost: its cluster id. It gets its data back from the bucket, and what was
-/// not shipped is given up. The operator removes the annotation afterwards.
+/// Writer annotation that approves recovering a lost volume from the bucket, which abandons
+/// unshipped records. The value is the cluster id. The operator removes the annotation after the
+/// recovery.
 pub const RECOVER: &str = "pyramid.dev/recover";
-/// On a Stream or a Writer that is being deleted: [`TRUE`] drops the finalizer and leaves the data.
+/// Annotation on a terminating Stream or Writer that, if [`TRUE`], removes the finalizer and
+/// retains the data.
 pub const FORCE_DELETE: &str = "pyramid.dev/force-delete";
-/// On the volume claims of a Writer, written: the cluster whose data they hold.
+/// Volume claim annotation in which the operator records the cluster id of the data.
 pub const CLUSTER_ID: &str = "pyramid.dev/cluster-id";
 
-/// The value that switches on.
+/// The value that enables a boolean annotation.
 pub const TRUE: &str = "true";
-/// The value that switches off.
+/// The value that disables a boolean annotation.
 pub const FALSE: &str = "false";

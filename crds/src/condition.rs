@@ -1,184 +1,186 @@
-//! Conditions: what the status of an object says about it.
+//! The condition types and reasons in the status of Pyramid objects.
 //!
-//! Each kind sets all its conditions on the first visit, `Unknown` where nothing is known. The
-//! server itself puts [`types::READY`] with [`reasons::PENDING`] into a new object, so that an
-//! object that no operator has seen does not count as ready.
+//! Each controller sets all of its conditions in the first reconciliation, using `Unknown` where
+//! necessary. The schema defaults [`types::READY`] to [`reasons::PENDING`], so that an object is
+//! not considered ready before the operator has seen it.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-/// Types of conditions.
+/// Condition types.
 pub mod types {
-    /// All kinds: it does what it is for. Copies the first reason that stands in the way.
+    /// The object is fully functional. Otherwise it has the reason of the first blocking condition.
     pub const READY: &str = "Ready";
-    /// All kinds: a person has to do something. Absent otherwise.
+    /// The object cannot progress without user action. The condition is absent otherwise.
     pub const STALLED: &str = "Stalled";
-    /// Writer: it is on its way to what its spec asks for.
+    /// The Writer is converging to its spec.
     pub const PROGRESSING: &str = "Progressing";
-    /// Writer: every replica has its volume.
+    /// Every replica of the Writer has a usable volume.
     pub const STORAGE_READY: &str = "StorageReady";
-    /// Writer: chunks reach the bucket.
+    /// The Writer can ship chunks to its bucket.
     pub const OBJECT_STORAGE_READY: &str = "ObjectStorageReady";
-    /// Stream: it has a Writer that takes it.
+    /// The Stream is bound to a Writer that allows it.
     pub const ACCEPTED: &str = "Accepted";
-    /// Stream, Subscription: the Writer knows it as it is declared.
+    /// The Stream or Subscription is configured in its Writer according to the spec.
     pub const PROGRAMMED: &str = "Programmed";
-    /// Stream with `deletionPolicy: Delete`, Writer with `whenDeleted: Delete`: how far deleting is.
+    /// The deletion progress of a Stream with `deletionPolicy: Delete` or a Writer with
+    /// `whenDeleted: Delete`.
     pub const DELETING: &str = "Deleting";
-    /// Subscription: its Streams are there, and it may read them.
+    /// The Subscription's Streams exist and permit it to read them.
     pub const RESOLVED_REFS: &str = "ResolvedRefs";
-    /// Subscription: records reach the application.
+    /// The Subscription's records are reaching the application.
     pub const DELIVERING: &str = "Delivering";
 }
 
-/// Reasons of conditions.
+/// Condition reasons. Each description starts with the conditions that use the reason.
 pub mod reasons {
-    /// No operator has looked yet, or the Writer has not answered yet.
+    /// Any condition: the operator has not reconciled the object, or the Writer has not responded
+    /// yet.
     pub const PENDING: &str = "Pending";
-    /// The spec holds what its rules could not refuse.
+    /// Any condition: the spec has an error that validation could not detect.
     pub const INVALID_SPEC: &str = "InvalidSpec";
-    /// The Writer does not answer the operator.
+    /// Any condition: the operator cannot reach the Writer's admin API.
     pub const ADMIN_UNREACHABLE: &str = "AdminUnreachable";
-    /// The Writer answered with a refusal, which the message repeats.
+    /// `Programmed`: the Writer rejected the declaration for the reason given in the message.
     pub const REJECTED_BY_WRITER: &str = "RejectedByWriter";
 
-    /// `Ready`.
+    /// `Ready`: the object is ready.
     pub const READY: &str = "Ready";
-    /// `Ready` of a Stream or Subscription: the ConfigMap `pyramid-bootstrap` has no room for it.
+    /// `Ready`: the ConfigMap `pyramid-bootstrap` has no space for the Stream or Subscription.
     pub const BOOTSTRAP_FULL: &str = "BootstrapFull";
-    /// `Ready` of a Writer: its cluster is being founded.
+    /// `Ready`: the Writer's cluster is being bootstrapped.
     pub const BOOTSTRAPPING: &str = "Bootstrapping";
-    /// `Ready` of a Writer: no replica leads.
+    /// `Ready`: the Writer has no leader.
     pub const NO_LEADER: &str = "NoLeader";
-    /// `Ready` of a Writer: it lies in a namespace that the chart's `writerNamespaces` lacks.
+    /// `Ready`: the Writer's namespace is not listed in the chart value `writerNamespaces`.
     pub const NAMESPACE_NOT_ENABLED: &str = "NamespaceNotEnabled";
-    /// `Ready` of a Writer: it gets the data of a lost one from the bucket.
+    /// `Ready`: the Writer is recovering its data from the bucket.
     pub const RECOVERING: &str = "Recovering";
-    /// `Ready` of a Writer: it could not get them, and will not without a person.
+    /// `Ready`: the Writer's recovery failed and needs user action.
     pub const RECOVERY_FAILED: &str = "RecoveryFailed";
-    /// `Ready` of a Writer: its volumes of an earlier Writer of this name are taken over.
+    /// `Ready`: the Writer is adopting the volumes of a previous Writer with the same name.
     pub const ADOPTING_VOLUMES: &str = "AdoptingVolumes";
-    /// `Ready` of a Writer: it asks for more than one replica.
+    /// `Ready`: the Writer's spec requests more than one replica.
     pub const REPLICAS_NOT_SUPPORTED: &str = "ReplicasNotSupported";
-    /// `Ready` of a Writer: what it would be made of has the right name and is somebody else's.
+    /// `Ready`: an object with the name of one of the Writer's children has a different owner.
     pub const FOREIGN_CHILD: &str = "ForeignChild";
-    /// `Stalled` of a Writer: the API server refuses what it is to be made of.
+    /// `Stalled`: the API server rejects one of the Writer's child objects.
     pub const REFUSED_BY_SERVER: &str = "RefusedByServer";
-    /// `Ready` of a Writer: the Secret with its key is gone.
+    /// `Ready`: the Secret with the Writer's key-encryption key is missing.
     pub const KEY_LOST: &str = "KeyLost";
-    /// `Ready` and `ObjectStorageReady`: something that the spec names is not there.
+    /// `Ready`, `ObjectStorageReady`: a Secret or ConfigMap that the spec references is missing.
     pub const INPUT_MISSING: &str = "InputMissing";
 
-    /// `Progressing`: nothing is left to do.
+    /// `Progressing`: the Writer matches its spec.
     pub const STABLE: &str = "Stable";
-    /// `Progressing`: a Pod that served is replaced by one of the newest template.
+    /// `Progressing`: a serving Pod is being replaced with the latest template.
     pub const ROLLING_UPDATE: &str = "RollingUpdate";
-    /// `Progressing`: the Pod is replaced after that of another Writer is ready with its new template.
+    /// `Progressing`: the update waits for the rollout of another Writer to finish.
     pub const ROLLOUT_BLOCKED: &str = "RolloutBlocked";
-    /// `Progressing`: the replica starts.
+    /// `Progressing`: the replica is starting.
     pub const STARTING: &str = "Starting";
-    /// `Progressing`: volumes grow.
+    /// `Progressing`: the volumes are being expanded.
     pub const EXPANDING_VOLUMES: &str = "ExpandingVolumes";
-    /// `Progressing`: a person has to act first.
+    /// `Progressing`: the Writer is waiting for user action.
     pub const STALLED: &str = "Stalled";
 
-    /// `StorageReady`.
+    /// `StorageReady`: all volume claims are bound.
     pub const VOLUMES_BOUND: &str = "VolumesBound";
-    /// `StorageReady`: a claim waits for its volume.
+    /// `StorageReady`: a volume claim is not bound yet.
     pub const VOLUMES_PENDING: &str = "VolumesPending";
-    /// `StorageReady`: the `StorageClass` does not let volumes grow.
+    /// `StorageReady`: the `StorageClass` does not allow volume expansion.
     pub const EXPANSION_UNSUPPORTED: &str = "ExpansionUnsupported";
-    /// `StorageReady`: a replica that held data came up empty.
+    /// `StorageReady`: a replica that used to hold data started with an empty volume.
     pub const VOLUME_LOST: &str = "VolumeLost";
-    /// `StorageReady`: a replica holds the data of another cluster, or data that it cannot read.
+    /// `StorageReady`: a volume holds another cluster's data or unreadable data.
     pub const FOREIGN_VOLUME: &str = "ForeignVolume";
 
-    /// `ObjectStorageReady`.
+    /// `ObjectStorageReady`: the object store is reachable.
     pub const REACHABLE: &str = "Reachable";
-    /// `ObjectStorageReady`: the Secret with the credentials, or a key in it, is not there.
+    /// `ObjectStorageReady`: the credentials Secret or one of its keys is missing.
     pub const CREDENTIALS_MISSING: &str = "CredentialsMissing";
-    /// `ObjectStorageReady`: the store does not answer, or refuses.
+    /// `ObjectStorageReady`: the object store is unreachable or rejects requests.
     pub const UNREACHABLE: &str = "Unreachable";
 
-    /// `Accepted`.
+    /// `Accepted`: the Writer allows the Stream.
     pub const ACCEPTED: &str = "Accepted";
-    /// `Accepted`: the Stream names no Writer, and there is no default one.
+    /// `Accepted`: the Stream has no `writerRef`, and there is no default Writer.
     pub const NO_DEFAULT_WRITER: &str = "NoDefaultWriter";
-    /// `Accepted`: a default Writer would be made, but no bucket is set in the chart's values.
+    /// `Accepted`: the default Writer cannot be created because the chart values set no bucket.
     pub const NO_OBJECT_STORAGE: &str = "NoObjectStorage";
-    /// `Accepted`: the Writer that the Stream names is not there.
+    /// `Accepted`: the referenced Writer does not exist.
     pub const WRITER_NOT_FOUND: &str = "WriterNotFound";
-    /// `Accepted`: `allowedStreams` of the Writer leaves out the Stream's namespace.
+    /// `Accepted`: the Writer's `allowedStreams` excludes the Stream's namespace.
     pub const NOT_ALLOWED_BY_WRITER: &str = "NotAllowedByWriter";
-    /// `Accepted`: the Writer keeps records that a deleted namespace of the same name has left, and
-    /// its owner has not approved that this one gets them.
+    /// `Accepted`: the Writer holds records of a deleted namespace with the same name, and its
+    /// owner has not approved their adoption.
     pub const NAMESPACE_REPLACED: &str = "NamespaceReplaced";
 
-    /// `Programmed`.
+    /// `Programmed`: the Writer has the current declaration.
     pub const PROGRAMMED: &str = "Programmed";
-    /// `Programmed`: records of an earlier Stream of this name were found and are kept.
+    /// `Programmed`: the Stream has adopted the records of a previous Stream with the same name.
     pub const REATTACHED: &str = "Reattached";
-    /// `Programmed` of a Stream: its Writer does not serve yet. `Ready` of a Stream or Subscription:
-    /// its Writer has stopped.
+    /// `Programmed`: the Stream's Writer is not serving yet. `Ready`: the Writer is down.
     pub const WRITER_NOT_READY: &str = "WriterNotReady";
-    /// `Programmed` of a Subscription: one of its Streams is not programmed yet.
+    /// `Programmed`: one of the Subscription's Streams is not programmed yet.
     pub const STREAM_NOT_READY: &str = "StreamNotReady";
 
-    /// `Progressing` and `Deleting` of a Writer: its replicas and volumes go.
+    /// `Progressing`, `Deleting`: the Writer's replicas and volumes are being deleted.
     pub const DELETING: &str = "Deleting";
-    /// `Deleting`: objects are left in the bucket.
+    /// `Deleting`: objects of the Stream remain in the bucket.
     pub const PURGE_PENDING: &str = "PurgePending";
-    /// `Deleting`: the Writer does not answer, so nothing can be purged.
+    /// `Deleting`: the Stream cannot be purged because its Writer is unreachable.
     pub const WRITER_UNREACHABLE: &str = "WriterUnreachable";
-    /// `Deleting` of a Writer: Streams are bound to it.
+    /// `Deleting`: Streams are still bound to the Writer.
     pub const STREAMS_BOUND: &str = "StreamsBound";
 
-    /// `ResolvedRefs`.
+    /// `ResolvedRefs`: all Streams are resolved.
     pub const RESOLVED_REFS: &str = "ResolvedRefs";
-    /// `ResolvedRefs`: a Stream that is named is not there.
+    /// `ResolvedRefs`: a referenced Stream does not exist.
     pub const STREAM_NOT_FOUND: &str = "StreamNotFound";
-    /// `ResolvedRefs`: a Stream of another namespace does not list this one's service accounts.
+    /// `ResolvedRefs`: a Stream in another namespace does not permit the Subscription's service
+    /// accounts.
     pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
-    /// `ResolvedRefs`: the Streams lie in more than one Writer.
+    /// `ResolvedRefs`: the Streams are bound to more than one Writer.
     pub const MULTIPLE_WRITERS: &str = "MultipleWriters";
 
-    /// `Delivering`.
+    /// `Delivering`: records are being pushed.
     pub const DELIVERING: &str = "Delivering";
-    /// `Delivering`: pushers are connected, and there is nothing new.
+    /// `Delivering`: pushers are connected, and there are no new records.
     pub const IDLE: &str = "Idle";
-    /// `Delivering`: `state` is `Paused`.
+    /// `Delivering`: `spec.state` is `Paused`.
     pub const PAUSED: &str = "Paused";
     /// `Delivering`: no pusher is connected.
     pub const NO_CONSUMERS: &str = "NoConsumers";
-    /// `Delivering`: the application does not take pushes.
+    /// `Delivering`: the application is not accepting pushes.
     pub const CONSUMER_UNREACHABLE: &str = "ConsumerUnreachable";
-    /// `Delivering`: the application stands in a Stream that was replaced by another.
+    /// `Delivering`: the application's position refers to a Stream that has been recreated.
     pub const STREAM_REPLACED: &str = "StreamReplaced";
-    /// `Delivering`: the application has applied records that the recovered Stream does not hold.
+    /// `Delivering`: the application has applied records that were lost in a recovery.
     pub const EPOCH_CHANGED: &str = "EpochChanged";
-    /// `Delivering`: the record that comes next was trimmed.
+    /// `Delivering`: the next record has been trimmed.
     pub const TRIMMED: &str = "Trimmed";
-    /// `Delivering`: the application is further than the Stream.
+    /// `Delivering`: the application's offset is beyond the end of the Stream.
     pub const AHEAD_OF_STREAM: &str = "AheadOfStream";
     /// `Delivering`: the application rejected a record.
     pub const REJECTED: &str = "Rejected";
-    /// `Delivering` and `Ready`: a stream was halted, and goes on when a person has decided how.
+    /// `Delivering`, `Ready`: delivery of a stream is halted until the user intervenes.
     pub const HALTS: [&str; 5] =
         [STREAM_REPLACED, EPOCH_CHANGED, TRIMMED, AHEAD_OF_STREAM, REJECTED];
 }
 
-/// Whether a condition holds.
+/// The `status` field of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConditionStatus {
-    /// It does.
+    /// The condition holds.
     True,
-    /// It does not.
+    /// The condition does not hold.
     False,
-    /// Nobody knows.
+    /// The controller cannot determine whether the condition holds.
     Unknown,
 }
 
 impl ConditionStatus {
-    /// As Kubernetes writes it.
+    /// Returns the Kubernetes spelling.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -195,20 +197,20 @@ impl From<bool> for ConditionStatus {
     }
 }
 
-/// What all conditions of one look at one object have in common.
+/// The values that all conditions of one reconciliation share.
 #[derive(Clone, Debug)]
 pub struct Observation<'a> {
-    /// The conditions that the object has now.
+    /// The object's current conditions.
     pub previous: &'a [Condition],
-    /// `metadata.generation` of the object that was looked at.
+    /// The `metadata.generation` of the reconciled object.
     pub generation: i64,
-    /// When it was looked at.
+    /// The time of the reconciliation.
     pub now: Time,
 }
 
 impl Observation<'_> {
-    /// A condition as it is now. Its `lastTransitionTime` stays that of the previous one as long as
-    /// the status does; a new reason or message moves nothing.
+    /// Builds a condition. Its `lastTransitionTime` changes only with the status, not with the
+    /// reason or message.
     #[must_use]
     pub fn condition(
         &self,
@@ -230,13 +232,13 @@ impl Observation<'_> {
     }
 }
 
-/// The condition of a type.
+/// Returns the condition of the given type.
 #[must_use]
 pub fn find<'a>(conditions: &'a [Condition], r#type: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.type_ == r#type)
 }
 
-/// Whether the condition of a type is `True`, for whatever generation.
+/// Returns whether the condition of the given type is `True`, regardless of its generation.
 #[must_use]
 pub fn is_true(conditions: &[Condition], r#type: &str) -> bool {
     find(conditions, r#type)

@@ -1,7 +1,4 @@
-//! The `CustomResourceDefinition`s, as they are installed.
-//!
-//! What the derive macros emit is accepted by a server, and changed here in a few places: see
-//! [`all`].
+//! Builds the `CustomResourceDefinition`s by post-processing the derived schemas. See [`all`].
 
 use std::collections::BTreeMap;
 
@@ -11,46 +8,46 @@ use serde_json::{Map, Number, Value, json};
 use crate::condition::{ConditionStatus, reasons, types};
 use crate::{Stream, Subscription, Writer, stream, subscription, writer};
 
-/// Message of the condition that a new object has.
+/// The message of a new object's default condition.
 const PENDING_MESSAGE: &str = "waiting for the operator";
 
-/// Where a definition has the schema of `spec`.
+/// The JSON pointer to the schema of `spec`.
 const SPEC: &str = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
 
-/// Longest text of a spec without a bound of its own, and longest key of a map: that of a label.
+/// The default length limit for strings and map keys in a spec. It equals the limit for label keys.
 const TEXT_LEN_MAX: usize = 317;
-/// Longest value of a label.
+/// The maximum length of a label value.
 const LABEL_VALUE_LEN_MAX: usize = 63;
-/// Most expressions of a selector, and most labels that it names.
+/// The maximum number of `matchExpressions`, and of `matchLabels`, in a selector.
 const SELECTOR_LEN_MAX: usize = 16;
-/// Most values of one expression.
+/// The maximum number of values in one selector expression.
 const SELECTOR_VALUES_MAX: usize = 64;
 
 /// The definition of one kind.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Definition {
-    /// Lower case, such as `writers`.
+    /// The lowercase plural name, such as `writers`.
     pub plural: String,
-    /// The object, as the API server takes it.
+    /// The complete object for the API server.
     pub object: Value,
 }
 
-/// The definitions of Writer, Stream and Subscription.
+/// Returns the definitions of Writer, Stream and Subscription.
 ///
-/// Beyond what is derived:
+/// The derived schemas are changed as follows:
 ///
-/// * `nullable` is gone, so that an explicit `null` counts as absent.
-/// * A new object has the condition `Ready`, `Unknown`, until the operator sees it.
-/// * `spec` of a Stream may be left out.
-/// * Names have the length, and for Writers the form, that their children need.
-/// * The selector of a Subscription takes only the operators that exist.
-/// * Each text and map of a spec has a bound, also those of types that Kubernetes declares: the operator
-///   keeps all objects in memory, and one tenant must not fill it.
-/// * Whole numbers are written as such, paragraphs of comments as one line, keys in one order.
+/// * `nullable` is removed, so that an explicit `null` counts as absent.
+/// * A new object has the condition `Ready=Unknown` until the operator reconciles it.
+/// * The `spec` of a Stream is optional.
+/// * Names are restricted so that the names derived from them are valid.
+/// * The selector of a Subscription accepts only valid operators.
+/// * Every string and map in a spec has a size limit, including those in Kubernetes types. The
+///   operator caches all objects, and one tenant must not exhaust its memory.
+/// * Integers have no fraction, descriptions are unwrapped, and keys are sorted.
 ///
 /// # Panics
 ///
-/// Never: definitions are JSON.
+/// Panics if a derived schema lacks an expected field, which the tests rule out.
 #[must_use]
 pub fn all() -> Vec<Definition> {
     let writer_name = json!({
@@ -74,7 +71,7 @@ pub fn all() -> Vec<Definition> {
     definitions
 }
 
-/// Bounds what Kubernetes leaves open in a selector.
+/// Adds the limits that the Kubernetes `LabelSelector` schema lacks.
 fn limit_selector(subscriptions: &mut Value) {
     for (place, value) in [
         ("matchExpressions/maxItems", json!(SELECTOR_LEN_MAX)),
@@ -114,7 +111,7 @@ fn define<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> Defin
     Definition { plural, object }
 }
 
-/// The condition of an object that no operator has seen.
+/// Returns the condition of an object that has not been reconciled yet.
 fn pending() -> Value {
     json!({
         "type": types::READY,
@@ -125,14 +122,14 @@ fn pending() -> Value {
     })
 }
 
-/// Puts a value at a place whose parent is there.
+/// Inserts `value` at the JSON pointer `place`, whose parent must exist.
 fn set(schema: &mut Value, place: &str, value: &Value) {
     let (parent, key) = place.rsplit_once('/').expect("a place starts with a slash");
     let parent = schema.pointer_mut(parent).and_then(Value::as_object_mut);
     parent.expect("the schema of a kind has this part").insert(key.to_owned(), value.clone());
 }
 
-/// Drops `nullable` and titles, and unwraps comments, at every level of a schema.
+/// Recursively removes `nullable` and titles, and unwraps descriptions.
 fn simplify(schema: &mut Value) {
     let Some(schema) = schema.as_object_mut() else { return };
     schema.remove("nullable");
@@ -143,7 +140,7 @@ fn simplify(schema: &mut Value) {
     for_each_child(schema, simplify);
 }
 
-/// Gives a greatest length to texts that have none, and to the keys of maps, at every level of a schema.
+/// Recursively adds a length limit to map keys and to strings that have none.
 fn limit_strings(schema: &mut Value) {
     let Some(schema) = schema.as_object_mut() else { return };
     let is_text = schema.get("type").is_some_and(|kind| kind == "string");
@@ -151,7 +148,7 @@ fn limit_strings(schema: &mut Value) {
         schema.entry("maxLength").or_insert_with(|| json!(TEXT_LEN_MAX));
     }
     if schema.contains_key("additionalProperties") {
-        // A schema has no other way to bound a key.
+        // OpenAPI cannot limit the length of keys, so this needs a CEL rule.
         let rule = json!([{
             "rule": format!("self.all(key, key.size() <= {TEXT_LEN_MAX})"),
             "message": format!("a key must have at most {TEXT_LEN_MAX} characters"),
@@ -161,7 +158,7 @@ fn limit_strings(schema: &mut Value) {
     for_each_child(schema, limit_strings);
 }
 
-/// Changes the schemas directly inside of this one.
+/// Applies `change` to the direct subschemas.
 fn for_each_child(schema: &mut Map<String, Value>, change: fn(&mut Value)) {
     for keyword in ["items", "additionalProperties"] {
         if let Some(inner) = schema.get_mut(keyword) {
@@ -173,7 +170,7 @@ fn for_each_child(schema: &mut Map<String, Value>, change: fn(&mut Value)) {
     }
 }
 
-/// Lines of a paragraph joined: source lines are not lines of the reader's terminal.
+/// Joins the lines of each paragraph, so that `kubectl explain` can wrap them for the terminal.
 fn unwrapped(text: &str) -> String {
     let paragraphs = text
         .split("\n\n")
@@ -181,8 +178,8 @@ fn unwrapped(text: &str) -> String {
     paragraphs.collect::<Vec<_>>().join("\n\n")
 }
 
-/// Keys in the order of the alphabet, whatever the features of the JSON library, and `1.0` as `1`:
-/// bounds are floating point in the derived form.
+/// Sorts keys, regardless of the features of `serde_json`, and writes `1.0` as `1`. The derived
+/// schema has floating-point bounds.
 fn canonical(value: Value) -> Value {
     match value {
         Value::Number(number) => as_integer(&number).map_or(Value::Number(number), Value::from),
@@ -196,7 +193,7 @@ fn canonical(value: Value) -> Value {
     }
 }
 
-/// The integer that a number is, if it is one.
+/// Returns `number` as an integer if it has no fraction.
 fn as_integer(number: &Number) -> Option<i64> {
     let float = number.as_f64()?;
     let integer: i64 = format!("{float:.0}").parse().ok()?;

@@ -1,7 +1,8 @@
-//! Finalizers. Only an object whose deletion destroys data has one, so that by default no namespace
-//! can get stuck.
+//! The operator's finalizers. Only objects whose deletion destroys data have one, so by default no
+//! namespace can get stuck terminating.
 
-/// On a Stream with `deletionPolicy: Delete`, until its records are gone from Writer and bucket.
+/// Holds a Stream with `deletionPolicy: Delete` until its records are purged from the Writer and
+/// the bucket.
 pub const PURGE_STREAM: &str = "pyramid.dev/purge-stream";
-/// On a Writer with `storage.whenDeleted: Delete`, until no Stream is bound to it.
+/// Holds a Writer with `storage.whenDeleted: Delete` until no Stream is bound to it.
 pub const PROTECT_VOLUMES: &str = "pyramid.dev/protect-volumes";

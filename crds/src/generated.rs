@@ -1,33 +1,34 @@
-//! The files that are generated from the types: `crdgen` writes them, a test compares them.
+//! The YAML files that are generated from the types. `crdgen` writes them, and a test checks that
+//! they are up to date.
 
 use serde_json::Value;
 
 use crate::definition::{self, Definition};
 
-/// What the first line of each file says.
+/// The header comment of each file.
 const NOTE: &str = "Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.";
 
-/// Folder of the files for `kubectl`, from the root of the repository.
+/// The directory of the plain manifests, relative to the repository root.
 pub const PLAIN: &str = "crds/yaml";
-/// Folder of the templates for Helm, from the root of the repository.
+/// The directory of the Helm templates, relative to the repository root.
 pub const CHART: &str = "helm/pyramid/templates/crds";
 
 /// One generated file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// [`PLAIN`] or [`CHART`].
+    /// Either [`PLAIN`] or [`CHART`].
     pub dir: &'static str,
-    /// Name in the folder.
+    /// The file name.
     pub name: String,
-    /// All of it.
+    /// The file contents.
     pub text: String,
 }
 
-/// Every generated file.
+/// Returns all generated files.
 ///
 /// # Errors
 ///
-/// A definition has no form in YAML.
+/// Fails if a definition cannot be serialized as YAML.
 pub fn files() -> Result<Vec<File>, serde_saphyr::ser::Error> {
     let mut files = Vec::new();
     for definition in definition::all() {
@@ -39,9 +40,10 @@ pub fn files() -> Result<Vec<File>, serde_saphyr::ser::Error> {
     Ok(files)
 }
 
-/// The definition for Helm: installed by value, upgraded with the release, kept when it goes.
+/// Returns the Helm template of a definition. Chart values control whether it is installed and
+/// whether it is kept on uninstall.
 ///
-/// The head is written here, because it holds actions of templates; the rest has none.
+/// Only the metadata contains template actions, so it is written by hand here.
 fn template(definition: &Definition) -> Result<String, serde_saphyr::ser::Error> {
     let spec = definition.object.get("spec").unwrap_or(&Value::Null);
     let spec = serde_saphyr::to_string(&serde_json::json!({"spec": spec}))?;

@@ -1,30 +1,30 @@
-//! Labels: what selectors of Pyramid and of its users go by.
+//! The labels that Pyramid sets and selects on.
 
-/// On all that the operator makes: the program in it, such as [`WRITER`].
+/// The application name on objects that the operator creates, such as [`WRITER`].
 pub const NAME: &str = "app.kubernetes.io/name";
-/// On all that belongs to a Writer: its name.
+/// The name of the Writer that an object belongs to.
 pub const INSTANCE: &str = "app.kubernetes.io/instance";
-/// What part of the whole a child is.
+/// The role of an object within Pyramid.
 pub const COMPONENT: &str = "app.kubernetes.io/component";
-/// On all that the operator makes: [`PYRAMID`].
+/// Set to [`PYRAMID`] on every object that the operator creates.
 pub const PART_OF: &str = "app.kubernetes.io/part-of";
-/// On all that the operator makes: [`OPERATOR`].
+/// Set to [`OPERATOR`] on every object that the operator creates.
 pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
-/// Version of the program. Not in Pod templates: every release would restart every Pod.
+/// The Pyramid version. Pod templates omit it, or every release would restart every Pod.
 pub const APP_VERSION: &str = "app.kubernetes.io/version";
 
-/// On all that belongs to a Writer: its name.
+/// The name of the Writer that an object belongs to.
 pub const WRITER_NAME: &str = "pyramid.dev/writer";
-/// On Pods with an injected pusher: `true`.
+/// Set to `true` on Pods with an injected pusher.
 pub const INJECTED: &str = "pyramid.dev/injected";
-/// On a namespace: [`DISABLED`] keeps pushers out of it.
+/// Namespace label that disables pusher injection if it is [`DISABLED`].
 pub const INJECTION: &str = "pyramid.dev/injection";
 
-/// Value of [`PART_OF`].
+/// The value of [`PART_OF`].
 pub const PYRAMID: &str = "pyramid";
-/// Value of [`MANAGED_BY`], and the operator's own [`NAME`].
+/// The value of [`MANAGED_BY`], and the operator's own [`NAME`].
 pub const OPERATOR: &str = "pyramid-operator";
-/// [`NAME`] of the Pods of a Writer.
+/// The [`NAME`] of a Writer's Pods.
 pub const WRITER: &str = "pyramid-writer";
-/// Value of [`INJECTION`].
+/// The value of [`INJECTION`] that disables injection.
 pub const DISABLED: &str = "disabled";

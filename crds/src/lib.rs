@@ -1,15 +1,15 @@
-//! The kinds of `pyramid.dev/v1alpha1`: [`Writer`], [`Stream`] and [`Subscription`].
+//! The custom resources of `pyramid.dev/v1alpha1`: [`Writer`], [`Stream`] and [`Subscription`].
 //!
-//! The Rust types are the source of all else. Comments on the types of the schema and their fields
-//! are what `kubectl explain` prints, so they speak to a user of the cluster. The rules stand beside
-//! the fields as CEL, and the API server applies them; no rule sits at the root of a kind, because
-//! such a rule would also block the removal of a finalizer once it is tightened.
+//! The CRDs are generated from the Rust types. Doc comments on schema types and fields become the
+//! output of `kubectl explain`, so they are written for cluster users. Validation rules are CEL
+//! expressions next to the fields. No rule is attached to the root of a kind, because tightening
+//! such a rule would also block the removal of finalizers.
 //!
-//! * [`writer`], [`stream`], [`subscription`]: one kind each.
-//! * [`condition`]: how the status says what is the matter.
-//! * [`annotation`], [`label`], [`finalizer`]: the names that the operator reads and writes.
-//! * [`trial`]: a Pod that shows whether Pods get their pushers.
-//! * [`definition`], [`generated`]: the `CustomResourceDefinition`s, and the files that hold them.
+//! * [`writer`], [`stream`] and [`subscription`] define one kind each.
+//! * [`condition`] defines the condition types and reasons.
+//! * [`annotation`], [`label`] and [`finalizer`] define the metadata that the operator uses.
+//! * [`trial`] builds a Pod for testing pusher injection.
+//! * [`definition`] and [`generated`] build the `CustomResourceDefinition`s and their files.
 
 pub mod annotation;
 pub mod condition;
@@ -26,7 +26,7 @@ pub use stream::Stream;
 pub use subscription::Subscription;
 pub use writer::Writer;
 
-/// API group of the three kinds.
+/// The API group of all three kinds.
 pub const GROUP: &str = "pyramid.dev";
-/// The only version so far.
+/// The only API version.
 pub const VERSION: &str = "v1alpha1";

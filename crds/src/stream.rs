@@ -1,4 +1,4 @@
-//! [`Stream`]: one ordered log of records.
+//! The [`Stream`] resource, an ordered log of records.
 #![expect(
     unreachable_pub,
     reason = "KubeSchema repeats a type inside a function, as visible as it is"
@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::writer::DeletionPolicy;
 
-/// Longest name of a Stream.
+/// The maximum length of a Stream's name.
 pub const NAME_LEN_MAX: usize = 63;
-/// [`Account::service_account`] that means every one of the namespace.
+/// The [`Account::service_account`] that matches every account in the namespace.
 pub const ANY_ACCOUNT: &str = "*";
 
-/// What a Stream is to be.
+/// The desired state of the Stream.
 #[derive(
     CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq,
 )]
@@ -84,12 +84,13 @@ pub const ANY_ACCOUNT: &str = "*";
         .field_path(".writerRef")
 )]
 pub struct StreamSpec {
-    /// The Writer that keeps the Stream. Absent: the operator fills in the default Writer. Once it
-    /// is set it stays; leave it out of your manifests, and use "kubectl apply", not "replace".
+    /// The Writer that stores the Stream. If unset, the operator binds the Stream to the default
+    /// Writer. Immutable once set, so omit it from manifests and use "kubectl apply" rather than
+    /// "kubectl replace".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer_ref: Option<WriterRef>,
-    /// Who may append. Absent: every service account of the Stream's namespace. An empty list:
-    /// nobody.
+    /// The service accounts that may append. Defaults to all service accounts in the Stream's
+    /// namespace. An empty list denies all appends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -99,9 +100,9 @@ pub struct StreamSpec {
         )
     )]
     pub appenders: Option<Vec<Account>>,
-    /// Who may read. Absent: every service account of the Stream's namespace. An empty list: nobody
-    /// but the Subscriptions of the Stream's namespace. A Subscription of another namespace needs
-    /// an entry here.
+    /// The service accounts that may read. Defaults to all service accounts in the Stream's
+    /// namespace. An empty list allows only Subscriptions in that namespace. Subscriptions in other
+    /// namespaces need an entry in this list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -111,7 +112,7 @@ pub struct StreamSpec {
         )
     )]
     pub subscribers: Option<Vec<Account>>,
-    /// Who may trim old records and seal chunks by hand. Absent: nobody.
+    /// The service accounts that may trim records and seal chunks manually. Defaults to none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -121,18 +122,19 @@ pub struct StreamSpec {
         )
     )]
     pub managers: Option<Vec<Account>>,
-    /// How long records are kept. Absent: for ever. They go in chunks of some megabytes, the oldest
-    /// first, so a little more is kept than is said here.
+    /// Limits how long records are kept. If unset, records are kept forever. Records are deleted
+    /// oldest first in chunks of a few megabytes, so slightly more data than configured may be
+    /// retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
-    /// What happens to the records when the Stream is deleted. Retain keeps them, closed to
-    /// appends: a new Stream of the same name goes on with them. Delete erases them from the Writer
-    /// and the bucket before the Stream goes.
+    /// Determines what happens to the records when the Stream is deleted. Retain keeps them and
+    /// closes the stream for appends; a new Stream with the same name adopts them. Delete purges
+    /// them from the Writer and the bucket before the Stream is removed.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
 }
 
-/// How long records are kept. Of two limits the one that is reached first counts.
+/// Retention limits. If both are set, records are deleted as soon as either is reached.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -140,13 +142,13 @@ pub struct StreamSpec {
         .message("retention needs maxAgeSeconds or maxBytes; leave it out to keep records for ever")
 )]
 pub struct Retention {
-    /// Records older than this go: 604800 is a week. Only time in which the Writer runs counts. At
-    /// least 60.
+    /// The maximum age of a record in seconds, for example 604800 for one week. Only time during
+    /// which the Writer is running counts. Must be at least 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 60))]
     pub max_age_seconds: Option<i64>,
-    /// The oldest records go when those behind them take this much room in the bucket, such as 10Gi.
-    /// At least 1Mi.
+    /// The maximum size of the Stream in the bucket, for example 10Gi. The oldest records are
+    /// deleted once newer ones take up this much space. Must be at least 1Mi.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 32),
@@ -157,27 +159,27 @@ pub struct Retention {
     pub max_bytes: Option<String>,
 }
 
-/// A Writer.
+/// A reference to a Writer.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct WriterRef {
-    /// Its name.
+    /// The name of the Writer.
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z]([a-z0-9-]*[a-z0-9])?$"))]
     pub name: String,
-    /// Its namespace. Absent: the Stream's.
+    /// The namespace of the Writer. Defaults to the Stream's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
     pub namespace: Option<String>,
 }
 
-/// A service account.
+/// A reference to a service account.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Account {
-    /// Its namespace. Empty: the Stream's.
+    /// The namespace of the service account. Defaults to the Stream's namespace.
     #[serde(default)]
     #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
     pub namespace: String,
-    /// Its name, or "*" for every service account of the namespace.
+    /// The name of the service account, or "*" for all service accounts in the namespace.
     #[schemars(
         length(min = 1, max = 253),
         regex(pattern = "^([*]|[a-z0-9]([a-z0-9.-]*[a-z0-9])?)$")
@@ -186,36 +188,38 @@ pub struct Account {
 }
 
 impl Account {
-    /// Its namespace, for an entry of an object in the namespace `own`.
+    /// Returns the account's namespace, which defaults to `own`.
     #[must_use]
     pub fn namespace_from<'a>(&'a self, own: &'a str) -> &'a str {
         if self.namespace.is_empty() { own } else { &self.namespace }
     }
 }
 
-/// What a Stream is.
+/// The observed state of the Stream.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct StreamStatus {
-    /// Generation of the spec that this status is about.
+    /// The generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Number that the Writer gave it, in decimal. Another Stream of this name would get another.
+    /// The decimal ID that the Writer assigned to the stream. It distinguishes streams that have
+    /// had the same name.
     #[serde(default, rename = "streamID", skip_serializing_if = "Option::is_none")]
     pub stream_id: Option<String>,
-    /// Offset of the oldest record that is kept.
+    /// The offset of the oldest retained record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_offset: Option<i64>,
-    /// Offset that the next record will get.
+    /// The offset that the next appended record will receive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_offset: Option<i64>,
-    /// Size of all records that are kept.
+    /// The total size of the retained records in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<i64>,
-    /// All records that were appended before this time are in the bucket. Absent: all records are.
+    /// All records appended before this time are stored in the bucket. Unset if all records are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
-    /// What is the matter.
+    /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Deleting
+    /// and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),

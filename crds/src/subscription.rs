@@ -1,4 +1,4 @@
-//! [`Subscription`]: the Streams of one application, and how they reach it.
+//! The [`Subscription`] resource, which delivers Streams to an application.
 #![expect(
     unreachable_pub,
     reason = "KubeSchema repeats a type inside a function, as visible as it is"
@@ -14,12 +14,12 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Longest name of a Subscription.
+/// The maximum length of a Subscription's name.
 pub const NAME_LEN_MAX: usize = 63;
-/// Most entries of [`SubscriptionStatus::streams`].
+/// The maximum number of entries in [`SubscriptionStatus::streams`].
 pub const WORST_STREAMS_MAX: usize = 10;
 
-/// What a Subscription is to be.
+/// The desired state of the Subscription.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[kube(
     group = "pyramid.dev",
@@ -83,7 +83,8 @@ pub const WORST_STREAMS_MAX: usize = 10;
         .message("set streams, selector or both")
 )]
 pub struct SubscriptionSpec {
-    /// Streams by name, 1 to 64. All Streams of a Subscription lie in one Writer.
+    /// Selects between 1 and 64 Streams by name. All Streams of a Subscription must be bound to the
+    /// same Writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 64),
@@ -93,23 +94,25 @@ pub struct SubscriptionSpec {
         )
     )]
     pub streams: Option<Vec<StreamRef>>,
-    /// Streams of the Subscription's namespace by their labels. Streams that come later join.
+    /// Selects Streams in the Subscription's namespace by label, including Streams that are created
+    /// later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// Where to start in a Stream of which the application has no offset yet.
+    /// Where delivery starts in a Stream for which the application has no stored offset. Immutable.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("startFrom is immutable"))]
     pub start_from: StartFrom,
-    /// Paused: pushers stay connected and push nothing.
+    /// Active or Paused. While the Subscription is paused, pushers stay connected but deliver no
+    /// records.
     #[serde(default)]
     pub state: State,
-    /// How records reach the Pods.
+    /// Configures how records are delivered to Pods.
     #[serde(default)]
     pub delivery: Delivery,
-    /// Where the application listens.
+    /// The application endpoint to which records are pushed.
     #[serde(default)]
     pub target: Target,
-    /// Service accounts of this namespace whose Pods may use the Subscription. Absent: all of them.
+    /// The service accounts in this namespace whose Pods may use the Subscription. Defaults to all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 16),
@@ -119,68 +122,69 @@ pub struct SubscriptionSpec {
     pub service_accounts: Option<Vec<String>>,
 }
 
-/// A Stream.
+/// A reference to a Stream.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StreamRef {
-    /// Its name.
+    /// The name of the Stream.
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
     pub name: String,
-    /// Its namespace. Empty: the Subscription's. Another one needs an entry in the Stream's
-    /// subscribers.
+    /// The namespace of the Stream. Defaults to the Subscription's namespace. A Stream in another
+    /// namespace must list the Subscription's service accounts in spec.subscribers.
     #[serde(default)]
     #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
     pub namespace: String,
 }
 
 impl StreamRef {
-    /// Its namespace, for an entry of a Subscription in the namespace `own`.
+    /// Returns the Stream's namespace, which defaults to `own`.
     #[must_use]
     pub fn namespace_from<'a>(&'a self, own: &'a str) -> &'a str {
         if self.namespace.is_empty() { own } else { &self.namespace }
     }
 }
 
-/// Where to start.
+/// The initial position of a Subscription.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StartFrom {
-    /// Earliest: at the oldest record that is kept. Latest: behind the newest one of the moment in
-    /// which a pusher first asks the application.
+    /// Earliest starts at the oldest retained record. Latest starts at the end of the Stream as of
+    /// the time when a pusher first queries the application.
     #[serde(default)]
     pub position: StartPosition,
 }
 
-/// A place in a Stream that needs no number.
+/// A symbolic position in a Stream.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StartPosition {
-    /// The oldest record that is kept.
+    /// The oldest retained record.
     #[default]
     Earliest,
-    /// Behind the newest record.
+    /// The end of the Stream.
     Latest,
 }
 
-/// Whether records are pushed.
+/// Whether delivery is enabled.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum State {
-    /// They are.
+    /// Records are delivered.
     #[default]
     Active,
-    /// They are not.
+    /// Delivery is suspended.
     Paused,
 }
 
-/// How records reach the Pods.
+/// Delivery settings.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Delivery {
-    /// Broadcast: each Pod gets every record; right if each has a database of its own, and safe if
-    /// they share one. Exclusive: one Pod at a time gets the records of a Stream, the others stand
-    /// by. Fixed when the Subscription is created.
+    /// Broadcast delivers every record to every Pod. Use it when each Pod has its own database; it
+    /// is also safe with a shared one. Exclusive delivers each Stream to one Pod at a time while
+    /// the others stand by. Immutable.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("delivery.mode is immutable"))]
     pub mode: DeliveryMode,
-    /// How long the application may take for one push. After a timeout the next push has half as many
-    /// records. A single record gets more time after each timeout, up to 5 minutes.
+    /// How long the application may take to handle one push, in seconds. After a timeout, the next
+    /// push has half as many records. For a single record the timeout grows instead, up to 5
+    /// minutes.
     #[serde(default = "default_ack_timeout")]
     #[schemars(range(min = 1, max = 3600))]
     pub ack_timeout_seconds: i32,
@@ -196,21 +200,21 @@ fn default_ack_timeout() -> i32 {
     30
 }
 
-/// Which Pods get a record.
+/// Determines which Pods receive a record.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeliveryMode {
-    /// Every one.
+    /// Every Pod receives every record.
     #[default]
     Broadcast,
-    /// One of them.
+    /// One Pod at a time receives the records of a Stream.
     Exclusive,
 }
 
-/// Where the application listens.
+/// The application endpoint.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Its port on the loopback address of the Pod. The annotation pyramid.dev/app-port of a Pod
-    /// comes before it.
+    /// The port on which the application listens on the Pod's loopback address. The Pod annotation
+    /// pyramid.dev/app-port overrides it.
     #[serde(default = "default_port")]
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(
@@ -230,25 +234,25 @@ fn default_port() -> i32 {
     50051
 }
 
-/// What a Subscription is.
+/// The observed state of the Subscription.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct SubscriptionStatus {
-    /// Generation of the spec that this status is about.
+    /// The generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Streams that it has now.
+    /// The number of Streams that the Subscription currently selects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream_count: Option<i32>,
-    /// Pods whose pusher is connected.
+    /// The number of Pods with a connected pusher.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connected_pushers: Option<i32>,
-    /// Records that the application has not accepted yet, over all Streams; of several Pods the one
-    /// that is furthest behind.
+    /// The number of records that the application has not accepted yet, summed over all Streams.
+    /// For each Stream, the Pod with the largest lag counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,
-    /// Ten Streams at most: halted ones first, then those that are RETRYING, then those that are
-    /// furthest behind.
+    /// The delivery state of up to ten Streams: halted ones first, then retrying ones, then those
+    /// with the largest lag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 10),
@@ -258,7 +262,8 @@ pub struct SubscriptionStatus {
         )
     )]
     pub streams: Vec<StreamLag>,
-    /// What is the matter.
+    /// The current conditions of the Subscription. Known types are Ready, ResolvedRefs, Programmed,
+    /// Delivering and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
@@ -267,28 +272,28 @@ pub struct SubscriptionStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// How far the application is in one Stream.
+/// The delivery state of one Stream.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct StreamLag {
-    /// Name of the Stream.
+    /// The name of the Stream.
     pub name: String,
-    /// Namespace of the Stream.
+    /// The namespace of the Stream.
     pub namespace: String,
-    /// Offset of the record that the application will accept next.
+    /// The offset of the next record that the application will accept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_offset: Option<i64>,
-    /// Records that the application has not accepted yet.
+    /// The number of records that the application has not accepted yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,
-    /// Pod that reported it; with Exclusive delivery the one that gets the records.
+    /// The Pod that reported this state. With Exclusive delivery, this Pod receives the records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active_pod: Option<String>,
-    /// What the pusher of that Pod does with it, such as PUSHING, WAITING, RETRYING or
+    /// The state of that Pod's pusher for this Stream, such as PUSHING, WAITING, RETRYING or
     /// HALTED_REJECTED.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// Why it is RETRYING or halted, and at which record.
+    /// The reason why delivery is retrying or halted, and the affected record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }

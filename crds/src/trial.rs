@@ -1,12 +1,12 @@
-//! A Pod that is made on trial, to see whether Pods get their pushers: what the API server, the webhook
-//! and the policy behind it agree on.
+//! A Pod for checking pusher injection with a dry run, which exercises the API server, the webhook
+//! and the admission policy together.
 
 use serde_json::{Value, json};
 
 use crate::annotation;
 
-/// One that asks for a pusher which appends to `stream`. The rules "restricted" admit it, so that only
-/// the pusher decides.
+/// Returns a Pod that requests a pusher for appending to `stream`. It satisfies the `restricted`
+/// Pod Security Standard, so only the pusher can cause a rejection.
 #[must_use]
 pub fn pod(name: &str, stream: &str) -> Value {
     let security = json!({

@@ -1,4 +1,4 @@
-//! [`Writer`]: a replicated log and its bucket.
+//! The [`Writer`] resource, a replicated log backed by a bucket.
 #![expect(
     unreachable_pub,
     reason = "KubeSchema repeats a type inside a function, as visible as it is"
@@ -18,24 +18,24 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-/// Longest name of a Writer. The longest label that is derived from it then stays below 64
-/// characters.
+/// The maximum length of a Writer's name. It keeps all derived label values below 64 characters.
 pub const NAME_LEN_MAX: usize = 40;
-/// Names of Writers. They begin names of Services, so they start with a letter and have no dots.
+/// The pattern for Writer names. They prefix Service names, so they must start with a letter and
+/// contain no dots.
 pub const NAME_PATTERN: &str = "^[a-z]([-a-z0-9]*[a-z0-9])?$";
-/// Name of the Writer that the operator makes for Streams that name none.
+/// The name of the Writer that the operator creates for Streams without a `writerRef`.
 pub const DEFAULT_NAME: &str = "default";
 
-/// Key of the credentials Secret: the access key's id.
+/// The key of the access key ID in the credentials Secret.
 pub const CREDENTIALS_ACCESS_KEY_ID: &str = "accessKeyId";
-/// Key of the credentials Secret: the access key's secret.
+/// The key of the secret access key in the credentials Secret.
 pub const CREDENTIALS_SECRET_ACCESS_KEY: &str = "secretAccessKey";
-/// Key of the credentials Secret that may be missing: the token of a temporary access key.
+/// The optional key of the session token in the credentials Secret.
 pub const CREDENTIALS_SESSION_TOKEN: &str = "sessionToken";
-/// Key of the ConfigMap with the store's authorities.
+/// The key of the CA bundle in the object store's CA ConfigMap.
 pub const CA_KEY: &str = "ca.crt";
 
-/// The rule that a request is not above its limit.
+/// Expands to the CEL rule that a resource request does not exceed its limit.
 macro_rules! within_limit {
     ($resource:literal) => {
         concat!(
@@ -52,34 +52,36 @@ macro_rules! within_limit {
     };
 }
 
-/// An endpoint of an object store is no metadata service of a cloud, which answers everybody who
-/// asks from inside of a machine, and no other way to spell such an address: resolvers take 0xa9fea9fe
-/// for one, too. Link-local addresses are refused by range. What a name leads to only a connection
-/// shows. One expression, because the server has to bound what a rule costs.
+/// Rejects endpoints that point to a cloud metadata service, which hands out credentials to any
+/// caller on the machine.
+///
+/// The rule covers link-local ranges and alternative spellings such as 0xa9fea9fe, which resolvers
+/// accept too. The target of a DNS name can only be checked when connecting. It is a single
+/// expression, because the API server limits the cost of rules.
 const NO_METADATA: &str = concat!(
     "!self.matches('(?i)^[a-z]+://(",
     // Well-known addresses and names.
     r"169[.]254[.][0-9.]*|0[.]0[.]0[.]0|100[.]100[.]100[.]200|168[.]63[.]129[.]16|192[.]0[.]0[.]192",
     r"|metadata[.]?|metadata[.]google[.]internal[.]?|instance-data[.]?",
-    // Numbers that are no four decimal ones.
+    // Numeric forms other than four decimal octets.
     r"|[0-9]+([.][0-9]+){0,2}[.]?|([0-9]+[.]){4}|([0-9]+[.])*0[0-9]+([.][0-9]+)*",
     r"|([^/:]*[.])?0x[0-9a-f]*[.]?",
-    // IPv6, where a zone or an address of IPv4 in it has no use either.
+    // IPv6 equivalents, and addresses with a zone or an embedded IPv4 address.
     r"|\\[(fe[89ab][0-9a-f]:.*|fd00:ec2::254|fd20:ce::254|::|.*[.%].*|(0*:)*:?ffff:.*)\\]",
     ")(:[0-9]*)?/?$')"
 );
 
-/// The largest volumes of the great clouds have this size. A slip of the hand above it could not be
-/// taken back, because volumes never shrink.
+/// Limits the size to that of the largest cloud volumes. A typo above it could not be undone,
+/// because volumes never shrink.
 const SIZE_AT_MOST: &str = "!isQuantity(self) || quantity(self).compareTo(quantity('64Ti')) <= 0";
 
-/// A container with a request above its limit is refused by the server, but only as a part of the
-/// StatefulSet. Quantities may be written as numbers.
+/// Without this rule, a request above its limit would only be rejected when the StatefulSet is
+/// applied. Quantities may be written as numbers.
 const MEMORY_WITHIN_LIMIT: &str = within_limit!("memory");
-/// As [`MEMORY_WITHIN_LIMIT`].
+/// The CPU equivalent of [`MEMORY_WITHIN_LIMIT`].
 const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
 
-/// What a Writer is to be.
+/// The desired state of the Writer.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "pyramid.dev",
@@ -152,39 +154,42 @@ const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
         .field_path(".encryption")
 )]
 pub struct WriterSpec {
-    /// How many replicas hold the log: 1 in this version. A Writer that asks for 3 or 5 is not
-    /// started, or stays as it is.
+    /// The number of replicas that store the log. This version supports only 1. With 3 or 5, a new
+    /// Writer does not start and an existing one is left unchanged.
     #[serde(default = "one_replica")]
     #[x_kube(validation = Rule::new("self in [1, 3, 5]").message("replicas must be 1, 3 or 5"))]
     pub replicas: i32,
-    /// Image of the Writer. Absent: the one that belongs to the operator's version, which is the
-    /// right choice unless you test a build.
+    /// The container image of the Writer. Defaults to the image that matches the operator's
+    /// version. Set it only to test a custom build.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(validation = Rule::new("self.matches('^[a-zA-Z0-9][a-zA-Z0-9._:/@-]*$')")
         .message("image must be a reference such as registry.example.com/pyramid-writer:0.1.0"))]
     pub image: Option<String>,
-    /// The volume of each replica. It holds the records that are not in the bucket yet.
+    /// Configures the volume of each replica, which stores records until they are shipped to the
+    /// bucket.
     #[serde(default)]
     pub storage: Storage,
-    /// The bucket to which finished parts of the log are shipped.
+    /// The bucket to which sealed chunks of the log are shipped.
     pub object_storage: ObjectStorage,
-    /// The key under which all data in the bucket is encrypted. Absent: the operator makes one and
-    /// keeps it in the Secret "NAME-writer-kek". Back it up: without it the bucket is noise.
+    /// The key that encrypts all data in the bucket. If unset, the operator generates one and
+    /// stores it in the Secret "NAME-writer-kek". Back up this key: the bucket cannot be decrypted
+    /// without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
-    /// The lost Writer whose data this one continues with. They come from the bucket and the key that
-    /// are named here. The field is read only until this Writer is founded.
+    /// Recovers the data of a lost Writer from the bucket, using the objectStorage and encryption
+    /// settings of this Writer. Ignored once this Writer has been bootstrapped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recover_from: Option<RecoverFrom>,
-    /// Whose Streams may be bound to this Writer.
+    /// Controls which Streams may bind to this Writer.
     #[serde(default)]
     pub allowed_streams: AllowedStreams,
-    /// On which nodes the replicas may run.
+    /// Constrains the nodes on which replicas may run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduling: Option<Scheduling>,
-    /// Resources of each replica. Absent: requests of 250m and 512Mi, and a memory limit of 1Gi.
-    /// The Writer needs a memory limit of at least 192Mi, and sizes its caches by it.
+    /// The compute resources of each replica. Defaults to requests of 250m CPU and 512Mi memory,
+    /// and a memory limit of 1Gi. The memory limit must be at least 192Mi and determines the size
+    /// of the Writer's caches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<Resources>,
 }
@@ -193,12 +198,12 @@ fn one_replica() -> i32 {
     1
 }
 
-/// The volume of each replica.
+/// Volume settings.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Storage {
-    /// Size of each volume, from 1Gi to 64Ti. It may grow later, if the StorageClass can, but not
-    /// shrink.
+    /// The size of each volume, from 1Gi to 64Ti. It can be increased if the StorageClass allows
+    /// expansion, but never decreased.
     #[serde(default = "default_size")]
     #[schemars(length(min = 1, max = 32))]
     #[x_kube(
@@ -209,14 +214,15 @@ pub struct Storage {
             .message("storage.size may only grow")
     )]
     pub size: String,
-    /// StorageClass of the volumes, fixed when the Writer is created. Absent: the cluster's default
-    /// class. Volumes hold records as plain text; take a class that encrypts if that matters.
+    /// The StorageClass of the volumes. Defaults to the cluster's default class. Immutable. Volumes
+    /// store records unencrypted, so choose an encrypting class if you need encryption at rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("storage.storageClassName is immutable"))]
     pub storage_class_name: Option<String>,
-    /// What happens to the volumes when the Writer is deleted. Retain keeps them: a new Writer of
-    /// the same name goes on with them. Delete removes them, once no Stream is bound any more.
+    /// Determines what happens to the volumes when the Writer is deleted. Retain keeps them, and a
+    /// new Writer with the same name adopts them. Delete removes them once no Stream is bound to
+    /// the Writer.
     #[serde(default)]
     pub when_deleted: DeletionPolicy,
 }
@@ -235,17 +241,17 @@ fn default_size() -> String {
     "10Gi".to_owned()
 }
 
-/// What happens to data when the object that stands for it is deleted.
+/// Determines what happens to an object's data when the object is deleted.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeletionPolicy {
-    /// It is kept.
+    /// The data is kept.
     #[default]
     Retain,
-    /// It is deleted too.
+    /// The data is deleted with the object.
     Delete,
 }
 
-/// A bucket and the way to it.
+/// The location of a bucket and the credentials for it.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -257,28 +263,29 @@ pub enum DeletionPolicy {
         .message("objectStorage.endpoint cannot be added or removed").field_path(".endpoint")
 )]
 pub struct ObjectStorage {
-    /// Name of the bucket, fixed when the Writer is created. It must be there already.
+    /// The name of an existing bucket. Immutable.
     #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9.-]*[a-z0-9]$"))]
     #[x_kube(validation = Rule::new("!self.contains('..') && !isIP(self)")
         .message("objectStorage.bucket must be a name without two dots together, and no address"))]
     pub bucket: String,
-    /// Beginning of the names of all objects, fixed when the Writer is created. Absent:
-    /// "NAMESPACE/NAME". The objects of a new Writer never mix with those of an earlier one
-    /// of the same name.
+    /// The key prefix for all objects. Defaults to "NAMESPACE/NAME". Immutable. The objects of a
+    /// new Writer never collide with those of a previous Writer with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 256),
         regex(pattern = "^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?$")
     )]
     pub prefix: Option<String>,
-    /// Region of the bucket, such as "eu-north-1". Absent: the one of the environment.
+    /// The region of the bucket, such as "eu-north-1". Defaults to the region configured in the
+    /// environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(validation = Rule::new("self.matches('^[a-z0-9-]+$')")
         .message("objectStorage.region must be of lower case letters, digits and '-', such as eu-north-1"))]
     pub region: Option<String>,
-    /// Address of a store that is not AWS, an http or https URL of host and port alone. It may be
-    /// changed later, but not added or removed. Absent: AWS.
+    /// The URL of an S3-compatible object store, consisting of http or https, a host and an
+    /// optional port. Defaults to AWS S3. It can be changed after creation, but not added or
+    /// removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
@@ -290,76 +297,78 @@ pub struct ObjectStorage {
             .message("objectStorage.endpoint must not be where a machine gets its own credentials from, such as 169.254.169.254; give the address of an object store")
     )]
     pub endpoint: Option<String>,
-    /// Secret in the Writer's namespace with the keys "accessKeyId", "secretAccessKey" and, if they
-    /// are temporary, "sessionToken". Absent: the identity of the Writer's service account.
+    /// A Secret in the Writer's namespace with the keys "accessKeyId", "secretAccessKey" and, for
+    /// temporary credentials, "sessionToken". If unset, the Writer uses the identity of its service
+    /// account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret_ref: Option<LocalRef>,
-    /// ConfigMap in the Writer's namespace whose key "ca.crt" holds the authorities of the store's
-    /// certificate. Absent: the well-known ones.
+    /// A ConfigMap in the Writer's namespace whose key "ca.crt" holds the CA certificates for the
+    /// object store. Defaults to the public root CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_config_map_ref: Option<LocalRef>,
 }
 
-/// An object of the same namespace.
+/// A reference to an object in the same namespace.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LocalRef {
-    /// Its name.
+    /// The name of the referenced object.
     #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
     pub name: String,
 }
 
-/// Where the key-encryption key is.
+/// The source of the key-encryption key.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Encryption {
-    /// Secret in the Writer's namespace. Each of its keys is the number of a key ("1", "2", ...)
-    /// and its value that key, 32 bytes. The highest number encrypts; the others still decrypt.
+    /// A Secret in the Writer's namespace that maps key numbers ("1", "2", ...) to 32-byte keys.
+    /// The highest number is used for encryption, and all are used for decryption.
     pub key_secret_ref: LocalRef,
 }
 
-/// A Writer that is lost.
+/// A reference to a lost Writer.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RecoverFrom {
-    /// Its "status.clusterID", which is also the name of its folder in the bucket, below the prefix.
+    /// The "status.clusterID" of the lost Writer. It is also the name of its directory under the
+    /// prefix in the bucket.
     #[serde(rename = "clusterID")]
     #[schemars(length(max = 32), regex(pattern = "^[0-9a-f]{32}$"))]
     pub cluster_id: String,
 }
 
-/// Whose Streams may be bound.
+/// Restricts the Streams that may bind to a Writer.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct AllowedStreams {
-    /// Same: Streams of the Writer's own namespace. All: Streams of every namespace.
+    /// Same allows only Streams in the Writer's namespace. All allows Streams in any namespace.
     #[serde(default)]
     pub from: AllowedFrom,
 }
 
-/// From which namespaces Streams may come.
+/// The namespaces from which Streams may bind.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AllowedFrom {
-    /// The Writer's own.
+    /// Only the Writer's namespace.
     #[default]
     Same,
-    /// Every one.
+    /// All namespaces.
     All,
 }
 
-/// On which nodes the replicas may run.
+/// Scheduling constraints for replicas.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Scheduling {
-    /// Labels that a node must have.
+    /// The labels that a node must have to run a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("maxProperties" = 32))]
     pub node_selector: Option<BTreeMap<String, String>>,
-    /// Taints of nodes that are no obstacle.
+    /// The tolerations of the replica Pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "atomic"))]
     pub tolerations: Option<Vec<Toleration>>,
 }
 
-/// Resources of a container.
+/// The compute resources of a container.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
     validation = Rule::new(MEMORY_WITHIN_LIMIT)
@@ -368,11 +377,11 @@ pub struct Scheduling {
         .message("resources.requests.cpu must not be above resources.limits.cpu")
 )]
 pub struct Resources {
-    /// What a node must have free for it.
+    /// The minimum amount of each resource that a replica requires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "quantities")]
     pub requests: Option<BTreeMap<String, Quantity>>,
-    /// What it may use at most.
+    /// The maximum amount of each resource that a replica may use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "quantities")]
     pub limits: Option<BTreeMap<String, Quantity>>,
@@ -384,7 +393,8 @@ impl From<Resources> for ResourceRequirements {
     }
 }
 
-/// Quantities by the name of the resource. A bad one is refused here, not by the StatefulSet.
+/// Returns the schema for a map of quantities, so that invalid ones are rejected before they reach
+/// the StatefulSet.
 fn quantities(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -398,50 +408,51 @@ fn quantities(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// What a Writer is.
+/// The observed state of the Writer.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct WriterStatus {
-    /// Generation of the spec that this status is about.
+    /// The generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Replicas that exist.
+    /// The number of existing replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<i32>,
-    /// Replicas that are ready.
+    /// The number of ready replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_replicas: Option<i32>,
-    /// Label selector of the Pods, for the scale subresource.
+    /// The label selector of the Pods, used by the scale subresource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// The Pod that takes appends.
+    /// The name of the Pod that currently accepts appends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
-    /// Streams that are bound to it.
+    /// The number of Streams bound to the Writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams: Option<i32>,
-    /// Identity of its data, 32 hexadecimal digits. Chosen before the first replica starts, never
-    /// changed.
+    /// The identity of the Writer's data, as 32 hexadecimal digits. It is assigned before the first
+    /// replica starts and never changes.
     #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Image of the replicas.
+    /// The container image that the replicas run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// The members of the replicated log. The Writer is founded once there is one.
+    /// The members of the Raft cluster. Empty until the Writer has been bootstrapped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"])
     )]
     pub members: Vec<Member>,
-    /// All records that were appended before this time are in the bucket. Absent: all records are. Later
-    /// ones are lost if the volume is.
+    /// All records appended before this time are stored in the bucket. Later records would be lost
+    /// with the volume. Unset if all records are in the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
-    /// What the newest recovery has brought back from the bucket.
+    /// The result of the most recent recovery from the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovered>,
-    /// What is the matter.
+    /// The current conditions of the Writer. Known types are Ready, Progressing, StorageReady,
+    /// ObjectStorageReady, Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
@@ -450,45 +461,46 @@ pub struct WriterStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// What a recovery has brought back.
+/// The result of a recovery.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Recovered {
-    /// How many streams came back.
+    /// The number of recovered streams.
     pub stream_count: i32,
-    /// At most 100 of them: first those with a loss, then by name. The log of the Writer has all.
+    /// Up to 100 recovered streams: those with data loss first, then by name. The Writer's log
+    /// lists all of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100), extend("x-kubernetes-list-type" = "atomic"))]
     pub streams: Vec<RecoveredStream>,
 }
 
-/// A stream that came back.
+/// A recovered stream.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct RecoveredStream {
-    /// Its name, "NAMESPACE/NAME".
+    /// The name of the stream, as "NAMESPACE/NAME".
     pub name: String,
-    /// Offset of its oldest record.
+    /// The offset of the oldest recovered record.
     pub first_offset: i64,
-    /// Offset behind its newest record.
+    /// The offset after the newest recovered record.
     pub next_offset: i64,
-    /// Time of its newest record. Records that were appended later had not been shipped, and are lost.
+    /// The time of the newest recovered record. Later records had not been shipped and are lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_time: Option<Time>,
-    /// What is known to be lost. Absent: nothing.
+    /// A description of the known data loss. Unset if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<String>,
 }
 
-/// One member of the replicated log.
+/// A member of the Raft cluster.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Member {
-    /// Its Pod.
+    /// The name of the member's Pod.
     pub name: String,
-    /// Its id in the log, a decimal number that is never given out twice.
+    /// The member's decimal node ID, which is never reused.
     pub id: String,
-    /// uid of the volume claim that holds its data.
+    /// The UID of the PersistentVolumeClaim that holds the member's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_uid: Option<String>,
 }

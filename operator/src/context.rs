@@ -1,4 +1,4 @@
-//! [`Context`]: what all controllers share.
+//! The [`Context`] that all controllers share, and the operator's field manager names.
 
 use std::sync::Arc;
 
@@ -12,32 +12,34 @@ use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::writer_client::Writers;
 
-/// Field manager of everything that the operator applies, but for the three below.
+/// The field manager for everything that the operator applies, except the fields named below.
 pub(crate) const MANAGER: &str = "pyramid-operator";
-/// Owns `spec.writerRef` of Streams only.
+/// The field manager that owns only `spec.writerRef` of Streams.
 pub(crate) const BIND_MANAGER: &str = "pyramid-operator-bind";
-/// Owns `caBundle` of the webhook only.
+/// The field manager that owns only the webhook's `caBundle`.
 pub(crate) const CA_MANAGER: &str = "pyramid-operator-ca";
-/// Owns the numbers in status only.
+/// The field manager that owns only the statistics in the status of objects.
 pub(crate) const STATS_MANAGER: &str = "pyramid-operator-stats";
 
-/// What all controllers share.
+/// The clients and settings that all controllers share.
 pub(crate) struct Context {
     pub(crate) client: kube::Client,
     pub(crate) settings: Settings,
     /// The operator's own namespace.
     pub(crate) namespace: String,
-    /// The authority and whom everybody believes; new after each change of its Secret.
+    /// The CA and the trust bundle, updated whenever the CA Secret changes.
     pub(crate) trust: watch::Receiver<Arc<Trust>>,
-    /// Calls to Writers.
     pub(crate) writers: Writers,
     pub(crate) recorder: Recorder,
     pub(crate) metrics: Metrics,
 }
 
 impl Context {
-    /// The same, if it is about another object, too. Events that come again within minutes are
-    /// counted, and the first note stays: what it names beside `object` must be `related`.
+    /// Publishes a Kubernetes event. Failures are only logged, because events are informational and
+    /// cannot be created in a terminating namespace.
+    ///
+    /// Events that repeat within minutes are aggregated and keep the first note, so any other
+    /// object that the note names must be passed as `related`.
     pub(crate) async fn publish_event(
         &self,
         object: &ObjectReference,
@@ -59,19 +61,20 @@ impl Context {
     }
 }
 
-/// What the API server said, for people: kube's own text repeats the whole answer.
+/// Returns the API server's error message. The `Display` output of kube includes the whole
+/// response.
 pub(crate) fn said(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error { status.message.clone() } else { error_chain(error) }
 }
 
-/// The authority, as its Secret holds it.
+/// The contents of the CA Secret.
 #[derive(Debug)]
 pub struct Trust {
-    /// Signs.
+    /// The CA that signs certificates.
     pub authority: Authority,
-    /// One root, or two while the authority is exchanged. PEM.
+    /// The PEM trust bundle. It holds one root certificate, or two during a CA rotation.
     pub bundle_pem: String,
-    /// That of the root.
+    /// The trust domain of the root certificate.
     pub trust_domain: String,
 }
 
@@ -86,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    /// Reaches no Writer.
+    /// A connector that refuses every connection.
     struct Unreachable;
 
     #[tonic::async_trait]
@@ -97,7 +100,7 @@ mod tests {
     }
 
     impl Context {
-        /// With this API server, and without Writers.
+        /// Returns a context that uses `client` and cannot reach any Writer.
         pub(crate) fn for_tests(client: kube::Client, settings: Settings) -> Self {
             let life = Duration::from_secs(1 << 20);
             let authority = Authority::generate("test.local", life, &SystemClock).unwrap();

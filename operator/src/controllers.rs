@@ -45,7 +45,8 @@ async fn run_cached(
     let mut tasks = JoinSet::new();
     let cache = cache::watch::start(context, bound, &mut tasks, &shutdown);
     let stop = || shutdown.clone();
-    // Once for all: of several that wait for one store, kube wakes only the last.
+    // Wait here for all controllers, because kube wakes only the last of several waiters on a
+    // store.
     let is_full = tokio::select! {
         biased;
         is_full = cache.wait_for_sync(&shutdown) => is_full,
@@ -64,7 +65,7 @@ async fn run_cached(
     tasks.spawn(subscription::run(Arc::clone(&cache), stop()));
     tasks.spawn(bootstrap::run(Arc::clone(&cache), stop()));
     tasks.spawn(stats::run(Arc::clone(&cache), stop()));
-    // One that ends, ends all: a part that is missing would not be noticed.
+    // Stop everything when one task exits, because a missing controller would go unnoticed.
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {
             tracing::error!(%error, "a controller broke down");

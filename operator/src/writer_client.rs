@@ -1,11 +1,11 @@
-//! [`Writers`]: calls to the `Admin` service of Writers.
+//! The client for the `Admin` service of Writers.
 //!
-//! A replica is called by its name in the headless Service, so that one which is not ready can be
-//! asked too, and only under the identity of exactly that Writer. A call waits a few seconds at
-//! most: the controllers come again.
+//! Replicas are addressed through the headless Service, so that they are reachable while they are
+//! not ready, and must present the identity of the expected Writer. Calls time out after a few
+//! seconds and are retried by the controllers.
 //!
-//! A Writer may run an image of a tenant, so that its answers are limited in time and size. An empty message
-//! has two bytes, and a hundred times as many once it is decoded.
+//! A Writer may run a tenant's image, so its responses are limited in time and size. An empty
+//! message takes two bytes on the wire and a hundred times as much once it is decoded.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -30,21 +30,21 @@ use tonic::{Request, Response, Status};
 
 use crate::metrics::{AdminCall, Metrics};
 
-/// Where replicas serve `Admin`.
+/// The port on which replicas serve `Admin`.
 pub(crate) const ADMIN_PORT: u16 = 7402;
-/// One call, connecting included.
+/// The timeout for one call, including connection setup.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest answer, except that of `WatchStats`. Unit: bytes.
+/// The maximum size of a response, except for `WatchStats`.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Objects that one call of `ListConfig` asks for. As many with the longest names that Kubernetes allows have
-/// less than [`ANSWER_BYTES_MAX`].
+/// The page size of `ListConfig`. A full page fits into [`RESPONSE_BYTES_MAX`] even with the
+/// longest names that Kubernetes allows.
 const PAGE_OBJECTS: u32 = 100;
-/// All pages of a listing. Those of 100,000 streams take some seconds.
+/// The timeout for all pages of a listing. Listing 100,000 streams takes a few seconds.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
-/// A Writer with more streams and subscriptions is given up. The operator keeps about 600 bytes of each.
+/// A listing fails above this many streams and subscriptions. Each takes about 600 bytes of memory.
 const OBJECTS_MAX: usize = 200_000;
 
-/// Opens connections to replicas; clones share them.
+/// A pool of connections to Writer replicas. Clones share the pool.
 #[derive(Clone)]
 pub(crate) struct Writers {
     shared: Arc<Shared>,
@@ -55,11 +55,12 @@ struct Shared {
     cluster_domain: String,
     metrics: Metrics,
     term: Term,
-    /// One connection per `host:port`, opened at the first call and again when it broke.
+    /// One connection per `host:port`, opened on first use and reopened after a failure.
     channels: Mutex<HashMap<String, Channel>>,
 }
 
-/// The term that calls tell, from when on this replica leads; 0 before.
+/// An interceptor that attaches the operator's term to calls. The term is 0 until this replica
+/// leads.
 #[derive(Clone, Debug, Default)]
 struct Term(Arc<AtomicU64>);
 
@@ -73,16 +74,16 @@ impl Interceptor for Term {
     }
 }
 
-/// How a replica is reached.
+/// The method of connecting to a replica.
 enum Dial {
-    /// As the operator, and only if it is the Writer that was meant.
+    /// Mutual TLS with the operator's identity. The peer must be the expected Writer.
     Tls(Tls),
-    /// Whoever answers. For tests.
+    /// No authentication, for tests.
     #[cfg(test)]
     Plain(Arc<dyn Connect>),
 }
 
-/// One replica, to make calls on. Cheap to make; none is kept.
+/// A cheap, short-lived handle for calling one replica.
 #[derive(Clone)]
 pub(crate) struct Replica {
     writers: Writers,
@@ -90,12 +91,11 @@ pub(crate) struct Replica {
     address: String,
 }
 
-/// A stream that was declared.
+/// The result of declaring one stream.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct PutStreamOutcome {
-    /// As it is now.
     pub(crate) stream: pb::StreamInfo,
-    /// Made by this call.
+    /// Whether this call created the stream.
     pub(crate) created: bool,
 }
 
@@ -106,12 +106,12 @@ impl fmt::Debug for Writers {
 }
 
 impl Writers {
-    /// `tls` is the operator's own identity, `cluster_domain` the DNS domain of the cluster.
+    /// Creates a pool that authenticates with `tls` and resolves names under `cluster_domain`.
     pub(crate) fn new(tls: &Tls, cluster_domain: &str, metrics: Metrics) -> Self {
         Self::of(Dial::Tls(tls.clone()), cluster_domain, metrics)
     }
 
-    /// Reaches whoever `connect` does, without any proof.
+    /// Creates a pool that uses `connect` without authentication.
     #[cfg(test)]
     pub(crate) fn plain(connect: Arc<dyn Connect>) -> Self {
         Self::of(Dial::Plain(connect), "k8s.test", Metrics::default())
@@ -123,12 +123,12 @@ impl Writers {
         Self { shared: Arc::new(Shared { dial, cluster_domain, metrics, term, channels }) }
     }
 
-    /// This process leads: its calls say so from now on.
+    /// Attaches `term` to all later calls. Called when this process becomes the leader.
     pub(crate) fn lead(&self, term: OperatorTerm) {
         self.shared.term.0.store(term.get(), Ordering::Release);
     }
 
-    /// The replica `<writer>-writer-<ordinal>`.
+    /// Returns a handle for the replica `<writer>-writer-<ordinal>`.
     pub(crate) fn replica(
         &self,
         namespace: &str,
@@ -158,7 +158,7 @@ impl Writers {
         Ok(Replica { writers: self.clone(), calls, address })
     }
 
-    /// Closes the connections to a Writer that is gone.
+    /// Closes the connections to a deleted Writer.
     pub(crate) fn forget(&self, namespace: &str, writer: &str) {
         let end = format!(".{}", self.peers_host(namespace, writer));
         self.shared.channels.lock().retain(|address, _| {
@@ -178,28 +178,28 @@ impl Writers {
         }
     }
 
-    /// Host of all replicas of a Writer. With the cluster's domain: the resolver does not add it if the
-    /// operator's Pod has few `ndots`.
+    /// Returns the DNS name of the Writer's headless Service. It includes the cluster domain, which
+    /// the resolver does not append if the operator's Pod has a low `ndots`.
     fn peers_host(&self, namespace: &str, writer: &str) -> String {
         format!("{writer}-writer-peers.{namespace}.svc.{}", self.shared.cluster_domain)
     }
 }
 
 impl Replica {
-    /// What it is and does; answered in every state.
+    /// Returns the replica's identity and state. Replicas respond to this call in every state.
     pub(crate) async fn get_info(&self) -> Result<pb::GetInfoResponse, AdminError> {
         self.call(AdminCall::GetInfo, self.calls.clone().get_info(pb::GetInfoRequest {})).await
     }
 
-    /// Founds a cluster of one voter; its node id. Again with the same id changes nothing.
+    /// Bootstraps a single-voter cluster and returns the node id. The call is idempotent.
     pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, AdminError> {
         let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
         Ok(self.call(AdminCall::Bootstrap, self.calls.clone().bootstrap(request)).await?.node_id)
     }
 
-    /// Has an empty replica get the data of a cluster from the object store. It continues by itself, and
-    /// [`Self::get_info`] reports how. `release_streams`: the Kubernetes objects that have declared the
-    /// streams are gone. Again with the same id changes nothing.
+    /// Starts recovering a cluster from the object store onto an empty replica. [`Self::get_info`]
+    /// reports the progress. Set `release_streams` if the Kubernetes objects that declared the
+    /// streams no longer exist. The call is idempotent.
     pub(crate) async fn recover(
         &self,
         cluster_id: [u8; 16],
@@ -212,7 +212,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Declares streams; one result for each, in their order.
+    /// Declares streams and returns one result for each, in request order.
     pub(crate) async fn put_streams(
         &self,
         cluster_id: [u8; 16],
@@ -236,8 +236,8 @@ impl Replica {
         Ok(results.collect())
     }
 
-    /// Deletes a stream for good; how many of its objects are still in the bucket. Asked again
-    /// until it is none.
+    /// Deletes a stream permanently and returns the number of its objects that remain in the
+    /// bucket. Callers repeat the call until that number is zero.
     pub(crate) async fn delete_stream(
         &self,
         cluster_id: [u8; 16],
@@ -252,7 +252,7 @@ impl Replica {
             .objects_left)
     }
 
-    /// Closes a stream for appends, or opens it again.
+    /// Closes a stream for appends, or reopens it.
     pub(crate) async fn set_closed(
         &self,
         cluster_id: [u8; 16],
@@ -268,7 +268,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Declares subscriptions; one result for each, in their order.
+    /// Declares subscriptions and returns one result for each, in request order.
     pub(crate) async fn put_subscriptions(
         &self,
         cluster_id: [u8; 16],
@@ -292,11 +292,8 @@ impl Replica {
         Ok(results.collect())
     }
 
-    /// Removes a subscription that `object` has declared.
-    ///
-    /// # Errors
-    ///
-    /// As [`AdminError`] says; [`AdminError::Conflict`] if another object has declared the name since.
+    /// Deletes the subscription that `object` declared. Fails with [`AdminError::Conflict`] if
+    /// another object has since declared the same name.
     pub(crate) async fn delete_subscription(
         &self,
         cluster_id: [u8; 16],
@@ -314,11 +311,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Passes all that is declared to `take_in`, page by page.
-    ///
-    /// # Errors
-    ///
-    /// As [`AdminError`] says. The pages before the error were taken in; what is absent in them may be there.
+    /// Lists all declarations and passes each page to `on_page`. After an error the pages received
+    /// so far are incomplete, so a missing name does not imply a deletion.
     pub(crate) async fn list_config(
         &self,
         on_page: impl FnMut(Vec<pb::ConfiguredObject>),
@@ -352,7 +346,7 @@ impl Replica {
         }
     }
 
-    /// Numbers of the Writer and what attached pushers say, once.
+    /// Returns one snapshot of the statistics of the Writer and its attached pushers.
     pub(crate) async fn stats(&self) -> Result<pb::WatchStatsResponse, AdminError> {
         let mut calls = self.calls.clone().max_decoding_message_size(STATS_BYTES_MAX);
         let first = async move {
@@ -392,7 +386,8 @@ impl Replica {
         if status.metadata().get_bin(TRAILER).is_some() {
             return Err(AdminError::from_refusal(Refusal::from_status(&status)));
         }
-        // The network, or a program that is not a Writer of ours.
+        // Without the trailer, the error comes from the network or from a server that is not a
+        // Writer.
         self.drop_connection();
         let refusal = Refusal::from_status(&status);
         if refusal.reason() == Reason::Unavailable {
@@ -402,8 +397,8 @@ impl Replica {
         Err(AdminError::from_refusal(refusal))
     }
 
-    /// The next call opens a new connection: it resolves the name again, and shows our newest
-    /// certificate.
+    /// Forces the next call to reconnect, which resolves the name again and presents the operator's
+    /// current certificate.
     fn drop_connection(&self) {
         self.writers.shared.channels.lock().remove(&self.address);
     }
@@ -418,44 +413,45 @@ impl fmt::Debug for Replica {
 #[cfg(test)]
 mod tests;
 
-/// Why a call did not do what was asked; each says what its caller does next.
+/// A failed call to a Writer. The variants are grouped by how the caller should react.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AdminError {
-    /// The names make no identity or address: nobody can have a Writer of this name.
+    /// The names do not form a valid identity or address, so no such Writer can exist.
     #[error("{namespace}/{writer} is not the name of a Writer")]
     InvalidName { namespace: String, writer: String },
-    /// No answer. It may have had its effect all the same. Ask again later.
+    /// No response arrived, although the call may have taken effect. Retry later.
     #[error("no answer from {address}: {message}")]
     Unreachable { address: String, message: String },
-    /// It starts, has no leader, has too much to do, or was called by a later leader of the operator:
-    /// then this process learns soon that it does not lead. Ask again later.
+    /// The Writer is starting, has no leader, is overloaded, or has fenced this operator, which is
+    /// then about to notice that it lost the lease. Retry later.
     #[error("the Writer cannot do it now: {message}")]
     Unavailable { message: String, retry_after: Duration },
-    /// There is no such stream, subscription or object.
+    /// The stream, subscription or object does not exist.
     #[error("{message}")]
     NotFound { message: String },
-    /// Another object or a newer generation has declared the name. Read again and decide again.
+    /// Another object or a newer generation has declared the name. Read the state again.
     #[error("{message}")]
     Conflict { message: String },
-    /// It belongs to another cluster id: its volume is not the one we know.
+    /// The replica has a different cluster id, so it runs on an unexpected volume.
     #[error("{message}")]
     OtherCluster { message: String },
-    /// The request can never be right. A person changes the object.
+    /// The request can never succeed. The user has to change the object.
     #[error("{message}")]
     Invalid { message: String },
-    /// The build of this Writer does not know the call.
+    /// This version of the Writer does not implement the call.
     #[error("{message}")]
     Unimplemented { message: String },
-    /// The operator may not call it: its certificate is not believed.
+    /// The Writer does not trust the operator's certificate.
     #[error("{message}")]
     Denied { message: String },
-    /// The Writer or its data are broken, or it breaks the rules of the calls. A person looks.
+    /// The Writer or its data is damaged, or it violates the protocol. This needs manual
+    /// investigation.
     #[error("{message}")]
     Internal { message: String },
 }
 
 impl AdminError {
-    /// Whether the same call may succeed later, without anybody changing anything.
+    /// Returns whether the same call may succeed later without intervention.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Unavailable { .. })
     }

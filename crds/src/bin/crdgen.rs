@@ -1,4 +1,4 @@
-//! Writes the generated files into the checkout. Run it after each change of a type.
+//! Regenerates the CRD manifests in the repository. Run it after changing a type.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ fn main() -> anyhow::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for dir in [PLAIN, CHART] {
         let dir = root.join(dir);
-        // Files of kinds that are gone go too.
+        // Start from an empty directory, so that the files of removed kinds are deleted.
         if dir.exists() {
             fs::remove_dir_all(&dir).with_context(|| format!("empty {}", dir.display()))?;
         }

@@ -1,4 +1,4 @@
-//! Conditions keep their time as long as their status stays.
+//! Tests that `lastTransitionTime` changes only with the status.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use pyramid_crds::condition::{ConditionStatus, Observation, is_true, reasons, types};
@@ -8,7 +8,7 @@ fn time(text: &str) -> Time {
     serde_json::from_value(json!(text)).unwrap()
 }
 
-/// `Ready`, as it was said at noon of the first.
+/// Returns a `Ready` condition that last changed at noon on January 1.
 fn ready(status: &str) -> Vec<Condition> {
     vec![Condition {
         type_: types::READY.into(),

@@ -1,4 +1,4 @@
-//! The types, the files for `kubectl` and the templates for Helm are one.
+//! Tests that the plain manifests and the Helm templates match the types.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use serde_json::Value;
 /// Client-side apply copies an object into an annotation, which must stay far below 256 KiB.
 const FILE_LEN_MAX: usize = 100_000;
 
-/// Texts by name of the files in a folder of the checkout.
+/// Returns the contents of each file in a directory of the repository, by name.
 fn on_disk(dir: &str) -> BTreeMap<String, String> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir);
     fs::read_dir(dir)
@@ -47,8 +47,7 @@ fn what_is_read_back_is_what_was_derived() {
     }
 }
 
-/// All copies hold the same specification, text for text; only the template has actions, and only
-/// around it.
+/// Both copies have an identical `spec`, and it contains no template actions.
 #[test]
 fn templates_hold_the_same_specification() {
     let plain = on_disk(PLAIN);
@@ -68,7 +67,7 @@ fn files_are_small() {
     }
 }
 
-/// Helm tells of a field that the API server would drop without a word.
+/// The values schema lets Helm reject unknown fields, which the API server would silently drop.
 #[test]
 fn the_values_of_the_chart_know_each_field_of_the_default_writer() {
     let values = on_disk("helm/pyramid").remove("values.schema.json").unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the definitions, as they are installed.
+//! Tests of the generated `CustomResourceDefinition`s.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,

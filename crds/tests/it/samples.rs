@@ -1,9 +1,9 @@
-//! The samples under `samples/`, run through the rules with defaults applied.
+//! Validates the manifests in `samples/` against the CEL rules, with defaults applied.
 //!
-//! `accept` and `reject` hold one new object a file; the two `-update` folders hold an object and
-//! what it is changed to. A rejected one says in its first line which text the refusal holds, and
-//! whether a rule or the rest of the schema refuses it. The latter only the server can judge: here
-//! they must pass the rules, so that they are wrong in one way alone.
+//! Each file in `accept` and `reject` holds one new object. Files in the `-update` directories hold
+//! an object and its update. The first line of a rejected sample gives the expected error and
+//! whether a CEL rule or the schema produces it. Only a real API server checks the schema, so those
+//! samples must pass the rules here, which shows that they have exactly one error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,12 +19,12 @@ const BY_SCHEMA: &str = "# rejected by the schema: ";
 struct Sample {
     name: String,
     text: String,
-    /// One object, or an object and its successor.
+    /// One object, or an object and its update.
     objects: Vec<Value>,
 }
 
 impl Sample {
-    /// What the first line says behind a mark.
+    /// Returns the rest of the first line if it starts with `prefix`.
     fn header(&self, prefix: &str) -> Option<&str> {
         self.text.lines().next().and_then(|line| line.strip_prefix(prefix))
     }
@@ -47,7 +47,7 @@ fn samples(dir: &str) -> Vec<Sample> {
     samples
 }
 
-/// Schemas by kind.
+/// Returns the schema of each kind.
 fn schemas() -> BTreeMap<String, Value> {
     definition::all()
         .into_iter()
@@ -59,7 +59,7 @@ fn schemas() -> BTreeMap<String, Value> {
         .collect()
 }
 
-/// The messages of the rules that refuse the last object of a sample, after what came before it.
+/// Returns the messages of the rules that the sample's last object violates.
 fn violations(sample: &Sample) -> Vec<String> {
     let (new, old) = sample.objects.split_last().unwrap();
     let schema = &schemas()[new["kind"].as_str().unwrap()];
@@ -90,7 +90,7 @@ fn rules_refuse_what_is_wrong_and_say_why() {
     }
 }
 
-/// The control of each refused update: the object before it is right.
+/// This shows that a rejected update fails because of the change, not because of the original.
 #[test]
 fn what_is_updated_was_right_before() {
     for dir in ["accept-update", "reject-update"] {
@@ -128,7 +128,7 @@ fn every_rule_has_a_sample_that_it_refuses() {
     assert_eq!(sampled, rules);
 }
 
-/// What the server lets through, the operator can read: nothing is lost on the way.
+/// The operator can decode every accepted object without losing a field.
 #[test]
 fn accepted_samples_are_read_by_the_types() {
     for sample in samples("accept") {
@@ -153,7 +153,7 @@ fn accepted_samples_are_read_by_the_types() {
     }
 }
 
-/// Fails if something of `part` is missing in `whole`. A number may have become its text.
+/// Asserts that `whole` contains all of `part`. A number may have been converted to a string.
 fn assert_contains(whole: &Value, part: &Value, place: &str) {
     match part {
         Value::Object(fields) => {

@@ -1,9 +1,9 @@
-//! What the server refuses or would do silently, looked for in every schema.
+//! Checks every schema for constructs that the API server would reject or silently mishandle.
 
 use pyramid_crds::definition;
 use serde_json::{Value, json};
 
-/// Calls with the path and each schema in a schema, itself included.
+/// Calls `visit` with the path of `schema` and of each subschema.
 fn each(path: &str, schema: &Value, visit: &mut impl FnMut(&str, &Value)) {
     visit(path, schema);
     for keyword in ["items", "additionalProperties"] {
@@ -25,7 +25,7 @@ fn schemas() -> Vec<(String, Value)> {
         .collect()
 }
 
-/// Everything that is wrong, one line each; and how many schemas were looked at.
+/// Returns the number of checked schemas and one line per problem.
 fn problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec<String>) {
     let (mut count, mut found) = (0, Vec::new());
     for (plural, schema) in schemas() {
@@ -65,7 +65,7 @@ fn nothing_is_nullable() {
 
 #[test]
 fn lists_of_specs_are_bounded_and_merged_by_key() {
-    // Lists of kinds that Kubernetes itself has declared.
+    // These lists come from Kubernetes types.
     let foreign = |path: &str| path.contains(".selector.") || path.contains(".tolerations[]");
     assert_no_problems(|path, schema| {
         let ours = schema["type"] == "array" && !foreign(path);
@@ -75,7 +75,7 @@ fn lists_of_specs_are_bounded_and_merged_by_key() {
     });
 }
 
-/// The operator keeps all objects in memory.
+/// The limits protect the operator, which caches all objects in memory.
 #[test]
 fn everything_in_a_spec_has_a_greatest_size() {
     assert_no_problems(|path, schema| {
@@ -89,7 +89,7 @@ fn everything_in_a_spec_has_a_greatest_size() {
     });
 }
 
-/// A selector that the operator cannot read keeps a Subscription as it was declared before.
+/// With an invalid selector, a Subscription would silently keep its previous declaration.
 #[test]
 fn a_selector_takes_only_operators_that_exist() {
     let (_, schema) = schemas().remove(2);

@@ -1,6 +1,8 @@
-//! The ConfigMap `pyramid-bootstrap` of each namespace that uses Pyramid.
+//! The controller that maintains the ConfigMap `pyramid-bootstrap` in each namespace that uses
+//! Pyramid.
 //!
-//! It stays when nothing of its namespace is left: pods that still run would lose whom they believe.
+//! The ConfigMap is kept after the namespace's last object is deleted, because running Pods still
+//! need its trust bundle.
 
 mod render;
 
@@ -38,21 +40,20 @@ use crate::settings::Settings;
 
 pub(crate) use render::place;
 
-/// ConfigMaps that are written at the same time.
+/// The number of ConfigMaps that are written concurrently.
 const CONCURRENCY: u16 = 2;
-/// What is known of an object store's authorities is read again after this long.
+/// How long the CA bundle of an object store is cached.
 const CA_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Most that is written: the API server takes 1 MiB, with the names of the keys. Unit: bytes.
+/// The limit for the ConfigMap's values. The API server allows 1 MiB including the keys.
 const DATA_BYTES_MAX: usize = (1 << 20) - 1024;
 
-/// What the controller works with.
 struct Reconciler {
     cache: Arc<Cache>,
     object_store_cas: Mutex<HashMap<WriterName, CachedCa>>,
     throttle: Throttle,
 }
 
-/// What a Writer's ConfigMap said.
+/// The cached contents of a Writer's CA ConfigMap.
 #[derive(Clone)]
 struct CachedCa {
     read_at: Instant,
@@ -97,7 +98,7 @@ impl Reconciler {
         let cache = &self.cache;
         let before = cache.bootstrap_of(namespace).unwrap_or_default();
         let mut unresolved = Unresolved::default();
-        // Held, not copied: there may be thousands.
+        // There may be thousands of Streams, so they are borrowed instead of cloned.
         let all_streams = cache.stores.streams.state();
         let mut streams: Vec<&Stream> = Vec::new();
         for guarded in &all_streams {
@@ -110,7 +111,7 @@ impl Reconciler {
             if is_visible_in(stream, namespace)
                 && let Some(writer) = WriterName::bound_to(stream)
             {
-                // It may not be readable, or not take the Stream any more.
+                // The Writer may be undecodable, or may no longer allow the Stream.
                 if cache.writer(&writer).is_some() {
                     unresolved.streams.insert(full_name());
                 }
@@ -133,7 +134,7 @@ impl Reconciler {
             if is_ambiguous || writer_exists {
                 unresolved.subscriptions.insert(guarded.name_any());
             }
-            // What is in doubt stays with the Writer in which it is declared.
+            // An ambiguous Subscription stays with the Writer in which it is already declared.
             let is_published = before.subscriptions.contains_key(&guarded.name_any());
             subscriptions.extend(writer.filter(|_| !is_ambiguous || !is_published));
         }
@@ -146,7 +147,7 @@ impl Reconciler {
         let mut bootstrap = self.render(&streams, &subscriptions).await?;
         carry_over(&mut bootstrap, &before, &unresolved);
         let bundle = cache.context.trust.borrow().bundle_pem.clone();
-        // The trust bundle always has its room: without it no pusher of the namespace gets far.
+        // Space for the trust bundle is always reserved, because no pusher can work without it.
         let bootstrap = fit_into(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
         if bootstrap.omitted > before.omitted {
             let omitted = bootstrap.omitted;
@@ -161,7 +162,7 @@ impl Reconciler {
         Ok(Action::requeue(with_jitter(&retry_key(object), 0, wait)))
     }
 
-    /// What the objects say; the same ones give the same.
+    /// Renders the configuration. The result depends only on the given objects.
     async fn render(
         &self,
         streams: &[&Stream],
@@ -206,8 +207,8 @@ impl Reconciler {
         }
     }
 
-    /// The authorities of the object store. A ConfigMap that is not there is the Writer's trouble
-    /// and no reason to tell a namespace nothing at all.
+    /// Returns the CA bundle of the Writer's object store. A missing ConfigMap is reported on the
+    /// Writer and must not block the rest of the namespace's configuration.
     async fn object_store_ca(&self, writer: &Writer) -> Result<Option<String>, Error> {
         let name = WriterName::of(writer);
         let Some(reference) = readable_ca_ref(writer, &self.cache.context.settings) else {
@@ -235,16 +236,18 @@ impl Reconciler {
     }
 }
 
-/// The ConfigMap with the authorities of a Writer's object store. Where no Writer may be, we may not
-/// read it: a Stream that names such a Writer, and lists the accounts of another namespace, would
-/// keep that one from being told anything.
+/// Returns the reference to the object store's CA ConfigMap if the operator may read it.
+///
+/// The operator has no access outside the Writer namespaces. Without this check, a Stream that
+/// names such a Writer and lists accounts of another namespace would block that namespace's
+/// updates.
 fn readable_ca_ref<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a LocalRef> {
     let reference = writer.spec.object_storage.ca_config_map_ref.as_ref()?;
     settings.enables(writer.namespace().as_deref()?).then_some(reference)
 }
 
-/// What keeps an object from being `Ready` that pushers of its namespace do not find: it has no entry
-/// in the ConfigMap, which may be full.
+/// Returns the `Ready` condition of an object that has no entry in the ConfigMap, so that the
+/// pushers in its namespace cannot find it.
 pub(crate) fn no_entry(is_full: bool) -> DesiredCondition {
     if is_full {
         let text = format!(
@@ -258,28 +261,27 @@ pub(crate) fn no_entry(is_full: bool) -> DesiredCondition {
     }
 }
 
-/// Nothing can be created in a namespace that goes, and nothing needs to be.
+/// Returns whether the namespace is terminating or deleted, in which case it needs no ConfigMap.
 fn is_namespace_deleted(status: &kube::core::Status) -> bool {
     status.is_not_found() || (status.is_forbidden() && status.message.contains("being terminated"))
 }
 
-/// Shortest time between two passes over one namespace. Each pass reads all Streams, and may write
-/// the whole ConfigMap.
+/// The minimum interval between two reconciliations of a namespace. Each one scans all Streams and
+/// may rewrite the whole ConfigMap.
 const THROTTLE_PERIOD: Duration = Duration::from_secs(1);
 
-/// When each namespace had its last pass.
+/// Coalesces bursts of changes by tracking when each namespace was last reconciled.
 #[derive(Debug, Default)]
 pub(super) struct Throttle(Mutex<HashMap<String, Instant>>);
 
 impl Throttle {
-    /// Counts a pass over the namespace.
     pub(super) fn record(&self, namespace: &str) {
         let mut passes = self.0.lock();
         passes.retain(|_, read_at| read_at.elapsed() < THROTTLE_PERIOD);
         passes.insert(namespace.to_owned(), Instant::now());
     }
 
-    /// How long the next pass has to wait.
+    /// Returns how long the next reconciliation of the namespace has to wait.
     pub(super) fn wait(&self, namespace: &str) -> Option<Duration> {
         let passes = self.0.lock();
         let wait = THROTTLE_PERIOD.saturating_sub(passes.get(namespace)?.elapsed());

@@ -1,9 +1,8 @@
-//! Streams, Subscriptions, Writers and the namespaces they lie in, each watched once; and which of
-//! them are looked at again when something changes.
+//! The [`Cache`] of cluster state that the Stream, Subscription, bootstrap and statistics
+//! controllers share.
 //!
-//! The four controllers behind it share everything here: [`stream`], [`subscription`],
-//! [`bootstrap`] and [`stats`]. None of them starts before all caches hold the whole cluster: an
-//! object that is absent from a cache that is not full looks like one that was deleted.
+//! Each kind is watched once. The [`watch`] module fills the stores and adds the objects that a
+//! change affects to the work queues.
 
 pub(crate) mod declarations;
 pub(crate) mod retries;
@@ -14,7 +13,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::core::{DeserializeGuard, PartialObjectMeta};
 use kube::runtime::events::EventType;
@@ -30,44 +28,41 @@ use self::declarations::{DeclarationCache, ObjectKey};
 use self::retries::Retries;
 use self::writers::{Availability, StreamBindings, WriterName, WriterTarget};
 use crate::context::Context;
-use crate::controllers::{stream, subscription};
 use crate::writer_client::{AdminError, Replica};
 
-/// What every controller here works with.
+/// The shared state of the controllers that reconcile from watches.
 pub(crate) struct Cache {
     pub(crate) context: Arc<Context>,
     pub(crate) stores: Stores,
     pub(crate) queues: Queues,
-    /// What Writers are known to hold.
     pub(crate) declarations: DeclarationCache,
-    /// How often in a row what has failed.
     pub(crate) retries: Retries,
-    /// Objects that were deleted: Writers may still hold them.
+    /// Deleted objects whose declarations may still exist in Writers.
     pub(crate) deleted: DeletedObjects,
     bound: Arc<StreamBindings>,
     bootstraps: Mutex<ParsedBootstraps>,
 }
 
-/// Newest state of the cluster.
+/// The latest observed state of the cluster.
 pub(crate) struct Stores {
     pub(crate) streams: Store<DeserializeGuard<Stream>>,
     pub(crate) subscriptions: Store<DeserializeGuard<Subscription>>,
     pub(crate) writers: Store<DeserializeGuard<Writer>>,
     pub(crate) namespaces: Store<PartialObjectMeta<Namespace>>,
-    /// The ConfigMaps `pyramid-bootstrap`.
+    /// The `pyramid-bootstrap` ConfigMaps.
     pub(crate) bootstraps: Store<ConfigMap>,
 }
 
-/// What is looked at next.
+/// The objects that are waiting to be reconciled.
 #[derive(Default)]
 pub(crate) struct Queues {
     pub(crate) streams: Arc<Queue<DeserializeGuard<Stream>>>,
     pub(crate) subscriptions: Arc<Queue<DeserializeGuard<Subscription>>>,
-    /// Their `pyramid-bootstrap`.
+    /// The namespaces whose `pyramid-bootstrap` may need an update.
     pub(crate) namespaces: Arc<Queue<PartialObjectMeta<Namespace>>>,
 }
 
-/// Names of deleted objects, each once, until [`stats`] has taken them.
+/// The set of deleted objects that the statistics controller has not cleaned up yet.
 #[derive(Default)]
 pub(crate) struct DeletedObjects {
     names: Mutex<BTreeSet<ObjectKey>>,
@@ -75,7 +70,7 @@ pub(crate) struct DeletedObjects {
     retry: Notify,
 }
 
-/// `bootstrap.json` of each namespace, read once per version of its ConfigMap.
+/// The parsed `bootstrap.json` of each namespace, with the resource version of its ConfigMap.
 type ParsedBootstraps = std::collections::HashMap<String, (Option<String>, Arc<Bootstrap>)>;
 
 impl DeletedObjects {
@@ -84,17 +79,17 @@ impl DeletedObjects {
         self.added.notify_one();
     }
 
-    /// What failed before is tried again at once.
+    /// Requests an immediate retry of all failed cleanups.
     pub(crate) fn retry_now(&self) {
         self.retry.notify_one();
     }
 
-    /// Waits for [`Gone::try_again`].
+    /// Waits for a call to [`Self::retry_now`].
     pub(crate) async fn retry_requested(&self) {
         self.retry.notified().await;
     }
 
-    /// Takes all, as soon as there is one.
+    /// Waits until the set is not empty, and drains it.
     pub(crate) async fn take(&self) -> Vec<ObjectKey> {
         loop {
             let names = std::mem::take(&mut *self.names.lock());
@@ -120,7 +115,7 @@ impl Cache {
         }
     }
 
-    /// Waits until every cache holds the whole cluster; false if it is shut down before.
+    /// Waits until every store has synced. Returns false if `shutdown` comes first.
     pub(crate) async fn wait_for_sync(&self, shutdown: &CancellationToken) -> bool {
         let Stores { streams, subscriptions, writers, namespaces, bootstraps } = &self.stores;
         let synced = async {
@@ -153,27 +148,27 @@ impl Cache {
         self.stores.writers.get(&ObjectRef::new(&name.name).within(&name.namespace))
     }
 
-    /// Whether the Writer takes appends. One that is not there is spoken of elsewhere.
+    /// Returns whether the Writer accepts appends. A missing Writer is reported by another
+    /// condition.
     pub(crate) fn availability(&self, writer: Option<&WriterName>) -> Availability {
         let found = writer.and_then(|name| self.writer(name));
         let found = found.as_ref().and_then(|guarded| guarded.0.as_ref().ok());
         found.map_or(Availability::Up, |writer| Availability::of(writer, jiff::Timestamp::now()))
     }
 
-    /// Whether nothing can be created in the namespace any more.
     pub(crate) fn is_terminating(&self, namespace: &str) -> bool {
         let found = self.stores.namespaces.get(&ObjectRef::new(namespace));
         found.is_some_and(|found| found.metadata.deletion_timestamp.is_some())
     }
 
-    /// The uid of a namespace. Empty: the cache does not have it yet. Its arrival brings another look at all
-    /// that is in it.
+    /// Returns the UID of a namespace, or an empty string if it is not cached yet. When the
+    /// namespace arrives, all objects in it are reconciled again.
     pub(crate) fn namespace_uid(&self, namespace: &str) -> String {
         let found = self.stores.namespaces.get(&ObjectRef::new(namespace));
         found.and_then(|found| found.metadata.uid.clone()).unwrap_or_default()
     }
 
-    /// What the ConfigMap of a namespace says now.
+    /// Returns the current contents of the namespace's `pyramid-bootstrap`.
     pub(crate) fn bootstrap_of(&self, namespace: &str) -> Option<Arc<Bootstrap>> {
         let key = ObjectRef::new(pyramid_protocol::bootstrap::CONFIG_MAP).within(namespace);
         let map = self.stores.bootstraps.get(&key);
@@ -187,13 +182,13 @@ impl Cache {
             return Some(Arc::clone(known));
         }
         let text = map.data.as_ref()?.get(BOOTSTRAP_KEY)?;
-        // What cannot be read was not written by us, and is about to be written again.
+        // Unparsable contents were not written by the operator and are about to be overwritten.
         let bootstrap = Arc::new(Bootstrap::from_json(text).ok()?);
         parsed.insert(namespace.to_owned(), (version, Arc::clone(&bootstrap)));
         Some(bootstrap)
     }
 
-    /// The Writers that take declarations.
+    /// Returns the Writers that have been bootstrapped and therefore accept declarations.
     pub(crate) fn bootstrapped(&self) -> Vec<WriterTarget> {
         let writers = self.stores.writers.state();
         let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
@@ -222,7 +217,7 @@ impl Cache {
     }
 }
 
-/// A set, so that it never holds more than there are objects, and whoever adds never waits.
+/// A deduplicating work queue. It is bounded by the number of objects, so adding never blocks.
 pub(crate) struct Queue<K: Resource<DynamicType = ()>> {
     waiting: Mutex<HashSet<ObjectRef<K>>>,
     added: Notify,
@@ -248,11 +243,12 @@ impl<K: Resource<DynamicType = ()> + 'static> Queue<K> {
         self.added.notify_one();
     }
 
-    /// What is added, in no order, for one reader. It does not end.
+    /// Returns an endless stream of the queued objects, in no particular order, for a single
+    /// consumer.
     pub(crate) fn stream(
         self: Arc<Self>,
-    ) -> impl Stream<Item = Result<ObjectRef<K>, Infallible>> + Send {
-        stream::unfold((self, Vec::new()), |(queue, mut taken)| async move {
+    ) -> impl futures::Stream<Item = Result<ObjectRef<K>, Infallible>> + Send {
+        futures::stream::unfold((self, Vec::new()), |(queue, mut taken)| async move {
             loop {
                 if let Some(next) = taken.pop() {
                     return Some((Ok(next), (queue, taken)));
@@ -266,8 +262,8 @@ impl<K: Resource<DynamicType = ()> + 'static> Queue<K> {
     }
 }
 
-/// The namespaces of which a service account may use the Stream: those of its lists, and its own,
-/// whose Subscriptions may read it.
+/// Returns the namespaces whose service accounts may use the Stream. These are the namespaces in
+/// its access lists and its own, whose Subscriptions may always read it.
 pub(crate) fn namespaces_of(stream: &Stream) -> BTreeSet<String> {
     let own = stream.namespace().unwrap_or_default();
     let spec = &stream.spec;
@@ -299,7 +295,7 @@ mod tests {
         taken.sort();
         assert_eq!(taken, ["a", "b"]);
         assert!(stream.next().now_or_never().is_none());
-        // What was taken may be added again, also while somebody waits.
+        // A dequeued object can be queued again, even while the consumer is waiting.
         queue.push(a.clone());
         assert_eq!(stream.next().await.unwrap().unwrap(), a);
     }

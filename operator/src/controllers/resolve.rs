@@ -1,4 +1,4 @@
-//! Which Streams a Subscription has, and in which Writer they lie.
+//! Resolves the Streams of a Subscription and the Writer that holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,58 +12,56 @@ use pyramid_crds::{Stream, Subscription};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::writers::WriterName;
 
-/// Where the Streams come from. They are shared, not copied: there may be thousands. One that cannot be read
-/// counts as absent.
+/// A source of Streams. They are shared instead of cloned because there may be thousands. A Stream
+/// that cannot be decoded counts as missing.
 pub(crate) trait Streams {
-    /// The Stream of this name.
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>>;
-    /// All of a namespace.
     fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>>;
 }
 
-/// One Stream of a Subscription.
+/// The state of one resolved Stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Resolved {
-    /// `None`: it is not bound yet.
+    /// The Stream's Writer, or `None` if it is not bound yet.
     pub(crate) writer: Option<WriterName>,
-    /// Its Writer knows it.
+    /// Whether the Stream is declared in its Writer.
     pub(crate) is_programmed: bool,
 }
 
-/// All Streams of a Subscription.
+/// The result of resolving a Subscription's references and selector.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resolution {
-    /// By namespace and name.
+    /// The resolved Streams by namespace and name.
     pub(crate) streams: BTreeMap<(String, String), Resolved>,
-    /// Named, and not there: `namespace/name`.
+    /// Referenced Streams that do not exist, as `namespace/name`.
     pub(crate) missing: BTreeSet<String>,
-    /// Named, there, and not open to this Subscription.
+    /// Referenced Streams that do not permit this Subscription to read them.
     pub(crate) forbidden: BTreeSet<String>,
-    /// What is wrong with the selector.
+    /// The error if the selector is invalid.
     pub(crate) bad_selector: Option<String>,
 }
 
 impl Resolution {
-    /// The Writers in which the Streams lie.
+    /// Returns the Writers that hold the Streams.
     pub(crate) fn writers(&self) -> BTreeSet<&WriterName> {
         self.streams.values().filter_map(|stream| stream.writer.as_ref()).collect()
     }
 
-    /// Nobody can say which Streams are meant, or in which Writer it shall be. Who delivers already
-    /// goes on as declared, so that a slip in the spec stops no deliveries.
+    /// Returns whether the set of Streams or their Writer cannot be determined. The existing
+    /// declaration is then left unchanged, so that a mistake in the spec does not stop delivery.
     pub(crate) fn is_ambiguous(&self) -> bool {
         self.bad_selector.is_some() || self.writers().len() > 1
     }
 
-    /// The one Writer that has all that are bound. `None`: there is none, or more than one.
+    /// Returns the Writer of the bound Streams, or `None` unless there is exactly one.
     pub(crate) fn writer(&self) -> Option<&WriterName> {
         let mut writers = self.writers().into_iter();
         writers.next().filter(|_| writers.next().is_none())
     }
 }
 
-/// Named and selected ones joined; a name that stands twice, with and without its namespace, counts
-/// once.
+/// Returns the union of the referenced and the selected Streams. A Stream that is referenced both
+/// with and without its namespace counts once.
 pub(crate) fn resolve(subscription: &Subscription, streams: &impl Streams) -> Resolution {
     let own = subscription.namespace().unwrap_or_default();
     let mut resolution = Resolution::default();
@@ -106,9 +104,9 @@ fn resolved(stream: &Stream) -> Resolved {
     Resolved { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
 }
 
-/// Whether the Stream lets all service accounts of the Subscription read it. Whoever attaches to a
-/// Subscription may read its Streams, so one that is open to a whole namespace needs an entry for
-/// the whole namespace.
+/// Returns whether the Stream permits all of the Subscription's service accounts to read it. Any
+/// account that can attach to a Subscription can read its Streams, so a Subscription that is open
+/// to a whole namespace needs a wildcard entry.
 fn permits(stream: &Stream, subscription: &Subscription) -> bool {
     let namespace = subscription.namespace().unwrap_or_default();
     let own = stream.namespace().unwrap_or_default();
@@ -128,7 +126,6 @@ fn permits(stream: &Stream, subscription: &Subscription) -> bool {
             .is_some_and(|names| names.iter().all(|name| accounts.contains(name.as_str())))
 }
 
-/// The Streams of the caches.
 impl Streams for Cache {
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
         self.stream(namespace, name)

@@ -1,10 +1,10 @@
-//! Numbers from the Writers: into status of Writers, Streams and Subscriptions; and the drift check.
+//! The controller that polls Writers for statistics, detects drift, and cleans up orphaned
+//! declarations.
 //!
-//! Two loops read what each Writer holds and what its pushers say: one for the Writers that answer quickly,
-//! and one for the others, so that a slow Writer of one tenant holds up no other one. An object whose
-//! declaration is not as it was put is looked at again. One loop settles what Writers hold of objects that
-//! are gone. Each kind of object has a loop that writes its numbers, at a pace that the API server does not
-//! feel: Writers and Subscriptions do not wait for Streams, which may be many.
+//! Two loops poll the Writers, one for fast and one for slow ones, so that one tenant's slow Writer
+//! does not delay the others. Objects whose declaration has drifted are requeued. A third loop
+//! cleans up after deleted objects. Each kind has its own rate-limited loop for status updates, so
+//! that Writers and Subscriptions do not wait behind a large number of Streams.
 
 mod delivery;
 mod orphans;
@@ -39,22 +39,22 @@ use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUp
 use crate::controllers::subscription::is_paused;
 use crate::metrics::Controller;
 
-/// Writers whose names are settled at the same time.
+/// The number of Writers that are cleaned up concurrently.
 const CONCURRENCY: usize = 8;
-/// A Writer that needs more time is asked apart from the others.
+/// A Writer that takes longer to respond moves to the slow lane.
 const QUICK_POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// For how long it is.
+/// How long a Writer stays in the slow lane.
 const SLOW_LANE_PERIOD: Duration = Duration::from_secs(300);
-/// Writers are asked at least this often. Unit: seconds.
+/// The maximum interval between two polls of a Writer.
 const POLL_SECONDS_MAX: u32 = 10;
 
-/// What the pushers of one Writer say.
+/// The reports of the pushers that are attached to one Writer.
 type Pushers = Arc<Vec<pb::AttachedPusher>>;
 
-/// What pushers say, by Writer; `None`: the Writer did not answer.
+/// The pusher reports of each Writer, or `None` if it did not respond.
 type PusherReports = BTreeMap<WriterName, Option<Pushers>>;
 
-/// The Writers that a loop asks.
+/// The group of Writers that one loop polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lane {
     Quick,
@@ -62,7 +62,7 @@ enum Lane {
 }
 
 impl Lane {
-    /// Writers that are asked at the same time. An answer may take 50 MiB once it is decoded.
+    /// Returns the number of concurrent polls. A decoded response may take 50 MiB.
     fn concurrency(self) -> usize {
         match self {
             Self::Quick => 2,
@@ -71,13 +71,13 @@ impl Lane {
     }
 }
 
-/// How a Writer has answered.
+/// The results of recent polls of one Writer.
 #[derive(Clone, Copy, Debug, Default)]
 struct PollState {
-    /// When it was too slow for the others.
+    /// The last time that the Writer exceeded [`QUICK_POLL_TIMEOUT`].
     slow: Option<Instant>,
     is_unreachable: bool,
-    /// When its names were compared with the objects.
+    /// The last time that its declarations were checked for orphans.
     checked: Option<Instant>,
 }
 
@@ -88,12 +88,11 @@ impl PollState {
     }
 }
 
-/// By Writer.
 #[derive(Default)]
 struct PollStates(Mutex<HashMap<WriterTarget, PollState>>);
 
 impl PollStates {
-    /// The Writers of a lane, among all.
+    /// Returns the Writers that belong to `lane`, and forgets those that no longer exist.
     fn of_lane(&self, lane: Lane, mut bootstrapped: Vec<WriterTarget>) -> Vec<WriterTarget> {
         let mut states = self.0.lock();
         states.retain(|writer, _| bootstrapped.contains(writer));
@@ -102,7 +101,6 @@ impl PollStates {
         bootstrapped
     }
 
-    /// Changes the history of a Writer.
     fn change<T>(&self, writer: &WriterTarget, change: impl FnOnce(&mut PollState) -> T) -> T {
         let mut states = self.0.lock();
         change(states.entry(writer.clone()).or_default())
@@ -161,7 +159,7 @@ async fn poll_writers(
     }
 }
 
-/// [`ask_one`], unless the Writer is too slow for its lane: then it is asked in the other one.
+/// Polls a Writer. One that exceeds the timeout of the quick lane is moved to the slow lane.
 async fn poll_with_timeout(
     cache: &Cache,
     states: &PollStates,
@@ -179,7 +177,7 @@ async fn poll_with_timeout(
     }
 }
 
-/// Draws the consequences of an answer, or of none.
+/// Records the result of a poll, schedules cleanups, and detects that a Writer is reachable again.
 fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_responded: bool) {
     let drift = Duration::from_secs(cache.context.settings.waits.drift_seconds.into());
     let (is_due, has_recovered) = states.change(writer, |state| {
@@ -204,14 +202,15 @@ fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_re
     }
 }
 
-/// One Writer: what it holds, and what its pushers say. `None`: it did not answer.
+/// Refreshes a Writer's declarations and returns its pusher reports, or `None` if it did not
+/// respond.
 async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Pushers> {
     let start = Instant::now();
     let writers = &cache.context.writers;
     let polled = async {
         let differs = cache.declarations.read(writers, writer).await?;
         let stats = writer.replica(writers)?.stats().await?;
-        Ok::<_, crate::AdminError>((differs, stats))
+        Ok::<_, AdminError>((differs, stats))
     };
     let polled = polled.await;
     cache.context.metrics.reconciled(Controller::Stats, polled.is_ok(), start.elapsed());
@@ -258,7 +257,7 @@ async fn clean_up(cache: &Cache) {
     }
 }
 
-/// Writer by Writer, side by side: one that is silent holds up its own names only.
+/// Cleans up Writers concurrently, so that an unresponsive one delays only its own declarations.
 async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut RetryQueue) {
     let bootstrapped = cache.bootstrapped();
     let mut by_writer: Vec<BoxFuture<'_, Vec<(ObjectKey, Duration)>>> = Vec::new();
@@ -278,7 +277,7 @@ async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut Re
     }
 }
 
-/// What kind of failure it was, and how long the name waits now.
+/// Cleans up one declaration. On failure, returns the class of the failure and the retry delay.
 async fn clean_up_in(
     cache: &Cache,
     writer: &WriterTarget,
@@ -293,8 +292,8 @@ async fn clean_up_in(
     })
 }
 
-/// Tries one name after the other; answers with those that are left, and how long each waits. The
-/// first that fails in passing is the last that is tried: whoever is silent is so for all of them.
+/// Cleans up `names` sequentially and returns the failed ones with their retry delays. Stops at the
+/// first transient failure, because an unreachable server would fail for the rest too.
 async fn in_order<'a>(
     names: Vec<ObjectKey>,
     clean_up: impl Fn(ObjectKey) -> BoxFuture<'a, Result<(), (Failure, Duration)>>,
@@ -316,7 +315,6 @@ fn cleanup_key(name: &ObjectKey) -> String {
     format!("gone {:?} {name}", name.kind)
 }
 
-/// The pace of one loop that writes.
 fn new_throttle(cache: &Cache) -> WriteThrottle {
     WriteThrottle::new(Duration::from_secs(cache.context.settings.waits.stats_seconds.into()))
 }
@@ -382,7 +380,7 @@ async fn write_stream(
     write_stats(cache, throttle, stream, status, stream_fields(numbers)).await;
 }
 
-/// Writes numbers into the status of an object, if they differ and it is time.
+/// Writes statistics to an object's status if they have changed and the throttle allows it.
 async fn write_stats<K>(
     cache: &Cache,
     throttle: &mut WriteThrottle,
@@ -432,7 +430,7 @@ async fn write_subscription(
             let delivery = delivery(&full_name, is_paused(subscription), pushers);
             (delivery_fields(&delivery), delivery.delivering)
         }
-        // What was known stays.
+        // The last known statistics are kept.
         Some(Some(None)) => {
             let text = "the Writer does not answer";
             let reason = reasons::ADMIN_UNREACHABLE;
@@ -454,7 +452,7 @@ async fn write_subscription(
     let verdicts = [verdict];
     let types = &[types::DELIVERING];
     let update = StatusUpdate { manager: STATS_MANAGER, fields, types, verdicts: &verdicts };
-    // A turn of things is told at once, numbers when it is their time.
+    // Condition transitions are written immediately. Statistics wait for the throttle.
     if (is_transition || throttle.is_due(&uid)) && status::differs(&present, &update) {
         throttle.take(&uid).await;
         let written = status::write(&cache.context.client, &present, &update).await;
@@ -475,7 +473,7 @@ fn previous_fields(status: &Value) -> Vec<(&'static str, Value)> {
     DELIVERY_FIELDS.into_iter().map(|name| (name, value(name))).collect()
 }
 
-/// Numbers are written again anyway.
+/// Logs a failed update. It needs no retry, because the next poll writes the statistics again.
 fn log_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) {
     if let Err(error) = written {
         let error = &error as &dyn std::error::Error;
@@ -483,7 +481,7 @@ fn log_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) 
     }
 }
 
-/// Names, and when they are due.
+/// Failed cleanups and the times of their next attempts.
 #[derive(Debug, Default)]
 struct RetryQueue(BTreeMap<ObjectKey, Instant>);
 
@@ -492,7 +490,7 @@ impl RetryQueue {
         self.0.insert(name, Instant::now() + wait);
     }
 
-    /// Takes what is due, as soon as there is something. Nothing is lost if it is dropped before.
+    /// Waits for entries to become due and removes them. This method is cancel safe.
     async fn due(&mut self) -> Vec<ObjectKey> {
         let Some(first) = self.0.values().min().copied() else {
             return std::future::pending().await;
@@ -502,21 +500,21 @@ impl RetryQueue {
         self.0.extract_if(.., |_, at| *at <= now).map(|(name, _)| name).collect()
     }
 
-    /// Takes all.
+    /// Removes and returns all entries.
     fn all(&mut self) -> Vec<ObjectKey> {
         std::mem::take(&mut self.0).into_keys().collect()
     }
 }
 
-/// Over all objects of one kind.
+/// The rate limit for status updates across all objects of one kind.
 const WRITES_PER_SECOND_MAX: u32 = 10;
 
-/// When which object was written last, and when the next one may be.
+/// Limits the rate of status updates, both per object and overall.
 #[derive(Debug)]
 struct WriteThrottle {
-    /// Between two writes of one object.
+    /// The minimum interval between two updates of one object.
     interval: Duration,
-    /// By uid.
+    /// The time of each object's last update, by UID.
     written: HashMap<String, Instant>,
     next: Instant,
 }
@@ -526,12 +524,11 @@ impl WriteThrottle {
         Self { interval, written: HashMap::new(), next: Instant::now() }
     }
 
-    /// Whether the numbers of the object may be written again.
     fn is_due(&self, uid: &str) -> bool {
         self.written.get(uid).is_none_or(|at| at.elapsed() >= self.interval)
     }
 
-    /// Waits for a free place among all writes, and takes it for this object.
+    /// Waits for the next slot of the overall rate limit and records an update of the object.
     async fn take(&mut self, uid: &str) {
         sleep_until(self.next).await;
         let now = Instant::now();
@@ -539,7 +536,7 @@ impl WriteThrottle {
         self.written.insert(uid.to_owned(), now);
     }
 
-    /// Forgets objects that may be written anyway.
+    /// Forgets the objects whose interval has elapsed.
     fn prune(&mut self) {
         self.written.retain(|_, at| at.elapsed() < self.interval);
     }
@@ -584,7 +581,8 @@ mod tests {
         })
     }
 
-    /// The Writer shop/w with these Streams, and a Subscription of the first one.
+    /// Returns a cache with the Writer shop/w, the named Streams, and a Subscription to the first
+    /// one.
     fn cache(client: kube::Client, names: &[String]) -> Cache {
         let mut writer = object("Writer", "w", &json!({"objectStorage": {"bucket": "abc"}}));
         writer["status"] = json!({
@@ -626,7 +624,7 @@ mod tests {
         let (sender, mut written) = mpsc::channel(4_096);
         let service = tower::service_fn(move |request: Request<Body>| {
             sender.try_send(request.uri().path().to_owned()).unwrap();
-            // The answer has the form of the object that was sent.
+            // The fake server echoes the applied object.
             async move { Ok::<_, kube::Error>(Response::new(request.into_body())) }
         });
         let names: Vec<String> = (0..1_000).map(|index| format!("s{index}")).collect();
@@ -640,7 +638,7 @@ mod tests {
                 for kind in ["/subscriptions/", "/streams/"] {
                     while !written.recv().await.unwrap().contains(kind) {}
                 }
-                // Ten Streams are written in a second.
+                // Streams are updated at a rate of ten per second.
                 assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
             }
         };

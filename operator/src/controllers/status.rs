@@ -1,4 +1,5 @@
-//! Writing status: the whole set of one field manager, and only if something in it changes.
+//! Status updates by server-side apply. Each update contains all fields of one field manager and is
+//! sent only if it changes something.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
@@ -6,7 +7,7 @@ use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::condition::{ConditionStatus, Observation, find};
 use serde_json::{Map, Value, json};
 
-/// What a condition shall say.
+/// A condition without its generation and transition time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DesiredCondition {
     pub(crate) r#type: &'static str,
@@ -25,37 +26,34 @@ impl DesiredCondition {
         Self { r#type, status, reason, message: message.into() }
     }
 
-    /// The same said of another condition.
+    /// Returns a copy with a different condition type.
     pub(crate) fn of(&self, r#type: &'static str) -> Self {
         Self { r#type, ..self.clone() }
     }
 }
 
-/// All that one field manager has in the status of one object.
+/// The part of an object's status that one field manager owns.
 #[derive(Debug)]
 pub(crate) struct StatusUpdate<'a> {
     pub(crate) manager: &'static str,
-    /// The fields that are the manager's, and what they shall be; `Null`: absent.
+    /// The manager's fields and their desired values. `Null` removes a field.
     pub(crate) fields: Vec<(&'static str, Value)>,
-    /// The conditions that are the manager's.
+    /// The condition types that the manager owns.
     pub(crate) types: &'a [&'static str],
-    /// What they shall say; those of `types` that are not here shall be absent.
+    /// The desired conditions. Owned types that are not listed here are removed.
     pub(crate) verdicts: &'a [DesiredCondition],
 }
 
-/// The object, and what its status says now.
+/// An object and its current status.
 pub(crate) struct CurrentStatus<'a, K> {
     pub(crate) object: &'a K,
-    /// As JSON; `Null`: none, or it could not be read.
+    /// The status as JSON, or `Null` if it is absent or unreadable.
     pub(crate) status: Value,
     pub(crate) conditions: &'a [Condition],
 }
 
-/// Writes the set if the status differs from it; whether it did.
-///
-/// # Errors
-///
-/// The server did not take it. An object that is gone, or another one by now, is no error.
+/// Applies `update` if it changes the status, and returns whether it did. It is not an error if the
+/// object has been deleted or replaced.
 pub(crate) async fn write<K>(
     client: &kube::Client,
     present: &CurrentStatus<'_, K>,
@@ -77,12 +75,8 @@ where
     done.map(|_| true).or_else(ignore_gone)
 }
 
-/// Status and conditions of an object that does not decode, as they are now; of one that is gone,
-/// none.
-///
-/// # Errors
-///
-/// The server did not answer.
+/// Reads the status and conditions of an object without decoding its spec. Both are empty if the
+/// object does not exist.
 pub(crate) async fn read<K>(
     client: &kube::Client,
     namespace: &str,
@@ -101,7 +95,7 @@ fn split_status(mut found: DynamicObject) -> (Value, Vec<Condition>) {
     (status, serde_json::from_value(conditions).unwrap_or_default())
 }
 
-/// Whether writing the set would change anything.
+/// Returns whether applying `update` would change the status.
 pub(crate) fn differs<K>(present: &CurrentStatus<'_, K>, update: &StatusUpdate<'_>) -> bool
 where
     K: Resource<DynamicType = ()>,
@@ -113,13 +107,14 @@ fn now() -> Time {
     Time(jiff::Timestamp::now())
 }
 
-/// A log time as Kubernetes has it, in whole seconds; `None` for 0. `ms`: since 1970 UTC.
+/// Converts a log time in Unix milliseconds to a Kubernetes time in whole seconds. Returns `None`
+/// for 0.
 pub(crate) fn log_time(ms: u64) -> Option<Time> {
     let seconds = i64::try_from(ms / 1000).ok().filter(|_| ms > 0)?;
     jiff::Timestamp::from_second(seconds).ok().map(Time)
 }
 
-/// The status to apply, if it changes anything.
+/// Returns the status to apply, or `None` if nothing would change.
 fn changed<K>(present: &CurrentStatus<'_, K>, update: &StatusUpdate<'_>, now: Time) -> Option<Value>
 where
     K: Resource<DynamicType = ()>,
@@ -149,7 +144,7 @@ where
     if same_conditions && same_fields {
         return None;
     }
-    // What is left out is removed; a null would be kept, as ours.
+    // Omitting a field removes it, whereas a null would be stored and owned by this manager.
     let mut status: Map<String, Value> = update
         .fields
         .iter()
@@ -162,7 +157,7 @@ where
     Some(Value::Object(status))
 }
 
-/// Objects of a kind, as whatever they are: also those that do not decode.
+/// Returns an untyped API for `K`, which also works for objects that cannot be decoded.
 pub(crate) fn api<K>(client: &kube::Client, namespace: &str) -> Api<DynamicObject>
 where
     K: Resource<DynamicType = ()>,
@@ -170,7 +165,7 @@ where
     Api::namespaced_with(client.clone(), namespace, &ApiResource::erase::<K>(&()))
 }
 
-/// 404: it is gone. 409 and 422 about the uid: it is another object of that name.
+/// Ignores the errors for an object that was deleted or replaced by one with the same name.
 fn ignore_gone(error: kube::Error) -> Result<bool, kube::Error> {
     if let kube::Error::Api(status) = &error
         && (status.is_not_found() || is_other_uid(status))
@@ -180,7 +175,7 @@ fn ignore_gone(error: kube::Error) -> Result<bool, kube::Error> {
     Err(error)
 }
 
-/// Whether an apply was refused because the object is not the one that was meant.
+/// Returns whether an apply was rejected because the object has a different UID.
 pub(crate) fn is_other_uid(status: &kube::core::Status) -> bool {
     matches!(status.code, 409 | 422) && status.message.contains("uid")
 }
@@ -270,7 +265,7 @@ status:
         );
     }
 
-    /// Else an object that cannot be read would be written to at each look.
+    /// Otherwise every reconciliation of an undecodable object would update its status.
     #[test]
     fn what_is_said_of_an_object_that_does_not_decode_is_said_once() {
         let condition = json!({"type": "Ready", "status": "False", "reason": "Ready",

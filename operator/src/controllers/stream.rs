@@ -1,5 +1,5 @@
-//! The controller of Streams: binds each to a Writer, declares it there, and deletes its records
-//! when that is what the Stream asks for.
+//! The Stream controller. It binds each Stream to a Writer, declares it there, and purges its
+//! records on deletion if the deletion policy is `Delete`.
 
 mod bind;
 mod decide;
@@ -33,11 +33,12 @@ use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 
-/// Streams that are looked at at the same time.
+/// The number of Streams that are reconciled concurrently.
 const CONCURRENCY: u16 = 16;
-/// Steps of one look: asking, declaring, opening, and one more to say so.
+/// The step limit of one reconciliation. It covers lookup, declaration, reopening and the status
+/// update.
 const STEPS_MAX: usize = 8;
-/// The conditions that this controller writes.
+/// The condition types that this controller owns.
 const TYPES: [&str; 5] =
     [types::READY, types::ACCEPTED, types::PROGRAMMED, types::DELETING, types::STALLED];
 
@@ -68,13 +69,13 @@ async fn reconcile(
     }
 }
 
-/// One look at one Stream.
+/// The state of one reconciliation of a Stream.
 struct Reconciliation<'a> {
     cache: &'a Cache,
     stream: &'a Stream,
     namespace: String,
     name: ObjectKey,
-    /// Of the Writer that it is bound to.
+    /// The availability of the bound Writer.
     availability: Availability,
     lookup: Lookup,
     namespace_uid: Option<String>,
@@ -98,8 +99,9 @@ impl<'a> Reconciliation<'a> {
         }
     }
 
-    /// What concerns the Writer is done at once, what concerns Kubernetes ends the look: its watch
-    /// brings the next one.
+    /// Executes steps until one is final. Calls to the Writer are followed by the next step
+    /// immediately. A change to a Kubernetes object is final, because its watch event triggers the
+    /// next reconciliation.
     async fn run(mut self) -> Result<Action, Error> {
         let waits = self.cache.context.settings.waits;
         for _ in 0..STEPS_MAX {
@@ -125,8 +127,9 @@ impl<'a> Reconciliation<'a> {
                     continue;
                 }
                 Step::Purge { writer, stream_id } => {
-                    // First the number: it is all that leads to what is left in the bucket. Written
-                    // each time, it would hide why the call failed, and bring the next look at once.
+                    // Persist the stream id first, because it is the only reference to the objects
+                    // that remain in the bucket. Writing the status on every attempt would hide the
+                    // last error and trigger another reconciliation immediately.
                     if known_id(self.stream) != Some(*stream_id) {
                         self.write(&decision).await?;
                     }
@@ -144,7 +147,7 @@ impl<'a> Reconciliation<'a> {
                 | Step::ReleaseWithout(_) => {}
             }
             self.write(&decision).await?;
-            // What a Stream at rest waits for is watched.
+            // An idle Stream is woken by watch events, so a periodic resync is enough.
             let wait = if decision.step == Step::Idle {
                 self.availability.requeue_after(with_jitter(
                     &retry_key(self.stream),
@@ -192,7 +195,7 @@ impl<'a> Reconciliation<'a> {
         })
     }
 
-    /// After a change, what the Writer holds is what we have just put there.
+    /// Updates the lookup after a call, from the cache entry that the call has just changed.
     async fn refresh_lookup(&mut self, writer: &WriterTarget, done: Result<(), AdminError>) {
         self.lookup = match done {
             Ok(()) => shell::look_up(self.cache, writer, &self.name).await,
@@ -305,7 +308,8 @@ impl<'a> Reconciliation<'a> {
         }
     }
 
-    /// The server is asked: the cache may still hold a deleted namespace of this name.
+    /// Reads from the API server, because the cache may still hold a deleted namespace of this
+    /// name.
     async fn read_namespace_uid(&self) -> Result<String, Error> {
         let api = Api::<Namespace>::all(self.cache.context.client.clone());
         let found = api.get_metadata(&self.namespace).await;
@@ -313,7 +317,7 @@ impl<'a> Reconciliation<'a> {
         Ok(found.metadata.uid.unwrap_or_default())
     }
 
-    /// Asked of the server, not of the cache: what follows cannot be taken back.
+    /// Reads from the API server instead of the cache, because the next step is irreversible.
     async fn exists(&self, writer: &WriterName) -> Result<bool, Error> {
         let api = status::api::<Writer>(&self.cache.context.client, &writer.namespace);
         let found = api.get_metadata_opt(&writer.name).await;
@@ -352,7 +356,7 @@ impl<'a> Reconciliation<'a> {
         Ok(())
     }
 
-    /// Made, not applied: a Writer that is there already is left as it is.
+    /// Creates the default Writer. Unlike an apply, this leaves an existing Writer unchanged.
     async fn create_default(&self, spec: Map<String, Value>) -> Result<(), Error> {
         let namespace = &self.cache.context.namespace;
         let default = json!({
@@ -377,8 +381,8 @@ impl<'a> Reconciliation<'a> {
         }
     }
 
-    /// Only if the object is still as it was seen: a list that somebody else has changed since
-    /// would lose his change.
+    /// Adds or removes the finalizer. The patch fails if the list has changed since it was read, so
+    /// that concurrent changes are not lost.
     async fn patch_finalizers(&self, add: bool) -> Result<(), Error> {
         let Some(patch) = finalizer_patch(self.stream, add) else { return Ok(()) };
         let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
@@ -392,14 +396,14 @@ impl<'a> Reconciliation<'a> {
     }
 }
 
-/// `None`: it is so already.
+/// Returns the patch that adds or removes the purge finalizer, or `None` if no change is needed.
 fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
     let path = |tokens: &[&str]| PointerBuf::from_tokens(tokens.iter().copied());
     let test = |name, value| {
         PatchOperation::Test(TestOperation { path: path(&["metadata", name]), value })
     };
     let same_object = test("uid", json!(stream.metadata.uid));
-    // Absent and null are the same to the server.
+    // The API server treats an absent list like null.
     let same_list = test("finalizers", json!(stream.metadata.finalizers));
     let place = stream.finalizers().iter().position(|name| name == finalizer::PURGE_STREAM);
     let change = match (add, place) {
@@ -431,7 +435,7 @@ mod tests {
         finalizer_patch(&stream, add).map(|patch| json!(patch))
     }
 
-    /// The list is as it was seen, then it is changed so.
+    /// Returns a patch that tests the observed list and then applies `change`.
     fn expected(observed: &Value, change: &Value) -> Option<Value> {
         Some(json!([
             {"op": "test", "path": "/metadata/uid", "value": "u"},

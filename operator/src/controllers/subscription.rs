@@ -1,5 +1,5 @@
-//! The controller of Subscriptions: finds out which Streams each has, and declares it in their
-//! Writer.
+//! The Subscription controller. It resolves the Streams of each Subscription and declares it in
+//! their Writer.
 
 mod decide;
 
@@ -31,11 +31,12 @@ use crate::writer_client::AdminError;
 
 pub(crate) use decide::is_paused;
 
-/// Subscriptions that are looked at at the same time.
+/// The number of Subscriptions that are reconciled concurrently.
 const CONCURRENCY: u16 = 16;
-/// Steps of one look: leaving former Writers, asking, declaring, and one more to say so.
+/// The step limit of one reconciliation. It covers leaving former Writers, lookup, declaration and
+/// the status update.
 const STEPS_MAX: usize = 16;
-/// The conditions that this controller writes.
+/// The condition types that this controller owns.
 const TYPES: [&str; 4] = [types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::STALLED];
 
 /// Runs until `shutdown`.
@@ -70,13 +71,13 @@ async fn reconcile(
     shell::track(&cache, Controller::Subscription, &*guarded, reconciliation).await
 }
 
-/// One look at one Subscription.
+/// The state of one reconciliation of a Subscription.
 struct Reconciliation<'a> {
     cache: &'a Cache,
     subscription: &'a Subscription,
     resolution: Resolution,
     bootstrapped: Vec<WriterTarget>,
-    /// Of the Writer that has its Streams.
+    /// The availability of the Writer that holds the Streams.
     availability: Availability,
     name: ObjectKey,
     lookup: Lookup,
@@ -205,8 +206,8 @@ impl<'a> Reconciliation<'a> {
             StatusUpdate { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
         let client = &self.cache.context.client;
         status::write(client, &present, &update).await.map_err(Error::kube("update status"))?;
-        // Whoever writes the numbers owns this condition, and comes later; all of them shall be
-        // there from the first visit on.
+        // The statistics controller owns `Delivering` but runs later. Initialize it on that
+        // controller's behalf, so that all conditions exist after the first reconciliation.
         if find(conditions, types::DELIVERING).is_none() {
             let text = "nothing was heard of pushers yet";
             let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);

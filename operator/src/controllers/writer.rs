@@ -1,7 +1,7 @@
-//! The controller of Writers.
+//! The Writer controller.
 //!
-//! One pass: read everything anew ([`observe`]), decide one step ([`plan`](mod@plan)), do it
-//! ([`act`]), and so on until nothing is left to do now; then say how it stands ([`status`]).
+//! A reconciliation repeatedly reads the current state ([`observe`]), chooses one step
+//! ([`plan`](mod@plan)) and executes it ([`act`]). When no step is left, it updates the [`status`].
 
 mod act;
 
@@ -50,18 +50,18 @@ use crate::kubernetes::{PAGE_LEN, make_lean_writer, pages};
 use crate::writer_client::AdminError;
 use crate::{metrics, pki};
 
-/// Writers that are worked on at once.
+/// The number of Writers that are reconciled concurrently.
 const CONCURRENCY: u16 = 4;
-/// Writers are looked at again because of their Streams after this long: many may come at once.
+/// The minimum interval between reconciliations for changed Stream counts, which come in bursts.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// Steps of one pass. A new Writer takes ten; a pass that goes on and on is a bug, and waits.
+/// The step limit of one reconciliation, as a guard against loops. A new Writer needs ten steps.
 const STEPS_MAX: usize = 24;
-/// Somebody else changed the object between our reading and writing.
+/// The delay after the object was modified between a read and a write.
 const CONFLICT_RETRY: Duration = Duration::from_millis(100);
-/// Waits are shorter or longer by up to this many hundredths, so that Writers spread out.
+/// The jitter in either direction, which spreads out the reconciliations of different Writers.
 const JITTER_PERCENT: u64 = 10;
 
-/// Why a pass broke off. It begins anew later.
+/// The reason why a reconciliation failed. It is retried with backoff.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{action}")]
@@ -70,7 +70,7 @@ pub(crate) enum Error {
     Admin(#[from] AdminError),
     #[error("make the certificate")]
     Certificate(#[from] pki::Error),
-    /// A person has changed it.
+    /// The cluster id was edited by hand.
     #[error("{text:?} is not the cluster id of a Writer; put back what it was")]
     ClusterId { text: String, source: plan::ParseClusterIdError },
 }
@@ -87,13 +87,13 @@ impl Error {
         if let kube::Error::Api(status) = &**source { Some(status) } else { None }
     }
 
-    /// What the API server will refuse until somebody changes something, in its words.
+    /// Returns the API server's message if it rejected the request permanently.
     fn rejection(&self) -> Option<&str> {
         let is_permanent = self.failure() == Failure::Permanent && !self.is_namespace_terminating();
         self.api_status().filter(|_| is_permanent).map(|status| &*status.message)
     }
 
-    /// The object is another one than the one that was read.
+    /// Returns whether the object has changed since it was read.
     fn is_conflict(&self) -> bool {
         self.api_status().is_some_and(kube::core::Status::is_conflict)
     }
@@ -106,27 +106,26 @@ impl Error {
         }
     }
 
-    /// Nothing can be made in a namespace that goes; nothing needs to.
+    /// Returns whether the namespace is terminating, in which case nothing needs to be created.
     fn is_namespace_terminating(&self) -> bool {
         self.api_status()
             .is_some_and(|status| status.is_forbidden() && status.message.contains("terminated"))
     }
 }
 
-/// What the passes have in common.
+/// The state that all reconciliations share.
 struct Reconciler {
     context: Arc<Context>,
     bound: Arc<StreamBindings>,
     state: Mutex<ReconcilerState>,
-    /// Held from the decision that a Pod may be replaced until it is evicted.
+    /// Held from the decision to replace a Pod until its eviction.
     eviction: AsyncMutex<()>,
 }
 
 #[derive(Default)]
 struct ReconcilerState {
-    /// Failures in a row.
+    /// The number of consecutive failures of each Writer.
     failures: HashMap<ObjectRef<Writer>, u32>,
-    /// Their children, as they were applied last.
     applied: HashMap<ObjectRef<Writer>, Arc<AppliedChildren>>,
 }
 
@@ -148,7 +147,7 @@ pub(crate) async fn run(
             .owns::<Service>(scope(client, namespace), children.clone())
             .owns::<ServiceAccount>(scope(client, namespace), children.clone());
     }
-    // A new root means new certificates for all.
+    // A new root CA requires new certificates for all Writers.
     let trusts = WatchStream::from_changes(context.trust.clone()).map(drop);
     let reconciler = Arc::new(Reconciler {
         context: Arc::clone(&context),
@@ -170,8 +169,8 @@ pub(crate) async fn run(
         .await;
 }
 
-/// Says that some Writer has another number of Streams. There are few Writers, so that it is not
-/// said which; and at most once in [`COUNT_AGAIN`].
+/// Yields when the Stream count of any Writer changes, at most once per [`RECOUNT_INTERVAL`]. There
+/// are few Writers, so all of them are reconciled.
 fn bindings(bound: Arc<StreamBindings>) -> impl Stream<Item = ()> + Send {
     futures::stream::unfold((bound, false), |(bound, is_again)| async move {
         if is_again {
@@ -182,7 +181,7 @@ fn bindings(bound: Arc<StreamBindings>) -> impl Stream<Item = ()> + Send {
     })
 }
 
-/// Namespaces to watch children in; `None`: all.
+/// Returns the namespaces in which to watch child objects. `None` stands for all namespaces.
 fn namespaces(enabled: &[String]) -> Vec<Option<&str>> {
     if enabled.iter().any(|name| name == "*") {
         return vec![None];
@@ -239,7 +238,7 @@ fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>)
     }
     let mut wait = retries::backoff(failures, error.failure());
     if error.rejection().is_some() {
-        // What runs all the same is looked at as often as ever.
+        // The Writer may still be running, so its status is refreshed at the usual interval.
         wait = wait.min(reconciler.context.settings.waits.stats());
     }
     let wait = jittered(wait, &SystemEntropy);
@@ -248,7 +247,7 @@ fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>)
     Action::requeue(wait)
 }
 
-/// Shorter or longer by up to [`JITTER_PERCENT`].
+/// Shortens or extends `wait` by up to [`JITTER_PERCENT`].
 fn jittered(wait: Duration, entropy: &dyn Entropy) -> Duration {
     let percent = 100 - JITTER_PERCENT + entropy.u64() % (2 * JITTER_PERCENT + 1);
     wait.saturating_mul(u32::try_from(percent).unwrap_or(100)) / 100
@@ -286,7 +285,7 @@ impl Reconciler {
                 if is_pod_ready && let Some(writer) = self.blocker(&writer).await? {
                     step = Step::Wait(WaitFor::Rollout { writer });
                 } else if is_pod_ready && !rollout::is_rolling(&writer) {
-                    // Other Writers must see it before the Pod goes.
+                    // Other Writers must see the rollout in the status before the Pod is evicted.
                     self.update_status(parent, &live, &observed, &step, key).await?;
                     continue;
                 }
@@ -307,8 +306,8 @@ impl Reconciler {
             if let Err(error) = executor.act(&step, &mut pass).await {
                 let refused =
                     error.rejection().map(|detail| StallReason::Refused(detail.to_owned()));
-                // A step can fail for hours, for example because of another webhook that is away.
-                // Streams must not seem ready during this time if no replica leads.
+                // A step can fail for hours, for example while another webhook is down. Streams
+                // must not appear ready during that time if there is no leader.
                 if refused.is_some() || !(error.is_conflict() || observed.is_serving()) {
                     let step = refused.map_or(step, Step::Stall);
                     let written = self.update_status(parent, &live, &observed, &step, key).await;
@@ -324,7 +323,7 @@ impl Reconciler {
         Ok(Action::requeue(self.context.settings.waits.progress()))
     }
 
-    /// Ends a pass: says how it stands.
+    /// Writes the status at the end of a reconciliation and publishes events for its changes.
     async fn update_status(
         &self,
         parent: Parent<'_>,
@@ -352,12 +351,12 @@ impl Reconciler {
         Ok(())
     }
 
-    /// When to look again, without any event.
+    /// Returns when to reconcile again if no watch event arrives.
     fn requeue(&self, step: &Step) -> Action {
         let waits = self.context.settings.waits;
         let wait = match step {
-            // Nothing tells when the Writer loses or finds its bucket, a Secret goes or comes, or
-            // another Writer is stable again.
+            // No watch reports changes in the reachability of the bucket, in referenced Secrets, or
+            // in the rollout of another Writer.
             Step::Stable | Step::Stall(_) | Step::Wait(WaitFor::Rollout { .. }) => waits.stats(),
             Step::Deleted => return Action::await_change(),
             Step::Wait(_)
@@ -381,7 +380,7 @@ impl Reconciler {
         Action::requeue(jittered(wait, &SystemEntropy))
     }
 
-    /// Tells whoever made an object that its spec cannot be read.
+    /// Reports in the status that the spec cannot be decoded.
     async fn report_invalid(
         &self,
         namespace: &str,
@@ -389,7 +388,7 @@ impl Reconciler {
         invalid: &kube::core::error_boundary::InvalidObject,
     ) -> Result<Action, Error> {
         let generation = invalid.metadata.generation.unwrap_or_default();
-        // Always the same: else each writing would be a change, and lead to the next.
+        // The time must be stable, or each status update would trigger another one.
         let since = invalid.metadata.creation_timestamp.clone().unwrap_or_else(now);
         let observation = Observation { previous: &[], generation, now: since };
         let message = format!("the spec cannot be read: {}", invalid.error);
@@ -400,7 +399,7 @@ impl Reconciler {
         Ok(Action::await_change())
     }
 
-    /// The Writer that has to be stable before this one may lose a Pod that serves.
+    /// Returns the Writer whose rollout must finish before a serving Pod of this one is evicted.
     async fn blocker(&self, writer: &Writer) -> Result<Option<WriterName>, Error> {
         let Context { client, settings, .. } = &*self.context;
         let api = Api::<Guarded>::all(client.clone());
@@ -475,7 +474,7 @@ mod tests {
         bound.replace(&[]);
         bound.replace(&[]);
         events.next().await.unwrap();
-        // A timer of the runtime ends within a millisecond.
+        // Tokio timers have a resolution of one millisecond.
         assert_eq!(start.elapsed().as_secs(), 5);
         assert!(tokio::time::timeout(10 * RECOUNT_INTERVAL, events.next()).await.is_err());
     }
@@ -537,14 +536,14 @@ mod tests {
         })
     }
 
-    /// A Writer that was never founded.
+    /// Returns a Writer that has not been bootstrapped.
     fn new_writer() -> Writer {
         let mut writer = fixture::writer();
         writer.status.as_mut().unwrap().members.clear();
         writer
     }
 
-    /// A controller that reaches no Writer.
+    /// Returns a reconciler that cannot reach any Writer.
     fn reconciler(client: kube::Client) -> Reconciler {
         let context = Arc::new(Context::for_tests(client, fixture::settings()));
         Reconciler {
@@ -555,8 +554,8 @@ mod tests {
         }
     }
 
-    /// What a Writer says after one pass in which its children were answered with this code, and whether
-    /// the pass failed.
+    /// Reconciles once while applies of children fail with `code`. Returns the status updates and
+    /// whether the reconciliation failed.
     async fn statuses_after(writer: &Writer, code: u16) -> (Vec<Value>, bool) {
         let (sender, mut statuses) = mpsc::channel(8);
         let client = server(writer, code, sender);
@@ -590,7 +589,7 @@ mod tests {
         assert_eq!(statuses_after(&new_writer(), 409).await, (vec![], true));
     }
 
-    /// Both managers of the status would write it again and again.
+    /// Otherwise the two field managers would keep overwriting each other.
     #[tokio::test]
     async fn the_recovery_point_is_left_to_the_manager_of_numbers() {
         let mut writer = new_writer();
@@ -621,12 +620,12 @@ mod tests {
         }
     }
 
-    /// Objects of an API server. The Pod of the Writer is ready, and there is a newer template.
+    /// A fake API server in which the Writer's Pod has an outdated template.
     struct Cluster {
         writer: Value,
         pod: Option<Value>,
         others: Vec<Writer>,
-        /// Each reason that the Writer had in `Progressing`, and its eviction.
+        /// The sequence of `Progressing` reasons and evictions.
         history: Vec<String>,
     }
 
@@ -673,7 +672,7 @@ mod tests {
         }
     }
 
-    /// What becomes of the outdated Pod of this Writer beside this other one.
+    /// Reconciles a Writer with an outdated Pod while `other` exists, and returns the history.
     async fn history_with(writer: Writer, pod: Pod, other: Writer) -> Vec<String> {
         let cluster = Arc::new(Mutex::new(Cluster {
             writer: json!(writer),
@@ -690,7 +689,7 @@ mod tests {
         cluster.lock().history.clone()
     }
 
-    /// A Writer with this reason in `Progressing`.
+    /// Returns a Writer whose `Progressing` condition has `reason`.
     fn progressing(name: &str, reason: &str) -> Writer {
         let mut writer = fixture::writer();
         writer.metadata.name = Some(name.to_owned());
@@ -707,12 +706,12 @@ mod tests {
         let history = |reason: &str| {
             history_with(fixture::writer(), fixture::pod(), progressing("first", reason))
         };
-        // The other Writers can see it before the Pod goes.
+        // Other Writers can see the rollout before the Pod is evicted.
         assert_eq!(history("Stable").await, ["RollingUpdate", "evicted", "RollingUpdate"]);
         assert_eq!(history("RollingUpdate").await, ["RolloutBlocked"]);
     }
 
-    /// Otherwise a second wrong image would take the next Writer.
+    /// Otherwise a second bad image would take down the next Writer.
     #[tokio::test]
     async fn a_pod_that_never_served_is_replaced_while_its_writer_blocks_the_others() {
         let mut pod = fixture::pod();

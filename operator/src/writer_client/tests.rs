@@ -1,4 +1,4 @@
-//! Calls over pipes to a service that answers as it is told.
+//! Tests the client against a scripted `Admin` service over in-memory pipes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,21 +17,21 @@ use super::*;
 
 const CLUSTER: [u8; 16] = [7; 16];
 
-/// What the next calls are answered.
+/// The scripted responses and the recorded requests.
 #[derive(Default)]
 struct Script {
     infos: VecDeque<Result<pb::GetInfoResponse, Status>>,
     puts: VecDeque<pb::PutStreamsResponse>,
     put_subscriptions: VecDeque<pb::PutSubscriptionsResponse>,
     pages: VecDeque<pb::ListConfigResponse>,
-    /// The `after` of each listing that was asked for.
+    /// The `after` token of each `ListConfig` request.
     page_tokens: Vec<String>,
     stats: Vec<pb::WatchStatsResponse>,
-    /// The term of each question for information.
+    /// The operator term of each `GetInfo` request.
     terms: Vec<Option<OperatorTerm>>,
-    /// Takes calls and never answers.
+    /// Makes `GetInfo` hang.
     is_silent: bool,
-    /// Each second another page of a listing.
+    /// Makes `ListConfig` return another page every second, forever.
     is_endless: bool,
 }
 
@@ -44,7 +44,6 @@ impl Fake {
     }
 }
 
-/// A call that no test makes.
 fn unexpected<T>() -> Result<Response<T>, Status> {
     Err(Status::internal("this call was not expected"))
 }
@@ -188,7 +187,7 @@ impl Admin for Fake {
     }
 }
 
-/// Opens pipes to one service, and counts them.
+/// A connector that opens pipes to the fake service and counts them.
 struct Pipes {
     pipes: mpsc::Sender<io::Result<Accepted>>,
     opened: AtomicUsize,
@@ -361,7 +360,7 @@ async fn each_declared_subscription_has_its_own_result() {
     assert_eq!(done, [Ok(()), Err(AdminError::Invalid { message: "no streams".to_owned() })]);
 }
 
-/// All objects of a listing, if it has an end.
+/// Collects all pages of a listing.
 async fn listed(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminError> {
     let mut objects = Vec::new();
     fixture.replica().list_config(|page| objects.extend(page)).await?;
@@ -383,7 +382,7 @@ async fn a_listing_is_read_to_its_end() {
     assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
 }
 
-/// An empty object has two bytes, and three hundred in memory.
+/// An empty object takes two bytes on the wire and three hundred in memory.
 #[tokio::test]
 async fn a_page_of_many_empty_objects_is_refused_before_it_is_decoded() {
     let fixture = Fixture::new();
@@ -393,7 +392,7 @@ async fn a_page_of_many_empty_objects_is_refused_before_it_is_decoded() {
     };
     fixture.fake.script().pages.push_back(page(RESPONSE_BYTES_MAX / 2 + 1, ""));
     assert!(listed(&fixture).await.is_err());
-    // Many short pages are not better.
+    // Many small pages are limited too.
     let pages = vec![page(RESPONSE_BYTES_MAX / 2 - 10, "more"); 7];
     fixture.fake.script().pages.extend(pages);
     let message = "the Writer lists more than 200,000 objects".to_owned();
@@ -433,7 +432,7 @@ fn a_page_with_the_longest_names_of_kubernetes_fits() {
     assert!(len <= RESPONSE_BYTES_MAX, "{len}");
 }
 
-/// Each page comes in time, and there is always another one.
+/// Every page arrives within the call timeout, but there is always another one.
 #[tokio::test(start_paused = true)]
 async fn a_listing_without_an_end_is_given_up_after_thirty_seconds() {
     let fixture = Fixture::new();

@@ -1,4 +1,4 @@
-//! What `pyramid-bootstrap` of a namespace says: a function of the objects.
+//! Pure functions that compute the contents of a namespace's `pyramid-bootstrap` ConfigMap.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,32 +11,31 @@ use serde::Serialize;
 use crate::controllers::cache::writers::{WriterName, allows};
 use crate::pki::identity::SERVICE;
 
-/// The port of Writers for producers and pushers.
+/// The port on which Writers serve producers and pushers.
 const CLIENT_PORT: u16 = 7400;
-/// Of the issuer.
 const ISSUER_PORT: u16 = 8443;
 
-/// A Writer, and what its ConfigMap says about the object store.
+/// A Writer and the CA bundle of its object store.
 #[derive(Clone, Debug)]
 pub(crate) struct WriterInfo<'a> {
     pub(crate) writer: &'a Writer,
-    /// PEM.
+    /// The bundle in PEM format.
     pub(crate) object_store_ca: Option<String>,
 }
 
-/// Whom pushers believe, and where they get their own certificate.
+/// The trust domain of pushers and the location of their certificate issuer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Issuer<'a> {
     pub(crate) trust_domain: &'a str,
     /// The operator's namespace.
     pub(crate) namespace: &'a str,
-    /// DNS domain of the cluster. Each address ends with it: the resolver of a Pod with few `ndots`
-    /// does not add it.
+    /// The cluster's DNS domain. Every address includes it, because the resolver of a Pod with a
+    /// low `ndots` does not append it.
     pub(crate) cluster_domain: &'a str,
 }
 
-/// `streams`: those that concern the namespace, see [`namespaces_of`]; `subscriptions`: those that
-/// lie in it, with the Writer of their Streams; `writers`: all.
+/// Renders the configuration of one namespace from the Streams that are visible in it (see
+/// [`is_visible_in`]), its Subscriptions with their Writers, and the Writers that those use.
 pub(crate) fn render(
     streams: &[&Stream],
     subscriptions: &[(&Subscription, WriterName)],
@@ -67,13 +66,13 @@ pub(crate) fn render(
     bootstrap
 }
 
-/// What a pusher needs of the Subscription. `None`: its port is none.
-pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
+/// Returns the Subscription's entry, or `None` if its port is out of range.
+pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionPlace> {
     let port = u16::try_from(subscription.spec.target.port).ok()?;
     Some(SubscriptionRoute { writer: writer.to_string(), port })
 }
 
-/// Whether a service account of the namespace may use the Stream: whether [`namespaces_of`] has it.
+/// Returns whether a service account of `namespace` may use the Stream.
 pub(super) fn is_visible_in(stream: &Stream, namespace: &str) -> bool {
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let spec = &stream.spec;
@@ -101,16 +100,17 @@ fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> W
     }
 }
 
-/// Objects that are there, and of which the operator cannot say anew where they lie.
+/// Existing objects whose Writer cannot currently be determined.
 #[derive(Debug, Default)]
 pub(super) struct Unresolved {
-    /// `namespace/name`.
+    /// Stream names in the form `namespace/name`.
     pub(super) streams: BTreeSet<String>,
-    /// Names in the namespace.
+    /// Subscription names, without the namespace.
     pub(super) subscriptions: BTreeSet<String>,
 }
 
-/// Adds what was said of them `before`, unless something is said of them now.
+/// Copies the previous entries of unresolved objects, unless they have a new entry. A mistake in a
+/// spec, or an object of a newer API version, must not disconnect running pushers.
 pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &Unresolved) {
     let mut writers = BTreeSet::new();
     for name in &unresolved.streams {
@@ -133,19 +133,20 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
     }
 }
 
-/// Most that the streams of one other namespace take. Unit: bytes.
+/// The maximum size of the stream entries of any one other namespace.
 const SHARE_BYTES_MAX: usize = 64 << 10;
-/// More than the three maps take while they are empty, and the number of omitted entries.
+/// An upper bound for the size of the three empty maps and the count of omitted entries.
 const MAPS_BYTES: usize = 64;
-/// Spaces before each line of an entry.
+/// The number of spaces before each line of an entry.
 const INDENTATION: usize = 4;
-/// Quotes, punctuation and line break of an entry.
+/// The size of the quotes, punctuation and line break of an entry.
 const PUNCTUATION: usize = 6;
 
-/// The part of `all` that fits into `room` bytes of JSON.
+/// Returns the part of `all` that fits into `capacity` bytes of JSON.
 ///
-/// What belongs to `own`, the namespace of the ConfigMap, comes first. The other namespaces follow
-/// by their length, the shortest first: a namespace that lists many streams displaces no other one.
+/// Other namespaces add entries through the access lists of their Streams and must not be able to
+/// fill the ConfigMap. Entries of the ConfigMap's `own` namespace therefore come first, and the
+/// others follow from smallest to largest, each limited to [`SHARE_BYTES_MAX`].
 pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap {
     let Bootstrap { trust_domain, issuer, writers, subscriptions, streams, omitted: _ } = all;
     let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
@@ -175,15 +176,15 @@ pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap 
 
 struct Packer {
     bootstrap: Bootstrap,
-    /// Of all Writers.
+    /// The addresses of all Writers, including those that have not been admitted yet.
     addresses: BTreeMap<String, WriterAddress>,
-    /// Unit: bytes.
+    /// The remaining capacity in bytes.
     remaining: usize,
 }
 
 impl Packer {
-    /// Takes `len` bytes for an entry, and more for the address of its Writer if that is not there
-    /// yet. Returns false if there is too little room.
+    /// Reserves `len` bytes for an entry, plus the size of its Writer's address if that is not
+    /// included yet. Returns false if the entry does not fit.
     fn admit(&mut self, writer: &str, len: usize) -> bool {
         let writers = &mut self.bootstrap.writers;
         let address = self.addresses.get(writer).filter(|_| !writers.contains_key(writer));
@@ -199,7 +200,7 @@ impl Packer {
         true
     }
 
-    /// Length of the streams of one namespace, with the addresses of their Writers.
+    /// Returns the size of one namespace's streams, including the addresses of their Writers.
     fn len_of(&self, streams: &BTreeMap<String, String>) -> usize {
         let writers: BTreeSet<&String> = streams.values().collect();
         let addresses = writers.into_iter().filter_map(|name| self.addresses.get_key_value(name));
@@ -208,7 +209,8 @@ impl Packer {
     }
 }
 
-/// The streams of each namespace. Those of the Writer that has most of them share one entry.
+/// Groups streams by namespace. In each namespace, the streams of the most used Writer are
+/// collapsed into one wildcard entry, so that the size does not grow with their number.
 fn by_namespace(streams: BTreeMap<String, String>) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut namespaces: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for (stream, writer) in streams {
@@ -220,7 +222,7 @@ fn by_namespace(streams: BTreeMap<String, String>) -> BTreeMap<String, BTreeMap<
         for writer in streams.values() {
             *counts.entry(writer).or_default() += 1;
         }
-        // Of several Writers with the same number it is always the same one.
+        // Ties are broken by name to keep the output deterministic.
         let most = counts.into_iter().max_by_key(|(name, count)| (*count, Reverse(*name)));
         let Some(writer) = most.map(|(name, _)| name.clone()) else { continue };
         streams.retain(|_, other| *other != writer);
@@ -229,7 +231,7 @@ fn by_namespace(streams: BTreeMap<String, String>) -> BTreeMap<String, BTreeMap<
     namespaces
 }
 
-/// Not less than the entry takes in the JSON of a [`Bootstrap`]. Unit: bytes.
+/// Returns an upper bound for the bytes that an entry takes in the JSON of a [`Bootstrap`].
 fn entry_len(name: &str, value: &impl Serialize) -> usize {
     let value = serde_json::to_string_pretty(value).unwrap_or_default();
     name.len() + value.len() + value.lines().count() * INDENTATION + PUNCTUATION
@@ -357,7 +359,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let before = Bootstrap {
             writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:1"))]
                 .into(),
-            // What is kept had no entry of its own.
+            // The carried-over stream was covered by the wildcard entry.
             streams: [("s/*", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
@@ -398,7 +400,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         }
     }
 
-    /// With the Writers `a/v` and `a/w`.
+    /// Returns a configuration with `streams` and the Writers `a/v` and `a/w`.
     fn bootstrap(streams: impl IntoIterator<Item = (String, &'static str)>) -> Bootstrap {
         Bootstrap {
             writers: ["a/v", "a/w"].map(|name| (name.to_owned(), address_with_ca(10))).into(),
@@ -407,7 +409,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         }
     }
 
-    /// Every second one is in another Writer, so that half of them need an entry.
+    /// Returns streams that alternate between two Writers, so that half of them need an entry.
     fn many(namespace: &str, count: usize) -> Vec<(String, &'static str)> {
         let writer = |number| if number % 2 == 0 { "a/v" } else { "a/w" };
         let stream = |number| (format!("{namespace}/orders-{number:05}"), writer(number));

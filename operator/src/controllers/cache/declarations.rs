@@ -1,11 +1,11 @@
-//! [`Configured`]: what each Writer holds, as it was read last or as we have changed it since.
+//! The [`DeclarationCache`], which mirrors the streams and subscriptions declared in each Writer.
 //!
-//! A declaration that the Writer is known to hold is not sent again, so that a start of the operator
-//! costs a few listings and not a call per object. A listing is read again every few seconds, so what
-//! is wrong here does not stay wrong.
+//! A declaration that the Writer is known to hold is not sent again, so starting the operator costs
+//! a few listings instead of one call per object. Listings are refreshed every few seconds, which
+//! corrects stale entries.
 //!
-//! There may be 100,000 streams. So an entry is small, a listing is taken in page by page, and no function
-//! copies all entries.
+//! There may be 100,000 streams, so entries are small, listings are processed page by page, and no
+//! function copies all entries.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,20 +24,20 @@ use tokio::time::{Instant, timeout};
 use super::writers::{WriterName, WriterTarget};
 use crate::writer_client::{self, AdminError};
 
-/// A Writer that has just failed to answer is not asked again at once: its objects would hold up those of other
-/// Writers. The next listing that is read ends this.
+/// How long a failed listing is cached, so that the objects of an unresponsive Writer do not delay
+/// those of other Writers. The next successful listing clears the failure.
 const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
-/// An object waits so long for the first listing. One that takes longer is read for the numbers.
+/// How long a reconciliation waits for the first listing. The statistics controller completes
+/// listings that take longer.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What kind of declaration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum ObjectKind {
     Stream,
     Subscription,
 }
 
-/// A declaration in a Writer: that of the object with this namespace and name.
+/// Identifies a declaration by the kind, namespace and name of its Kubernetes object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ObjectKey {
     pub(crate) kind: ObjectKind,
@@ -58,7 +58,8 @@ impl ObjectKey {
         }
     }
 
-    /// What a listing names. `None`: not a declaration of an object, and so none of ours.
+    /// Returns the key of a listed declaration, or `None` if it does not belong to a Kubernetes
+    /// object.
     fn listed(object: &pb::ConfiguredObject) -> Option<Self> {
         let kind = match object.kind.as_str() {
             "stream" => ObjectKind::Stream,
@@ -70,36 +71,35 @@ impl ObjectKey {
     }
 }
 
-/// As the Writer knows it.
+/// Formats the key as the Writer names the declaration.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
     }
 }
 
-/// What a Writer holds of one name.
+/// A stream or subscription as it is declared in a Writer.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Declaration {
-    /// The object that has declared it last.
+    /// The Kubernetes object that declared it most recently.
     pub(crate) object: pb::ObjectRef,
     pub(crate) content_sha256: Bytes,
-    /// Streams only; 0 otherwise.
+    /// The stream id, or 0 for a subscription.
     pub(crate) stream_id: u64,
-    /// Streams only.
+    /// The stream statistics, or `None` for a subscription.
     pub(crate) info: Option<StreamStats>,
 }
 
-/// What the Writer says of a stream, as far as the operator uses it.
+/// The part of the Writer's stream information that the operator uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamStats {
-    /// It takes no appends.
+    /// Whether the stream is closed for appends.
     pub(crate) closed: bool,
     pub(crate) first_offset: u64,
     pub(crate) next_offset: u64,
-    /// Chunks, and records that are not shipped yet. Unit: bytes.
+    /// The total size of the chunks and of the records that have not been shipped yet.
     pub(crate) size_bytes: u64,
-    /// Log time of the oldest record that is not shipped yet; 0: there is none. Unit: milliseconds since 1970
-    /// UTC.
+    /// The log time of the oldest unshipped record in Unix milliseconds, or 0 if there is none.
     pub(crate) unshipped_since_ms: u64,
 }
 
@@ -116,18 +116,16 @@ impl From<&pb::StreamInfo> for StreamStats {
 }
 
 impl Declaration {
-    /// Whether it is this declaration of this object.
     pub(crate) fn matches(&self, wanted: &DesiredState) -> bool {
         self.object == wanted.object && self.content_sha256 == wanted.content_sha256
     }
 
-    /// Whether it takes no appends.
     pub(crate) fn is_closed(&self) -> bool {
         self.info.is_some_and(|info| info.closed)
     }
 }
 
-/// What a Writer should hold.
+/// The declaration that a Writer should hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DesiredState {
     pub(crate) object: pb::ObjectRef,
@@ -146,7 +144,7 @@ impl DesiredState {
         Self { object: put.object.clone().unwrap_or_default(), content_sha256: sha256(&content) }
     }
 
-    /// `put` with lists that are sorted, without duplicates.
+    /// Hashes `put` as the Writer does. Its lists must be sorted and free of duplicates.
     pub(crate) fn subscription(put: &pb::PutSubscription) -> Self {
         let start_from = match put.start_from() {
             pb::StartFrom::Unspecified | pb::StartFrom::Earliest => {
@@ -178,38 +176,38 @@ fn sha256(content: &impl Message) -> Bytes {
     Sha256::digest(content.encode_to_vec()).to_vec().into()
 }
 
-/// What is known of a name in a Writer.
+/// The cached state of one name in a Writer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DeclarationState {
-    /// `None`: it holds nothing of this name.
+    /// The Writer's declaration, if it has one.
     pub(crate) declared: Option<Declaration>,
-    /// What this process has put there last: if the Writer holds something else, somebody or
-    /// something has changed it.
+    /// The last declaration that this process sent. If the Writer holds a different one, it has
+    /// drifted.
     pub(crate) put: Option<DesiredState>,
 }
 
-/// All Writers. Kept by cluster id too: a Writer that was made anew holds nothing of the old one.
+/// The declarations of all Writers. The key includes the cluster id, because a recreated Writer
+/// holds none of its predecessor's declarations.
 #[derive(Default)]
 pub(crate) struct DeclarationCache {
     writers: Mutex<HashMap<WriterTarget, Arc<WriterState>>>,
 }
 
-/// One Writer.
 #[derive(Default)]
 struct WriterState {
     state: Mutex<State>,
-    /// Held while the first listing is read, so that it is read once.
+    /// Held while the first listing is read, so that concurrent reconciliations share it.
     reading: AsyncMutex<()>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Whether a listing was read at all.
+    /// Whether a listing has completed.
     is_read: bool,
     entries: HashMap<ObjectKey, Entry>,
-    /// Counts our changes.
+    /// The number of local changes so far.
     changes: u64,
-    /// Counts the listings that were started.
+    /// The number of listings started so far.
     listings: u64,
     failed: Option<(Instant, AdminError)>,
 }
@@ -217,20 +215,21 @@ struct State {
 #[derive(Default)]
 struct Entry {
     known: DeclarationState,
-    /// [`State::changes`] when we changed it.
+    /// The value of [`State::changes`] at the last local change of this entry.
     changed: u64,
-    /// The newest listing that has it.
+    /// The number of the latest listing that contained this entry.
     listed: u64,
-    /// The uid of the Stream that found records of an earlier one. Its condition says so for good, but
-    /// looks that come close together see older conditions.
+    /// The UID of the Stream that reattached to the records of a previous one. Its condition
+    /// records this permanently, but reconciliations in quick succession may see stale conditions.
     reattached: Option<String>,
 }
 
-/// A listing that is being read.
+/// A listing in progress.
 #[derive(Clone, Copy, Debug)]
 struct Listing {
     number: u64,
-    /// [`State::changes`] when it was started. What we have changed since is newer than the listing.
+    /// The value of [`State::changes`] at the start. Later local changes take precedence over the
+    /// listing.
     changes_at_start: u64,
 }
 
@@ -241,11 +240,7 @@ impl State {
 }
 
 impl DeclarationCache {
-    /// What the Writer holds of a name; reads its listing if that was not done yet.
-    ///
-    /// # Errors
-    ///
-    /// It could not be read.
+    /// Returns the cached state of `name`, after reading the Writer's first listing if necessary.
     pub(crate) async fn known(
         &self,
         writers: &writer_client::Writers,
@@ -275,11 +270,8 @@ impl DeclarationCache {
         Ok(view.state.lock().known(name))
     }
 
-    /// Reads the listing. Names of which the Writer holds something else than what was put.
-    ///
-    /// # Errors
-    ///
-    /// It could not be read. What was known before stays, but for the objects that were read.
+    /// Refreshes the cache from a listing and returns the names that have drifted. On failure, the
+    /// pages received so far are applied and all other entries are kept.
     pub(crate) async fn read(
         &self,
         writers: &writer_client::Writers,
@@ -299,7 +291,7 @@ impl DeclarationCache {
         }
     }
 
-    /// The Writer answers again: whoever wants to know may ask at once.
+    /// Forgets a cached failure, so that the next lookup calls the Writer immediately.
     pub(crate) fn clear_failure(&self, writer: &WriterName) {
         let writers = self.writers.lock();
         for (_, view) in writers.iter().filter(|(other, _)| other.name == *writer) {
@@ -307,7 +299,7 @@ impl DeclarationCache {
         }
     }
 
-    /// The names for which `is_wanted` holds, among all that the Writer is known to hold.
+    /// Returns the keys of the Writer's declarations that satisfy `is_wanted`.
     pub(crate) fn names(
         &self,
         writer: &WriterTarget,
@@ -321,7 +313,7 @@ impl DeclarationCache {
         found.map(|(name, _)| name.clone()).collect()
     }
 
-    /// The numbers of a stream, if the object with this uid has declared it last.
+    /// Returns the statistics of a stream if the object with `uid` declared it most recently.
     pub(crate) fn numbers(
         &self,
         writer: &WriterTarget,
@@ -332,8 +324,8 @@ impl DeclarationCache {
         declared.info.filter(|_| declared.object.uid == uid)
     }
 
-    /// [`StreamNumbers::unshipped_since_ms`] of the stream that has waited longest. `None`: the listing of the
-    /// Writer was not read yet.
+    /// Returns the oldest [`StreamStats::unshipped_since_ms`] of the Writer's streams, or `None`
+    /// before its first listing.
     pub(crate) fn unshipped_since_ms(&self, writer: &WriterTarget) -> Option<u64> {
         let view = self.view(writer);
         let state = view.state.lock();
@@ -343,17 +335,15 @@ impl DeclarationCache {
         state.is_read.then(|| oldest.unwrap_or(0))
     }
 
-    /// What the Writer is known to hold of this name.
     pub(crate) fn declared(&self, writer: &WriterTarget, name: &ObjectKey) -> Option<Declaration> {
         self.view(writer).state.lock().known(name).declared
     }
 
-    /// Whether the Writer is known to hold something of this name.
     pub(crate) fn holds(&self, writer: &WriterTarget, name: &ObjectKey) -> bool {
         self.declared(writer, name).is_some()
     }
 
-    /// The Writers among `writers` that are known to hold something of this name.
+    /// Returns those of `writers` that hold a declaration of `name`.
     pub(crate) fn holders<'a>(
         &self,
         writers: &'a [WriterTarget],
@@ -362,7 +352,7 @@ impl DeclarationCache {
         writers.iter().filter(|writer| self.holds(writer, name)).collect()
     }
 
-    /// We have declared this.
+    /// Records a declaration that the Writer has accepted.
     pub(crate) fn put(
         &self,
         writer: &WriterTarget,
@@ -375,14 +365,14 @@ impl DeclarationCache {
         });
     }
 
-    /// The Stream with this uid has found records of an earlier one.
+    /// Records that the Stream with `uid` reattached to the records of a previous one.
     pub(crate) fn reattached(&self, writer: &WriterTarget, name: &ObjectKey, uid: String) {
         let view = self.view(writer);
         let mut state = view.state.lock();
         state.entries.entry(name.clone()).or_default().reattached = Some(uid);
     }
 
-    /// Whether the Stream with this uid has found records of an earlier one, in any Writer.
+    /// Returns whether the Stream with `uid` reattached to previous records in any Writer.
     pub(crate) fn is_reattached(&self, name: &ObjectKey, uid: Option<&str>) -> bool {
         uid.is_some()
             && self.writers.lock().values().any(|view| {
@@ -391,7 +381,7 @@ impl DeclarationCache {
             })
     }
 
-    /// We have closed or opened the stream.
+    /// Records that the operator closed or reopened the stream.
     pub(crate) fn set_closed(&self, writer: &WriterTarget, name: &ObjectKey, closed: bool) {
         self.change(writer, name, |known| {
             if let Some(info) = known.declared.as_mut().and_then(|declared| declared.info.as_mut())
@@ -399,18 +389,18 @@ impl DeclarationCache {
                 info.closed = closed;
             }
             if closed {
-                // It is not what an object asks for, so nobody is to put it right.
+                // No object requests a closed stream, so it must not be reported as drift.
                 known.put = None;
             }
         });
     }
 
-    /// We have removed it.
+    /// Records that the operator deleted the declaration.
     pub(crate) fn removed(&self, writer: &WriterTarget, name: &ObjectKey) {
         self.change(writer, name, |known| *known = DeclarationState::default());
     }
 
-    /// Keeps only what is known of these.
+    /// Drops the state of all Writers except `writers`.
     pub(crate) fn retain(&self, writers: &[WriterTarget]) {
         let is_one = |known: &WriterTarget| {
             writers
@@ -442,7 +432,6 @@ impl DeclarationCache {
         Listing { number: state.listings, changes_at_start: state.changes }
     }
 
-    /// Takes in one page of a listing.
     fn add_page(&self, writer: &WriterTarget, listing: Listing, page: Vec<pb::ConfiguredObject>) {
         let view = self.view(writer);
         let mut state = view.state.lock();
@@ -451,13 +440,13 @@ impl DeclarationCache {
             let pb::ConfiguredObject { object, content_sha256, stream_id, stream, .. } = listed;
             let declared = Declaration {
                 object: object.unwrap_or_default(),
-                // A copy: the decoded bytes are a part of the whole page, and would keep it.
+                // Copy the hash, because the decoded slice would keep the whole page in memory.
                 content_sha256: Bytes::copy_from_slice(&content_sha256),
                 stream_id,
                 info: stream.as_ref().map(StreamStats::from),
             };
             let entry = state.entries.entry(name).or_default();
-            // Two listings may be read at the same time.
+            // Two listings may run concurrently.
             entry.listed = entry.listed.max(listing.number);
             if entry.changed <= listing.changes_at_start {
                 entry.known.declared = Some(declared);
@@ -465,8 +454,8 @@ impl DeclarationCache {
         }
     }
 
-    /// All pages were taken in: what is in none of them is gone. Names of which the Writer holds something
-    /// else than what was put.
+    /// Drops the declarations that were missing from a complete listing, and returns the names that
+    /// have drifted.
     fn finish_listing(&self, writer: &WriterTarget, listing: Listing) -> Vec<ObjectKey> {
         let view = self.view(writer);
         let mut state = view.state.lock();
@@ -494,7 +483,7 @@ impl DeclarationCache {
     }
 
     fn view(&self, writer: &WriterTarget) -> Arc<WriterState> {
-        // Another leader holds the same.
+        // All replicas hold the same declarations, so the ordinal is not part of the key.
         let key = WriterTarget { ordinal: 0, ..writer.clone() };
         Arc::clone(self.writers.lock().entry(key).or_default())
     }
@@ -540,7 +529,7 @@ mod tests {
         }
     }
 
-    /// Reads a listing, each object in a page of its own.
+    /// Applies a listing with one object per page.
     fn read(declarations: &DeclarationCache, objects: Vec<pb::ConfiguredObject>) -> Vec<ObjectKey> {
         let listing = declarations.start_listing(&writer());
         for object in objects {
@@ -607,7 +596,7 @@ mod tests {
         declarations.put(&writer(), &orders, wanted(1), declared(1, false));
         assert!(!declarations.is_reattached(&orders, Some("mine")));
         declarations.reattached(&writer(), &orders, "mine".to_owned());
-        // Neither a listing nor a later declaration changes what was found.
+        // The marker survives listings and later declarations.
         read(&declarations, vec![listed("shop/orders", &declared(1, false))]);
         declarations.put(&writer(), &orders, wanted(2), declared(2, false));
         assert!(declarations.is_reattached(&orders, Some("mine")));

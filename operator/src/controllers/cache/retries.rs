@@ -1,4 +1,4 @@
-//! [`Retries`]: how long what failed waits before it is tried again.
+//! Exponential backoff for failed reconciliations.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,38 +9,35 @@ use parking_lot::Mutex;
 
 use crate::writer_client::AdminError;
 
-/// After the first failure.
+/// The delay after the first failure.
 const WAIT_MIN: Duration = Duration::from_secs(1);
-/// After many, if only a person can mend it.
+/// The maximum delay after a permanent failure.
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// After many, if it may mend itself any moment. With all that is added to it, it is shorter than a
-/// quarter of a minute.
+/// The maximum delay after a transient failure. It stays below 15 seconds including jitter.
 const TRANSIENT_WAIT_MAX: Duration = Duration::from_secs(12);
-/// Doublings after which [`WAIT_MAX`] is reached in any case.
+/// This many doublings always reach [`WAIT_MAX`].
 const DOUBLINGS_MAX: u32 = 16;
-/// Up to this share of a wait is added to it, so that many objects that fail together do not come
-/// back together. Unit: percent.
+/// The maximum jitter that is added to a delay, so that objects that fail together are not retried
+/// together.
 const JITTER_PERCENT: u64 = 20;
 
-/// What kind of failure.
+/// The class of a failure, which determines the maximum backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// Somebody does not answer, starts, or is busy: the same may work a moment later.
+    /// The server is unreachable, starting or overloaded, so a retry may succeed soon.
     Transient,
-    /// It was refused, and will be again until somebody changes something.
+    /// The request was rejected and will fail until the configuration changes.
     Permanent,
 }
 
 impl Failure {
-    /// What a Writer answered, or that it did not.
     pub(crate) fn from_writer_error(error: &AdminError) -> Self {
         if error.is_transient() { Self::Transient } else { Self::Permanent }
     }
 
-    /// What the API server answered, or that it did not.
     pub(crate) fn from_api_error(error: &kube::Error) -> Self {
         let is_permanent = if let kube::Error::Api(status) = error {
-            // Somebody was faster, it has too much to do, or it is broken for now.
+            // Conflicts, rate limiting and server errors are transient.
             !matches!(status.code, 409 | 429 | 500..)
         } else {
             matches!(error, kube::Error::SerdeError(_))
@@ -56,12 +53,12 @@ impl Failure {
     }
 }
 
-/// Failures in a row, by object.
+/// The number of consecutive failures of each object.
 #[derive(Default)]
 pub(crate) struct Retries(Mutex<HashMap<String, u32>>);
 
 impl Retries {
-    /// Counts a failure of the object; how long it waits now.
+    /// Counts a failure of the object and returns the delay before its next attempt.
     pub(crate) fn failed(&self, object: &str, failure: Failure) -> Duration {
         let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
@@ -69,24 +66,25 @@ impl Retries {
         wait(object, *count, failure)
     }
 
-    /// It went well, it is gone, or what it failed of has passed.
+    /// Resets the backoff after a success, a deletion, or the end of an outage.
     pub(crate) fn reset(&self, object: &str) {
         self.0.lock().remove(object);
     }
 }
 
-/// After `count` failures in a row. The same each time: the jitter comes from the name.
+/// Returns the delay after `count` consecutive failures, including jitter.
 fn wait(object: &str, count: u32, failure: Failure) -> Duration {
     with_jitter(object, count, backoff(count, failure))
 }
 
-/// After `count` failures in a row, before anything is added.
+/// Returns the delay after `count` consecutive failures, without jitter.
 pub(crate) fn backoff(count: u32, failure: Failure) -> Duration {
     let doublings = count.saturating_sub(1).min(DOUBLINGS_MAX);
     WAIT_MIN.saturating_mul(1 << doublings).min(failure.wait_max())
 }
 
-/// A wait of its own for each object, at most a fifth longer.
+/// Extends `wait` by up to 20%. The jitter is derived from `object` and `count`, so it is
+/// deterministic.
 pub(crate) fn with_jitter(object: &str, count: u32, wait: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     (object, count).hash(&mut hasher);
@@ -182,7 +180,7 @@ mod tests {
         for code in [400, 403, 404, 408, 410, 422, 428, 430, 499] {
             assert_eq!(classify(code), Failure::Permanent, "{code}");
         }
-        let no_response = kube::Error::Availability("it is away".into());
+        let no_response = kube::Error::Service("it is away".into());
         assert_eq!(Failure::from_api_error(&no_response), Failure::Transient);
     }
 }

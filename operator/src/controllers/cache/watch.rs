@@ -1,7 +1,7 @@
-//! What is looked at again when an object changes.
+//! The watches that fill the cache, and the mapping from their events to the objects to reconcile.
 //!
-//! Numbers in status change all the time and mean nothing to anybody here, so an object counts as
-//! changed only if something else of it is different.
+//! Statistics in the status change constantly and are irrelevant here, so an object counts as
+//! changed only if its fingerprint does.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use kube::core::{DeserializeGuard, PartialObjectMeta};
 use kube::runtime::WatchStreamExt;
-use kube::runtime::reflector::{self, ObjectRef, store};
+use kube::runtime::reflector::{ObjectRef, store};
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::condition::ConditionStatus::True;
@@ -36,7 +36,7 @@ type Guarded<K> = DeserializeGuard<K>;
 /// The fingerprint of each object as of its last event.
 type Fingerprints<K, F> = HashMap<ObjectRef<Guarded<K>>, F>;
 
-/// What matters of an object, as a hash.
+/// Hashes the parts of an object that affect reconciliation.
 fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&meta.uid, meta.generation, &meta.labels, &meta.annotations, &meta.finalizers)
@@ -56,11 +56,12 @@ fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) ->
     hasher.finish()
 }
 
-/// What was last seen of a Stream, as hashes: a tenant decides how long its access lists are.
+/// The last observed state of a Stream. It is hashed because tenants control the size of the access
+/// lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct StreamFingerprint {
     hash: u64,
-    /// Its Writer, and the namespaces whose `pyramid-bootstrap` leads there.
+    /// A hash of the Writer and of the namespaces whose `pyramid-bootstrap` lists the Stream.
     routing: u64,
 }
 
@@ -86,12 +87,11 @@ impl StreamFingerprint {
     }
 }
 
-/// The namespaces whose `pyramid-bootstrap` leads to the Stream.
+/// Returns the namespaces whose `pyramid-bootstrap` lists the Stream.
 fn client_namespaces(guarded: &Guarded<Stream>) -> BTreeSet<String> {
     guarded.0.as_ref().map(namespaces_of).unwrap_or_default()
 }
 
-/// A Subscription's.
 fn subscription_fingerprint(guarded: &Guarded<Subscription>) -> u64 {
     match &guarded.0 {
         Ok(found) => {
@@ -103,21 +103,22 @@ fn subscription_fingerprint(guarded: &Guarded<Subscription>) -> u64 {
     }
 }
 
-/// What was last seen of a Writer.
+/// The last observed state of a Writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct WriterFingerprint {
-    /// Its messages and counts change nothing for Streams: what is founded does, and why it stopped.
+    /// Covers the bootstrap state and the reason for an outage. Messages and counts do not affect
+    /// Streams.
     hash: u64,
     is_ready: bool,
 }
 
-/// What a change of a Writer means to its Streams and Subscriptions.
+/// The effect of a Writer event on its Streams and Subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriterChange {
     Unchanged,
-    /// They are looked at.
+    /// The dependent objects are reconciled.
     Changed,
-    /// They are looked at, and none waits any longer because of what has passed.
+    /// The dependent objects are reconciled, and their backoff is reset.
     BecameReady,
 }
 
@@ -152,7 +153,7 @@ impl WriterFingerprint {
     }
 }
 
-/// All namespaces get their ConfigMap anew when the authority changes.
+/// Reconciles everything when the CA changes, so that all namespaces get the new trust bundle.
 async fn trust(cache: Arc<Cache>, shutdown: CancellationToken) {
     let mut trust = cache.context.trust.clone();
     while let Some(Ok(())) = shutdown.run_until_cancelled(trust.changed()).await {
@@ -175,7 +176,7 @@ impl Cache {
                 for object in streams {
                     previous.insert(ObjectRef::from_obj(&*object), StreamFingerprint::of(&object));
                 }
-                // A watch that began anew tells of no deletions.
+                // A relist does not report deletions.
                 for deleted in before.keys().filter(|name| !previous.contains_key(name)) {
                     let namespace = deleted.namespace.as_deref().unwrap_or_default();
                     self.deleted.add(ObjectKey::stream(namespace, &deleted.name));
@@ -190,8 +191,8 @@ impl Cache {
                 if before == Some(current) {
                     return;
                 }
-                // A namespace that the lists no longer name finds out at its next resync: the entry
-                // gives no right.
+                // A namespace that was removed from the access lists is updated at its next resync.
+                // That is safe because the stale entry grants no permission.
                 if before.is_none_or(|before| before.routing != current.routing) {
                     self.enqueue_namespaces(&client_namespaces(guarded));
                 }
@@ -320,7 +321,7 @@ impl Cache {
             .push_all(&stores.subscriptions.state_filter(|object| is_inside(object.meta())));
     }
 
-    /// Subscriptions that name the Stream, or may select it.
+    /// Enqueues the Subscriptions that name the Stream or may select it.
     fn enqueue_subscriptions_of(&self, stream: &Guarded<Stream>) {
         let (namespace, name) = key(stream);
         let uses = |guarded: &Guarded<Subscription>| {
@@ -339,9 +340,10 @@ impl Cache {
         );
     }
 
-    /// The Writer answers, after it did not: who waited for it waits no longer.
+    /// Resets the backoff of the objects that depend on a Writer that is reachable again, and
+    /// enqueues them.
     pub(crate) fn on_writer_reachable(&self, writer: &WriterName) {
-        self.declarations.on_writer_reachable(writer);
+        self.declarations.clear_failure(writer);
         for stream in self.streams_of(writer) {
             self.retries.reset(&retry_key(&*stream));
         }
@@ -352,7 +354,7 @@ impl Cache {
         self.enqueue_dependents(writer);
     }
 
-    /// Streams that are bound to the Writer, or to none.
+    /// Returns the Streams that are bound to the Writer or are still unbound.
     fn streams_of(&self, writer: &WriterName) -> Vec<Arc<Guarded<Stream>>> {
         let uses = |guarded: &Guarded<Stream>| {
             let Ok(stream) = &guarded.0 else { return false };
@@ -361,8 +363,8 @@ impl Cache {
         self.stores.streams.state_filter(uses)
     }
 
-    /// Its Streams, the namespaces that they are used from, and all Subscriptions: which Writer one
-    /// has follows from its Streams.
+    /// Enqueues the Writer's Streams and the namespaces that use them. All Subscriptions are
+    /// enqueued too, because their Writer depends on their Streams.
     fn enqueue_dependents(&self, writer: &WriterName) {
         let streams = self.streams_of(writer);
         self.queues.streams.push_all(&streams);
@@ -377,13 +379,13 @@ impl Cache {
     }
 }
 
-/// Namespace and name.
+/// Returns the namespace and name of an object.
 fn key<K: ResourceExt>(object: &K) -> (String, String) {
     (object.namespace().unwrap_or_default(), object.name_any())
 }
 
-/// Calls `on` with each event after the cache holds the object, of which `make_lean` drops what the operator
-/// does not read.
+/// Watches `K` until `shutdown` and calls `on` for each event after the store has been updated.
+/// `strip` removes the fields that the operator does not read.
 async fn run<K, S: Default>(
     cache: Arc<Cache>,
     config: watcher::Config,
@@ -422,11 +424,11 @@ pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     shutdown: &CancellationToken,
 ) -> Arc<Cache> {
-    let (streams, write_streams) = reflector::store();
-    let (subscriptions, write_subscriptions) = reflector::store();
-    let (writers, write_writers) = reflector::store();
-    let (namespaces, write_namespaces) = reflector::store();
-    let (bootstraps, write_bootstraps) = reflector::store();
+    let (streams, write_streams) = store();
+    let (subscriptions, write_subscriptions) = store();
+    let (writers, write_writers) = store();
+    let (namespaces, write_namespaces) = store();
+    let (bootstraps, write_bootstraps) = store();
     let stores = Stores { streams, subscriptions, writers, namespaces, bootstraps };
     let cache = Arc::new(Cache::new(context, stores, bound));
     let stop = || shutdown.clone();
@@ -453,7 +455,7 @@ pub(crate) fn start(
 mod tests {
     use super::*;
 
-    /// As the watch tells of it.
+    /// Returns the fingerprint of a Writer with the given status.
     fn observe(ready: &str, members: &str, streams: i32) -> WriterFingerprint {
         let writer: Writer = serde_saphyr::from_str(&format!(
             "

@@ -1,4 +1,4 @@
-//! Writers, as Streams and Subscriptions see them.
+//! The view of Writers that Streams and Subscriptions need: names, availability and bindings.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -17,17 +17,16 @@ use pyramid_crds::writer::{AllowedFrom, Writer};
 use pyramid_crds::{Stream, annotation};
 use tokio::sync::Notify;
 
-use super::writers::WriterName;
 use crate::controllers::status::DesiredCondition;
 use crate::writer_client::{AdminError, Replica, Writers};
 
-/// Length of a cluster id. Unit: bytes.
+/// The length of a cluster id in bytes.
 const CLUSTER_ID_LEN: usize = 16;
-/// A Writer that starts again is back in less: until then nothing is written into its Streams, of
-/// which there may be thousands.
+/// The grace period for a Writer restart. Shorter outages are not written to the status of its
+/// Streams, of which there may be thousands.
 const RESTART_MAX: Duration = Duration::from_secs(30);
 
-/// Which Writer.
+/// The namespace and name of a Writer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct WriterName {
     pub(crate) namespace: String,
@@ -39,7 +38,7 @@ impl WriterName {
         Self { namespace: writer.namespace().unwrap_or_default(), name: writer.name_any() }
     }
 
-    /// What a Stream in `own` names.
+    /// Resolves the `writerRef` of a Stream in the namespace `own`.
     pub(crate) fn named(reference: &WriterRef, own: &str) -> Self {
         let namespace = reference.namespace.as_deref().unwrap_or(own);
         Self { namespace: namespace.to_owned(), name: reference.name.clone() }
@@ -58,12 +57,12 @@ impl fmt::Display for WriterName {
     }
 }
 
-/// A Writer that takes declarations.
+/// A bootstrapped Writer and the replica to which declarations are sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct WriterTarget {
     pub(crate) name: WriterName,
     pub(crate) cluster_id: [u8; CLUSTER_ID_LEN],
-    /// Of the replica to call.
+    /// The ordinal of the replica to call.
     pub(crate) ordinal: u32,
 }
 
@@ -72,8 +71,9 @@ impl WriterTarget {
         writers.replica(&self.name.namespace, &self.name.name, self.ordinal)
     }
 
-    /// The Writer, if it has a member. Before that, a declaration could reach a cluster that is
-    /// never founded. One that is being deleted counts: it goes after the Streams that it has.
+    /// Returns `None` until the Writer has a member, because an earlier declaration could reach a
+    /// cluster that is never bootstrapped. A terminating Writer is included, since it outlives its
+    /// Streams.
     pub(crate) fn of(writer: &Writer) -> Option<Self> {
         let status = writer.status.as_ref()?;
         if status.members.is_empty() {
@@ -86,17 +86,17 @@ impl WriterTarget {
     }
 }
 
-/// Whether a Writer takes appends, as far as its own status says.
+/// Whether a Writer accepts appends, according to its status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Availability {
-    /// It does, or nothing says that it does not.
+    /// The Writer accepts appends, or there is no evidence to the contrary.
     Up,
-    /// It does not, as when it starts again. That counts after this long.
+    /// The Writer is unavailable but may be restarting. Holds the rest of the grace period.
     Restarting(Duration),
-    /// It does not. What is said of that holds the reason of its `Ready`, and not the message, which
-    /// may change with each start of its Pod.
+    /// The Writer is unavailable. The text includes the reason of its `Ready` condition but not the
+    /// message, which may change with every Pod restart.
     Down(String),
-    /// The operator does not reach it. Others may, or its network is gone.
+    /// The operator cannot reach the Writer, although clients may.
     Unreachable(String),
 }
 
@@ -106,12 +106,13 @@ impl Availability {
         let conditions =
             writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
         let ready = find(conditions, types::READY);
-        // Unknown as long as no replica leads, also while `Ready` changes between False and Unknown.
+        // This condition stays Unknown while there is no leader, even if `Ready` flips between
+        // False and Unknown.
         let bucket = find(conditions, types::OBJECT_STORAGE_READY);
         let bucket = bucket.filter(|condition| condition.status == Unknown.as_str());
         let since =
             ready.into_iter().chain(bucket).map(|condition| condition.last_transition_time.0).min();
-        // A time to come is that of another clock.
+        // A time in the future is caused by clock skew.
         let elapsed = Duration::try_from(now.duration_since(since.unwrap_or(now)));
         let remaining = RESTART_MAX.saturating_sub(elapsed.unwrap_or_default());
         let name = WriterName::of(writer);
@@ -125,8 +126,8 @@ impl Availability {
         }
     }
 
-    /// What keeps an object from being ready, whose own two verdicts these are, in their order: what it
-    /// is told itself; then that its Writer is down, which does not answer the operator either.
+    /// Returns the `Ready` condition if something blocks readiness. The object's own errors come
+    /// first. A Writer outage takes precedence over the failed calls that it causes.
     pub(crate) fn ready_blocker(
         &self,
         accepted: &DesiredCondition,
@@ -147,8 +148,8 @@ impl Availability {
         }
     }
 
-    /// When to look again at what is at rest: as long as the Writer may only start again, nothing
-    /// that is watched tells that it does not.
+    /// Returns when to requeue an idle object. No watch event marks the end of the grace period, so
+    /// that needs a timer.
     pub(crate) fn requeue_after(&self, resync: Duration) -> Duration {
         match self {
             Self::Restarting(remaining) => *remaining,
@@ -157,9 +158,8 @@ impl Availability {
     }
 }
 
-/// Why a Writer that was founded takes no appends, as far as the operator knows: the reason of its
-/// `Ready`. A Writer that leads takes them even while its spec asks for what it cannot have, and so
-/// says that it is not ready.
+/// Returns the `Ready` reason of a bootstrapped Writer that does not accept appends. A Writer with
+/// a leader still accepts appends if it is only unready because of an unsupported spec.
 pub(crate) fn stopped(writer: &Writer) -> Option<&str> {
     let status = writer.status.as_ref().filter(|status| !status.members.is_empty())?;
     let ready = find(&status.conditions, types::READY)?;
@@ -168,7 +168,7 @@ pub(crate) fn stopped(writer: &Writer) -> Option<&str> {
     is_stopped.then_some(ready.reason.as_str())
 }
 
-/// 32 hexadecimal digits as bytes.
+/// Parses 32 hexadecimal digits.
 fn cluster_id(text: &str) -> Option<[u8; CLUSTER_ID_LEN]> {
     if text.len() != 2 * CLUSTER_ID_LEN || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
@@ -176,7 +176,7 @@ fn cluster_id(text: &str) -> Option<[u8; CLUSTER_ID_LEN]> {
     u128::from_str_radix(text, 16).ok().map(u128::to_be_bytes)
 }
 
-/// Whether Streams of a namespace may be bound to the Writer.
+/// Returns whether Streams in `namespace` may bind to the Writer.
 pub(crate) fn allows(writer: &Writer, namespace: &str) -> bool {
     match writer.spec.allowed_streams.from {
         AllowedFrom::Same => writer.namespace().as_deref() == Some(namespace),
@@ -184,17 +184,18 @@ pub(crate) fn allows(writer: &Writer, namespace: &str) -> bool {
     }
 }
 
-/// Whether Streams of the namespace with this uid may take over what deleted namespaces have left.
+/// Returns whether Streams in the namespace with this UID may adopt the records of a deleted
+/// namespace.
 pub(crate) fn approves(writer: &Writer, namespace_uid: &str) -> bool {
     entries(writer, annotation::APPROVED_NAMESPACES).any(|uid| uid == namespace_uid)
 }
 
-/// Ids of the streams whose records the owner of the Writer wants to be erased.
+/// Returns the ids of the streams that the Writer's owner has marked for purging.
 pub(crate) fn purged_streams(writer: &Writer) -> BTreeSet<u64> {
     entries(writer, annotation::PURGE_STREAMS).filter_map(|id| id.parse().ok()).collect()
 }
 
-/// The entries of a list in an annotation.
+/// Splits an annotation at commas and whitespace.
 fn entries<'a>(writer: &'a Writer, annotation: &'static str) -> impl Iterator<Item = &'a str> {
     let text = writer.annotations().get(annotation).map(String::as_str).unwrap_or_default();
     let is_separator = |c: char| c == ',' || c.is_whitespace();
@@ -203,7 +204,10 @@ fn entries<'a>(writer: &'a Writer, annotation: &'static str) -> impl Iterator<It
 
 type Guarded = DeserializeGuard<Stream>;
 
-/// The Writer of each Stream that has one.
+/// The Writer of each bound Stream, according to the watch on Streams.
+///
+/// The counts are only displayed in the status of Writers. They never decide whether a volume may
+/// be deleted.
 #[derive(Debug, Default)]
 pub(crate) struct StreamBindings {
     state: Mutex<State>,
@@ -217,19 +221,19 @@ struct State {
 }
 
 impl StreamBindings {
-    /// How many Streams the Writer has. `None`: not all have been seen yet.
+    /// Returns the number of Streams bound to the Writer, or `None` before the watch has synced.
     pub(crate) fn count(&self, writer: &WriterName) -> Option<usize> {
         let state = self.state.lock();
         let count = || state.writers.values().filter(|bound| *bound == writer).count();
         state.is_synced.then(count)
     }
 
-    /// Waits until some Writer has another number of Streams; for one waiter.
+    /// Waits until the Stream count of any Writer changes. Only one waiter is supported.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// These are all Streams. One that cannot be read has the Writer that it had.
+    /// Replaces all bindings. A Stream that cannot be decoded keeps its previous Writer.
     pub(crate) fn replace(&self, streams: &[Arc<Guarded>]) {
         let mut state = self.state.lock();
         let mut before = std::mem::take(&mut state.writers);
@@ -246,7 +250,7 @@ impl StreamBindings {
         self.changed.notify_one();
     }
 
-    /// The Stream is there. One that cannot be read has the Writer that it had.
+    /// Updates one binding. A Stream that cannot be decoded keeps its previous Writer.
     pub(super) fn set(&self, stream: &Guarded) {
         let Ok(readable) = &stream.0 else { return };
         let (key, writer) = (ObjectRef::from_obj(stream), WriterName::bound_to(readable));
@@ -261,7 +265,6 @@ impl StreamBindings {
         }
     }
 
-    /// The Stream is gone.
     pub(super) fn remove(&self, stream: &ObjectRef<Guarded>) {
         let before = self.state.lock().writers.remove(stream);
         if before.is_some() {
@@ -320,7 +323,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, leader: w-writer-2, membe
         assert_eq!(WriterTarget::of(&with("[]")), None);
     }
 
-    /// With its `Ready`, and with a leader or without.
+    /// Returns a Writer with the given `Ready` condition and leader field.
     fn writer_with_ready(ready: &str, reason: &str, leader: &str) -> Writer {
         writer(&format!(
             "metadata: {{name: w, namespace: a}}
@@ -392,7 +395,7 @@ status:
             Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
         );
 
-        // Later its node is found to be gone: that is no restart.
+        // The node is later found to be down, which must not restart the grace period.
         let conditions = &mut writer.status.as_mut().unwrap().conditions;
         let mut bucket = conditions[0].clone();
         bucket.type_ = types::OBJECT_STORAGE_READY.to_owned();
@@ -428,7 +431,7 @@ status:
         stream(name, &json!({"writerRef": {"name": writer}}))
     }
 
-    /// Its spec cannot be read.
+    /// Returns a Stream whose spec cannot be decoded.
     fn unreadable(name: &str) -> Guarded {
         stream(name, &json!({"writerRef": 7}))
     }

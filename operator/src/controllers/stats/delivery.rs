@@ -1,4 +1,4 @@
-//! What Writers and pushers report, as the status of a Stream or Subscription says it.
+//! Aggregates pusher reports into the status of a Subscription.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +9,19 @@ use pyramid_protocol::pb::v1::{self as pb, PushState};
 
 use crate::controllers::status::DesiredCondition;
 
-/// All that one Subscription's pushers say.
+/// The aggregated reports of one Subscription's pushers.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Delivery {
     pub(super) connected_pushers: usize,
-    /// `None`: nobody has said where it is.
+    /// The total lag, or `None` if no pusher has reported a position.
     pub(super) lag_records: Option<i64>,
-    /// Ten at most, the worst ones first.
+    /// Up to ten streams, the worst first.
     pub(super) streams: Vec<StreamLag>,
-    /// `Delivering`.
+    /// The `Delivering` condition.
     pub(super) delivering: DesiredCondition,
 }
 
-/// Of one stream, from the pusher that is furthest behind.
+/// The worst report for one stream.
 struct Report<'a> {
     pod: &'a str,
     report: &'a pb::StreamReport,
@@ -29,7 +29,7 @@ struct Report<'a> {
     lag: Option<u64>,
 }
 
-/// What the pushers of `subscription` (`namespace/name`) say.
+/// Aggregates the reports for `subscription`, which has the form `namespace/name`.
 pub(super) fn delivery(
     subscription: &str,
     is_paused: bool,
@@ -45,7 +45,7 @@ pub(super) fn delivery(
     for (hello, streams) in &attached {
         for stream in *streams {
             let Some(report) = &stream.report else { continue };
-            // Another pod has the stream and says how it stands.
+            // The active Pod reports the state of this stream.
             if report.state() == PushState::Standby {
                 continue;
             }
@@ -70,8 +70,7 @@ pub(super) fn delivery(
     }
 }
 
-/// Of two pods that report the same stream, and of several streams, the worst is one that is halted,
-/// then one that is retrying, then the one that is furthest behind.
+/// Orders reports by severity: halted first, then retrying, then by lag.
 fn rank(entry: &Report<'_>) -> (bool, bool, Option<u64>) {
     (halt(entry.report.state()).is_some(), entry.report.state() == PushState::Retrying, entry.lag)
 }
@@ -130,7 +129,7 @@ fn delivering(
     verdict(True, reasons::DELIVERING, "records are being pushed".to_owned())
 }
 
-/// Why pushing stopped, if it did.
+/// Returns the condition reason if `state` is a halt.
 fn halt(state: PushState) -> Option<&'static str> {
     match state {
         PushState::HaltedStreamReplaced => Some(reasons::STREAM_REPLACED),
@@ -148,7 +147,7 @@ fn halt(state: PushState) -> Option<&'static str> {
     }
 }
 
-/// Kubernetes has signed numbers.
+/// Converts with saturation, because Kubernetes integers are signed.
 pub(super) fn to_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
@@ -159,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// A pusher that has accepted so far of streams that end at 100.
+    /// Returns a pusher with the given accepted offsets. Each stream's next offset is 100.
     fn pusher(pod: &str, streams: &[(&str, u64, PushState)]) -> pb::AttachedPusher {
         let report = |(stream, offset, state): &(&str, u64, PushState)| pb::AttachedStream {
             report: Some(pb::StreamReport {

@@ -1,8 +1,8 @@
-//! What Writers still hold of objects that are gone.
+//! Cleanup of declarations whose Kubernetes object no longer exists.
 //!
-//! A stream is closed and keeps its records: absence deletes nothing, only the owner of the Writer does,
-//! who lists the stream in an annotation. A subscription holds nothing, so it is removed. In all cases
-//! the server is asked first: a cache may be wrong.
+//! An orphaned stream is closed and keeps its records, unless the Writer's owner lists it in the
+//! purge annotation. An orphaned subscription holds no data and is deleted. The cache may be stale,
+//! so the API server is always queried first.
 
 use std::collections::BTreeSet;
 
@@ -22,14 +22,14 @@ use crate::controllers::shell::Error;
 use crate::controllers::status;
 use crate::writer_client::AdminError;
 
-/// What the server says about the object of a declaration.
+/// The state of a declaration's Kubernetes object, as read from the API server.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum LiveObject {
     Absent,
     Present { uid: String, writer: Option<WriterName> },
 }
 
-/// Whether the declaration in `writer` has lost its object.
+/// Returns whether the declaration in `writer` has lost its object.
 pub(super) fn is_orphan(
     kind: ObjectKind,
     live: &LiveObject,
@@ -38,17 +38,18 @@ pub(super) fn is_orphan(
 ) -> bool {
     match (kind, live) {
         (_, LiveObject::Absent) => true,
-        // A new Stream of the name that lies elsewhere, for good, has left this one behind.
+        // A new Stream with the same name is permanently bound to another Writer.
         (ObjectKind::Stream, LiveObject::Present { uid, writer: Some(bound) }) => {
             uid != declared_by && bound != writer
         }
-        // The one is about to be bound, the other moves by itself.
+        // An unbound Stream is about to be bound, and a Subscription removes its old declaration
+        // itself.
         (ObjectKind::Stream, LiveObject::Present { writer: None, .. })
         | (ObjectKind::Subscription, LiveObject::Present { .. }) => false,
     }
 }
 
-/// Whether the object that made the declaration is gone, whatever has its name now.
+/// Returns whether the declaring object is deleted, even if another object now has its name.
 fn is_replaced(live: &LiveObject, declared_by: &str) -> bool {
     match live {
         LiveObject::Absent => true,
@@ -56,14 +57,13 @@ fn is_replaced(live: &LiveObject, declared_by: &str) -> bool {
     }
 }
 
-/// Ids of the streams that the owner of the Writer wants to be erased.
 fn purged_streams(cache: &Cache, writer: &WriterTarget) -> BTreeSet<u64> {
     let guarded = cache.writer(&writer.name);
     let object = guarded.as_ref().and_then(|guarded| guarded.0.as_ref().ok());
     object.map(writers::purged_streams).unwrap_or_default()
 }
 
-/// Streams in the Writer that its owner wants to be erased.
+/// Returns the streams that the Writer's owner has marked for purging.
 pub(super) fn to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     let ids = purged_streams(cache, writer);
     if ids.is_empty() {
@@ -75,13 +75,13 @@ pub(super) fn to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     cache.declarations.names(writer, is_listed)
 }
 
-/// Names that the Writer holds and that no cached object explains.
+/// Returns the Writer's declarations that have no matching object in the cache.
 pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     let is_unexplained = |name: &ObjectKey, declared: &Declaration| match name.kind {
         ObjectKind::Stream => {
             let found = cache.stream(&name.namespace, &name.name);
             let bound = found.map(|guarded| WriterName::bound_to(guarded.0.as_ref().ok()?));
-            // One that cannot be read, or is not bound yet, is there.
+            // A Stream that is undecodable or unbound still counts as existing.
             let is_here = bound.is_some_and(|bound| bound.is_none_or(|other| other == writer.name));
             !is_here && !declared.is_closed()
         }
@@ -90,7 +90,7 @@ pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<Obj
     cache.declarations.names(writer, is_unexplained)
 }
 
-/// Settles a name in a Writer, if it holds it.
+/// Closes, purges or deletes the Writer's declaration of `name` if it is orphaned.
 pub(super) async fn clean_up(
     cache: &Cache,
     writer: &WriterTarget,
@@ -145,7 +145,7 @@ pub(super) async fn clean_up(
             } else {
                 cache.declarations.set_closed(writer, name, true);
             }
-            // One that was made just now may have been declared before it was closed.
+            // A newly created Stream may have been declared just before the stream was closed.
             cache.queues.streams.push(ObjectRef::new(&name.name).within(&name.namespace));
         }
         ObjectKind::Subscription => cache.declarations.removed(writer, name),
@@ -157,13 +157,14 @@ pub(super) async fn clean_up(
         let deleted = Some(reference(name));
         cache
             .context
-            .sender(&object.object_ref(&()), deleted, EventType::Normal, reason, note)
+            .publish_event(&object.object_ref(&()), deleted, EventType::Normal, reason, note)
             .await;
     }
     Ok(())
 }
 
-/// The object that is gone. One that comes later under its name is told of together with it.
+/// Returns a reference to the deleted object. Events about later objects with the same name are
+/// aggregated with its events.
 fn reference(ObjectKey { kind, namespace, name }: &ObjectKey) -> ObjectReference {
     match kind {
         ObjectKind::Stream => ObjectRef::<Stream>::new(name).within(namespace).into(),

@@ -1,4 +1,4 @@
-//! Which Writer a Stream that names none gets.
+//! Selects the Writer for a Stream without `spec.writerRef`.
 
 use std::sync::Arc;
 
@@ -11,25 +11,25 @@ use serde_json::{Map, Value, json};
 use crate::controllers::cache::writers::{WriterName, allows};
 use crate::settings::DefaultWriter;
 
-/// What becomes of it.
+/// The outcome of selecting a Writer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Binding {
-    /// It is bound to this one.
+    /// Bind the Stream to an existing Writer.
     To {
         writer: WriterName,
-        /// Others of the namespace that also say that they are the default.
+        /// Other Writers in the same namespace that are also marked as the default.
         ignored: Vec<String>,
     },
-    /// There is none yet: the default Writer is made, with this spec.
+    /// Create the default Writer with this spec.
     Create(Map<String, Value>),
-    /// There is none, and none is made. Says why, and what to do.
+    /// No default Writer exists or can be created. Holds the message for the user.
     NoDefault(String),
-    /// One would be made, if there were a bucket. Says what to do.
+    /// The default Writer cannot be created without a bucket. Holds the message for the user.
     NoObjectStorage(String),
 }
 
-/// In order: a default of the Stream's namespace; one of the operator's that allows it; one that is
-/// made.
+/// Prefers a default Writer in the Stream's namespace, then one in the operator's namespace that
+/// allows the Stream, and otherwise creates one.
 pub(super) fn binding(
     namespace: &str,
     writers: &[Arc<Writer>],
@@ -88,14 +88,15 @@ fn is_default(writer: &Writer) -> bool {
         && writer.metadata.deletion_timestamp.is_none()
 }
 
-/// The older one sorts first; one without a time last.
+/// Returns a sort key that orders Writers from oldest to newest, and those without a timestamp
+/// last.
 fn age(writer: &Writer) -> (bool, Option<&Time>) {
     let created = writer.metadata.creation_timestamp.as_ref();
     (created.is_none(), created)
 }
 
-/// Why the Writer that the operator made once is none for this Stream. It is never edited: what is
-/// different about it was somebody's wish.
+/// Explains why the existing Writer named `default` cannot serve this Stream. The operator never
+/// edits that Writer, because any change to it is assumed to be intentional.
 fn why_unusable(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
     let made_name = WriterName::of(default);
     if default.metadata.deletion_timestamp.is_some() {

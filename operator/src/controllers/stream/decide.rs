@@ -1,4 +1,4 @@
-//! What is done next for a Stream, and what its status says: a function of what was seen.
+//! The pure function that computes the next step and the status of a Stream.
 
 use std::sync::Arc;
 
@@ -21,71 +21,69 @@ use crate::controllers::shell::{Lookup, failure, with_summary};
 use crate::controllers::status::DesiredCondition;
 use crate::settings::DefaultWriter;
 
-/// All that matters.
+/// The inputs of [`decide`].
 pub(super) struct Observed<'a> {
     pub(super) stream: &'a Stream,
-    /// Its namespace is being deleted.
+    /// Whether the Stream's namespace is being deleted.
     pub(super) is_terminating: bool,
-    /// uid of its namespace, if that was read in this pass.
+    /// The UID of the Stream's namespace, if this reconciliation has read it.
     pub(super) namespace_uid: Option<&'a str>,
     pub(super) writers: &'a [Arc<Writer>],
-    /// Of the Writer that it is bound to.
+    /// The availability of the bound Writer.
     pub(super) availability: &'a Availability,
-    /// The operator's namespace.
     pub(super) operator_namespace: &'a str,
     pub(super) default_writer: &'a DefaultWriter,
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a Lookup,
-    /// Objects in the bucket, when the Writer was last told to delete the stream.
+    /// The number of objects that remained in the bucket after the last `DeleteStream` call.
     pub(super) objects_left: Option<u64>,
-    /// Records of an earlier Stream were found in this pass.
+    /// Whether this process has found the records of a previous Stream with this name.
     pub(super) is_reattached: bool,
-    /// `pyramid-bootstrap` of the namespace names the Stream with its Writer.
+    /// Whether the namespace's `pyramid-bootstrap` maps the Stream to its Writer.
     pub(super) is_in_bootstrap: bool,
-    /// `pyramid-bootstrap` has no room for more.
+    /// Whether `pyramid-bootstrap` had to omit entries.
     pub(super) is_bootstrap_full: bool,
 }
 
-/// What is done next.
+/// The next action of the controller.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "there is one at a time")]
 pub(super) enum Step {
-    /// Nothing, until something changes.
+    /// Wait for a change.
     Idle,
-    /// Look again soon.
+    /// Reconcile again soon.
     Requeue,
-    /// Try again, later each time.
+    /// Retry with backoff.
     Retry,
     /// Write `spec.writerRef`.
     Bind { writer: WriterName, ignored: Vec<String> },
-    /// Make the default Writer.
+    /// Create the default Writer.
     CreateDefault(Map<String, Value>),
     /// Add the purge finalizer.
     AddFinalizer,
     /// Remove the purge finalizer.
     RemoveFinalizer,
-    /// Let it go, if this Writer is really gone.
+    /// Remove the finalizer if the API server confirms that this Writer is deleted.
     ReleaseWithout(WriterName),
-    /// Ask what the Writer holds.
+    /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
-    /// Read the uid of the namespace.
+    /// Read the UID of the namespace.
     ReadNamespace,
-    /// Declare it.
+    /// Declare the stream in the Writer.
     Put { writer: WriterTarget, put: pb::PutStream, is_drift: bool },
-    /// Let it take appends again.
+    /// Reopen the stream for appends.
     Open { writer: WriterTarget, stream_id: u64 },
-    /// Take all rights to a stream that a deleted namespace has left, or that its Writer no longer allows.
+    /// Revoke access to a stream from a deleted namespace, or one that its Writer no longer allows.
     Close { writer: WriterTarget, stream_id: u64 },
-    /// Delete its records.
+    /// Delete the stream's records.
     Purge { writer: WriterTarget, stream_id: u64 },
 }
 
-/// A step, and the status that goes with it.
+/// A step and the corresponding status.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Decision {
     pub(super) step: Step,
     pub(super) stream_id: Option<u64>,
-    /// All conditions.
     pub(super) verdicts: Vec<DesiredCondition>,
 }
 
@@ -99,7 +97,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
         conditions(state, accepted, not_programmed())
     };
     let decision = |step, verdicts| Decision { step, stream_id: known_id(stream), verdicts };
-    // Before anything is declared: a Stream that is deleted between the two would lose the promise.
+    // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
     if wants_purge(stream) && !has_finalizer(stream) {
         return decision(Step::AddFinalizer, pending("its deletion is being prepared"));
     }
@@ -149,7 +147,8 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     program(state, writer, put, &accepted)
 }
 
-/// A Stream from a time when its Writer allowed it would go on taking appends. Its records stay.
+/// Closes a stream that its Writer used to allow and that would otherwise keep accepting appends.
+/// The records are retained.
 fn close_if_open(state: &Observed<'_>, writer: &Writer) -> Step {
     let Some(bootstrapped) = WriterTarget::of(writer) else { return Step::Idle };
     let known = match state.lookup {
@@ -157,7 +156,7 @@ fn close_if_open(state: &Observed<'_>, writer: &Writer) -> Step {
         Lookup::Failed(_) => return Step::Retry,
         Lookup::Done(known) => known,
     };
-    // A recovery releases streams for the objects that have their names.
+    // Recovered streams have a placeholder owner until the object with their name claims them.
     let owners = [state.stream.metadata.uid.as_deref(), Some(RECOVERED_UID)];
     let is_own = |declared: &&Declaration| owners.contains(&Some(&*declared.object.uid));
     match known.declared.as_ref().filter(is_own) {
@@ -168,8 +167,8 @@ fn close_if_open(state: &Observed<'_>, writer: &Writer) -> Step {
     }
 }
 
-/// What brings back a Writer that is not there. The default one is not made for Streams that had it:
-/// whoever deletes it would find it there again at once.
+/// Returns the message for a Writer that does not exist. The default Writer is not recreated for
+/// Streams that were bound to it, because it could then never be deleted.
 fn missing_writer(state: &Observed<'_>, name: &WriterName, own: &str) -> String {
     let is_default = name.namespace == state.operator_namespace && name.name == DEFAULT_NAME;
     let default = || binding(own, state.writers, state.operator_namespace, state.default_writer);
@@ -183,7 +182,7 @@ fn missing_writer(state: &Observed<'_>, name: &WriterName, own: &str) -> String 
     }
 }
 
-/// A Stream that has a Writer which takes it.
+/// Decides for a Stream that its Writer has accepted.
 fn program(
     state: &Observed<'_>,
     writer: &Writer,
@@ -216,10 +215,10 @@ fn program(
     };
     let uid = state.stream.metadata.uid.as_deref().unwrap_or_default();
     let namespace_uid = match (&known.declared, state.namespace_uid) {
-        // An object never changes its namespace.
+        // An object's namespace never changes.
         (Some(own), _) if own.object.uid == uid => own.object.namespace_uid.clone(),
         (_, None) => return pending(Step::ReadNamespace),
-        // The owner of the Writer approves with the recovery that has released the stream.
+        // Recovering the Writer counts as its owner's approval for the released streams.
         (Some(left), Some(read))
             if left.object.namespace_uid != read
                 && left.object.uid != RECOVERED_UID
@@ -251,8 +250,8 @@ fn program(
     outcome(Step::Idle, Some(stream_id), True, reason, text)
 }
 
-/// A Stream whose name leads to records of a deleted namespace. The owner of a new namespace of that
-/// name gets them only with the approval of the Writer's owner.
+/// Decides for a Stream whose name refers to the records of a deleted namespace. A new namespace
+/// with the same name may adopt them only with the approval of the Writer's owner.
 fn namespace_replaced(
     state: &Observed<'_>,
     bootstrapped: WriterTarget,
@@ -278,7 +277,7 @@ fn namespace_replaced(
     Decision { step, stream_id: None, verdicts }
 }
 
-/// A Stream that is being deleted.
+/// Decides for a Stream that is being deleted.
 fn deletion(state: &Observed<'_>) -> Decision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {
@@ -328,7 +327,7 @@ fn deletion(state: &Observed<'_>) -> Decision {
     };
     let uid = stream.metadata.uid.as_deref().unwrap_or_default();
     let stream_id = match &known.declared {
-        // The name means the records of another object by now, or still.
+        // The records under this name belong to a previous or a later object.
         Some(Declaration { object, .. }) if object.uid != uid => {
             return release("the records of this name are another Stream's");
         }
@@ -353,7 +352,7 @@ fn deletion(state: &Observed<'_>) -> Decision {
     }
 }
 
-/// The declaration.
+/// Builds the request that declares the stream.
 fn put(
     stream: &Stream,
     trust_domain: &str,

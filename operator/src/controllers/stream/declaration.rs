@@ -1,4 +1,4 @@
-//! Who may do what with a Stream, in the Writer's words.
+//! Translates the access lists and retention of a Stream into the Writer's API types.
 
 use pyramid_crds::Stream;
 use pyramid_crds::stream::{ANY_ACCOUNT, Account};
@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1::{self as pb, StreamRights};
 
 use crate::controllers::writer::quantity;
 
-/// A name in an access list that no service account has. The user mends it.
+/// An access list entry that is not a valid service account name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "spec.{list} names the service account {account:?} of namespace {namespace:?}, which cannot \
@@ -19,11 +19,7 @@ pub(crate) struct InvalidServiceAccount {
     account: String,
 }
 
-/// The rights that a Stream's lists give.
-///
-/// # Errors
-///
-/// As [`NoSuchName`] says.
+/// Returns the permissions that the Stream's access lists grant.
 pub(crate) fn rights(
     stream: &Stream,
     trust_domain: &str,
@@ -54,7 +50,7 @@ pub(crate) fn rights(
     })
 }
 
-/// A service account, or all of a namespace, as a Writer names them.
+/// Returns the SPIFFE ID of a service account, or the pattern for all accounts of a namespace.
 pub(crate) fn identity(trust_domain: &str, namespace: &str, account: &str) -> Option<String> {
     if account != ANY_ACCOUNT {
         let id = SpiffeId::service_account(trust_domain, namespace, account).ok()?;
@@ -69,7 +65,7 @@ pub(super) fn settings(stream: &Stream) -> pb::StreamSettings {
     let seconds = retention.max_age_seconds.and_then(|seconds| u64::try_from(seconds).ok());
     pb::StreamSettings {
         retention_ms: seconds.unwrap_or_default().saturating_mul(1_000),
-        // The schema lets only sizes through; one that no number holds is never reached.
+        // The schema only admits valid sizes, so a failure means an overflow and thus no limit.
         retention_bytes: retention
             .max_bytes
             .map_or(0, |size| quantity::bytes(&size).unwrap_or(u64::MAX)),

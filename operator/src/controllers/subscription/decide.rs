@@ -1,4 +1,4 @@
-//! What is done next for a Subscription, and what its status says: a function of what was seen.
+//! The pure function that computes the next step and the status of a Subscription.
 
 use kube::ResourceExt;
 use pyramid_crds::Subscription;
@@ -17,47 +17,47 @@ use crate::controllers::shell::{Lookup, failure, with_summary};
 use crate::controllers::status::DesiredCondition;
 use crate::controllers::stream::declaration::identity;
 
-/// All that matters.
+/// The inputs of [`decide`].
 pub(super) struct Observed<'a> {
     pub(super) subscription: &'a Subscription,
-    /// uid of its namespace. Empty: it is not known yet.
+    /// The UID of the Subscription's namespace, or empty if it is not known yet.
     pub(super) namespace_uid: &'a str,
     pub(super) resolution: &'a Resolution,
-    /// The Writer of the Streams, if it takes declarations.
+    /// The Writer of the Streams, if it has been bootstrapped.
     pub(super) writer: Option<&'a WriterTarget>,
-    /// Of the Writer of the Streams.
+    /// The availability of that Writer.
     pub(super) availability: &'a Availability,
-    /// Other Writers that hold this Subscription, from when it had other Streams.
+    /// Other Writers that still hold this Subscription because of Streams that it used to have.
     pub(super) former: &'a [WriterTarget],
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a Lookup,
-    /// `pyramid-bootstrap` of the namespace has it as it shall be.
+    /// Whether the namespace's `pyramid-bootstrap` has an up-to-date entry for the Subscription.
     pub(super) is_in_bootstrap: bool,
-    /// `pyramid-bootstrap` has no room for more.
+    /// Whether `pyramid-bootstrap` had to omit entries.
     pub(super) is_bootstrap_full: bool,
 }
 
-/// What is done next.
+/// The next action of the controller.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Step {
-    /// Nothing, until something changes.
+    /// Wait for a change.
     Idle,
-    /// Try again, later each time.
+    /// Retry with backoff.
     Retry,
-    /// Ask what the Writer holds.
+    /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
-    /// Declare it.
+    /// Declare the subscription in the Writer.
     Put { writer: WriterTarget, put: pb::PutSubscription, is_drift: bool },
-    /// Take it from a Writer that has none of its Streams any more.
+    /// Delete the subscription from a Writer that no longer holds any of its Streams.
     Remove(WriterTarget),
 }
 
-/// A step, and the status that goes with it.
+/// A step and the corresponding status.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Decision {
     pub(super) step: Step,
     pub(super) stream_count: usize,
-    /// All conditions but `Delivering`.
+    /// All conditions except `Delivering`.
     pub(super) verdicts: Vec<DesiredCondition>,
 }
 
@@ -128,7 +128,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     outcome(Step::Idle, True, reasons::PROGRAMMED, text)
 }
 
-/// The declaration, with the Streams that are bound.
+/// Builds the request that declares the subscription with the Streams that are already bound.
 fn put(state: &Observed<'_>, writer: &WriterName) -> Result<pb::PutSubscription, String> {
     let subscription = state.subscription;
     let spec = &subscription.spec;
@@ -236,8 +236,8 @@ fn conditions(
     with_summary(state.availability, resolved, programmed, ready)
 }
 
-/// What pushers say that waits for a person. Without pushers it is ready: who installs it waits for
-/// that before there are any.
+/// Returns a false `Ready` condition if a pusher has halted. A Subscription without pushers is
+/// ready, because deployment tools wait for it before they start the application.
 fn halted(subscription: &Subscription) -> Option<DesiredCondition> {
     let conditions = &subscription.status.as_ref()?.conditions;
     let delivering = find(conditions, types::DELIVERING)?;
@@ -277,7 +277,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         serde_saphyr::from_str(&yaml).unwrap()
     }
 
-    /// What is there, beside the Subscription.
+    /// The inputs of `decide` other than the Subscription.
     struct Fixture {
         streams: Listed,
         writer: Option<WriterTarget>,
@@ -417,7 +417,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         assert_eq!(summary(&fixture.decide(&resolved))[0], ("Ready", "False", "StreamNotFound"));
     }
 
-    /// Whoever installs an application waits for its Subscription before there is a pusher.
+    /// Deployment tools wait for the Subscription to be ready before any pusher exists.
     #[test]
     fn a_halt_is_in_the_way_of_ready_and_nothing_else_of_delivering_is() {
         let ready_with = |reason: &str| {

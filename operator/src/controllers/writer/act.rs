@@ -1,5 +1,5 @@
-//! Does one [`Step`]. Each call to the API server says which object it means, by uid or version, so
-//! that a step that was decided a moment too early changes nothing.
+//! Executes one [`Step`]. Each request identifies its object by UID or resource version, so a step
+//! that was planned from stale state has no effect.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -29,7 +29,7 @@ use crate::context::{Context, MANAGER};
 use crate::controllers::status;
 use crate::pki;
 
-/// What acting needs.
+/// Executes steps for one Writer.
 pub(crate) struct Executor<'a> {
     pub(crate) context: &'a Context,
     pub(crate) parent: Parent<'a>,
@@ -38,7 +38,7 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Does a step that acts; `pass` is told what need not be done again.
+    /// Executes `step` and records in `pass` what does not need to be repeated.
     pub(crate) async fn act(&self, step: &Step, pass: &mut PassProgress) -> Result<(), Error> {
         match step {
             Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted => Ok(()),
@@ -89,7 +89,7 @@ impl Executor<'_> {
         Api::namespaced(self.context.client.clone(), self.parent.namespace)
     }
 
-    /// Applies a child, unless that would change nothing; `there` is the one that was read.
+    /// Applies a child object unless `current` shows that it is up to date.
     async fn apply<K>(&self, object: &K, current: Option<&K>) -> Result<(), Error>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -123,7 +123,8 @@ impl Executor<'_> {
         self.patch_writer("finalizers", &json!(finalizers)).await
     }
 
-    /// Changes a part of the metadata of the Writer, if it is still the one that was read.
+    /// Patches one metadata field of the Writer, provided that it has not changed since it was
+    /// read.
     async fn patch_writer(&self, part: &str, value: &Value) -> Result<(), Error> {
         let metadata = &self.parent.writer.metadata;
         let patch = json!({
@@ -188,7 +189,7 @@ impl Executor<'_> {
     async fn create_kek(&self) -> Result<(), Error> {
         let mut kek = [0; KEK_BYTES];
         SystemEntropy.fill(&mut kek);
-        // Created, not applied: one that is there stays as it is.
+        // Unlike an apply, a create never overwrites an existing key.
         let secret = children::kek_secret(self.parent, kek);
         let api = self.api::<Secret>();
         match api.create(&PostParams::default(), &secret).await {
@@ -208,7 +209,8 @@ impl Executor<'_> {
         }
     }
 
-    /// In this order: a Pod whose Secret or account is missing is tried again only after a while.
+    /// Applies the `StatefulSet` last, because a Pod whose Secret or service account is missing is
+    /// only retried after a delay.
     async fn apply_children(&self) -> Result<(), Error> {
         let Self { context, parent, live, .. } = *self;
         let account = live.service_account.as_ref();
@@ -219,7 +221,7 @@ impl Executor<'_> {
         let service = live.peers_service.as_ref();
         self.apply(&children::peers_service(parent, uid(service)), service).await?;
         let Some(volume) = live.volume(parent.writer) else {
-            // The plan stops before: whatever runs is left as it is.
+            // The planner stalls before this point. Leave a running Writer unchanged.
             return Ok(());
         };
         let replicas = parent.writer.spec.replicas;
@@ -281,7 +283,7 @@ impl Executor<'_> {
     async fn evict(&self, uid: &str) -> Result<(), Error> {
         let api = self.api::<Pod>();
         let name = self.parent.names().pod();
-        // An eviction of another Pod of this name fails, but would spend a disruption budget.
+        // Evicting a newer Pod with the same name would fail, but would use up a disruption budget.
         let pod = api.get_opt(&name).await.map_err(Error::kube("read the Pod"))?;
         if pod.is_none_or(|pod| pod.uid().as_deref() != Some(uid)) {
             return Ok(());
@@ -322,13 +324,14 @@ fn uid(object: Option<&impl Resource>) -> Option<&str> {
     object?.meta().uid.as_deref()
 }
 
-/// Deletes the object with this uid and no other of its name.
+/// Returns parameters that delete only the object with this UID.
 fn delete_params(uid: &str) -> DeleteParams {
     let uid = Some(uid.to_owned());
     DeleteParams::background().preconditions(Preconditions { uid, ..Preconditions::default() })
 }
 
-/// Replaces the whole status but for the numbers, if the Writer is still the one that was read.
+/// Replaces the status except for the statistics, provided that the Writer has not changed since it
+/// was read.
 pub(crate) async fn write_status(
     context: &Context,
     parent: Parent<'_>,
@@ -339,9 +342,9 @@ pub(crate) async fn write_status(
         .await
 }
 
-/// Changes only the conditions of a Writer that cannot be read, if they differ. The rest of its status
-/// is applied as it is: what its manager leaves out is removed, and no other manager could take the
-/// conditions back later.
+/// Updates the conditions of a Writer that cannot be decoded. The rest of the status is applied
+/// unchanged, because omitted fields would be removed, and a separate field manager would leave
+/// conditions that the main one cannot remove.
 pub(crate) async fn report_invalid(
     context: &Context,
     namespace: &str,
@@ -387,7 +390,11 @@ async fn apply_status(
     Ok(())
 }
 
-/// The children of one Writer.
+/// Fingerprints of one Writer's child objects, used to skip applies that would change nothing.
+///
+/// The API server adds defaults and normalizes quantities, so the desired object cannot be compared
+/// with the current one. Instead, both the request and its result are hashed. A new leader starts
+/// empty and applies each child once.
 #[derive(Debug, Default)]
 pub(crate) struct AppliedChildren(Mutex<HashMap<String, Fingerprints>>);
 
@@ -398,7 +405,7 @@ struct Fingerprints {
 }
 
 impl AppliedChildren {
-    /// Whether to apply it would change nothing. `there` is what was read just now.
+    /// Returns whether applying `wanted` would leave the freshly read `current` unchanged.
     pub(crate) fn is_current<K>(&self, wanted: &K, current: Option<&K>) -> bool
     where
         K: Resource<DynamicType = ()> + Serialize,
@@ -411,7 +418,7 @@ impl AppliedChildren {
         known.is_some() && known == now
     }
 
-    /// It was applied, and this is what came of it.
+    /// Records that applying `wanted` resulted in `current`.
     pub(crate) fn record<K>(&self, wanted: &K, current: &K)
     where
         K: Resource<DynamicType = ()> + Serialize,
@@ -428,8 +435,8 @@ fn name<K: Resource<DynamicType = ()>>(object: &K) -> String {
     format!("{} {}", K::kind(&()), object.name_any())
 }
 
-/// A hash of all that an apply decides about. What is wanted of a child that is there names its uid,
-/// and is the same as what was wanted before.
+/// Hashes the fields that an apply controls. The UID of a desired object is ignored, because it is
+/// only set once the child exists.
 fn fingerprint<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
     let mut value = serde_json::to_value(object).unwrap_or_default();
     if let Some(object) = value.as_object_mut() {
@@ -474,7 +481,7 @@ mod tests {
         applied.is_current(&service(wanted_now), current_now.map(service).as_ref())
     }
 
-    /// A value in which one place is another.
+    /// Returns `value` with the field at the JSON pointer `place` replaced.
     fn with(mut value: Value, place: &str, new: Value) -> Value {
         let (parent, name) = place.rsplit_once('/').unwrap();
         let parent = value.pointer_mut(parent).unwrap().as_object_mut().unwrap();

@@ -1,4 +1,4 @@
-//! The children of a Writer, as they are applied: pure functions of the Writer and the settings.
+//! Pure functions that build the child objects of a Writer from its spec and the settings.
 //!
 //! | child | name |
 //! | --- | --- |
@@ -6,9 +6,9 @@
 //! | headless Service | `<writer>-writer-peers` |
 //! | Secret with key and certificate | `<writer>-writer-tls` |
 //! | Secret with the key-encryption key, without an owner | `<writer>-writer-kek` |
-//! | volume claim, made by the `StatefulSet` | `data-<writer>-writer-0` |
+//! | volume claim, created by the `StatefulSet` | `data-<writer>-writer-0` |
 //!
-//! None has a time or its own history in it, so that applying one again changes nothing.
+//! The objects contain no timestamps or history, so applying them is idempotent.
 
 use std::collections::BTreeMap;
 
@@ -32,19 +32,19 @@ use pyramid_crds::{Writer, label};
 
 use crate::settings::Settings;
 
-/// Producers, pushers and the command.
+/// The port for producers, pushers and the CLI.
 pub(crate) const CLIENT_PORT: i32 = 7400;
-/// The operator.
+/// The port for the operator.
 pub(crate) const ADMIN_PORT: i32 = 7402;
-/// Health and metrics.
+/// The port for health checks and metrics.
 pub(crate) const OPS_PORT: i32 = 7403;
 
-/// Bytes of a key-encryption key.
+/// The length of a key-encryption key.
 pub(crate) const KEK_BYTES: usize = 32;
-/// Name of the first key in its Secret.
+/// The name of the first key in the KEK Secret.
 pub(crate) const FIRST_KEK: &str = "1";
 
-/// Names of what belongs to one Writer.
+/// The names of a Writer's child objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Names {
     writer: String,
@@ -55,51 +55,49 @@ impl Names {
         Self { writer: writer.to_owned() }
     }
 
-    /// `StatefulSet`, client Service, `ServiceAccount`.
+    /// Returns the name of the `StatefulSet`, the client Service and the `ServiceAccount`.
     pub(crate) fn main(&self) -> String {
         format!("{}-writer", self.writer)
     }
 
-    /// The headless Service.
     pub(crate) fn peers(&self) -> String {
         format!("{}-writer-peers", self.writer)
     }
 
-    /// The Secret with key and certificate.
     pub(crate) fn tls(&self) -> String {
         format!("{}-writer-tls", self.writer)
     }
 
-    /// The Secret with the key-encryption key that the operator makes.
     pub(crate) fn kek(&self) -> String {
         format!("{}-writer-kek", self.writer)
     }
 
-    /// The only Pod so far.
+    /// Returns the name of the first Pod, which is currently the only one.
     pub(crate) fn pod(&self) -> String {
         format!("{}-writer-0", self.writer)
     }
 
-    /// The volume claim of that Pod.
+    /// Returns the name of that Pod's volume claim.
     pub(crate) fn claim(&self) -> String {
         format!("data-{}-writer-0", self.writer)
     }
 }
 
-/// What selects the Pods of a Writer, and nothing else. It can never be changed.
+/// Returns the selector for exactly this Writer's Pods. It must never change, because the selector
+/// of a `StatefulSet` is immutable.
 pub(crate) fn selector(writer: &str) -> BTreeMap<String, String> {
     let labels = [(label::NAME, label::WRITER), (label::INSTANCE, writer)];
     labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
 }
 
-/// The selector as text, for the scale subresource.
+/// Formats the selector for the scale subresource.
 pub(crate) fn selector_text(writer: &str) -> String {
     let labels = selector(writer);
     let terms: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     terms.join(",")
 }
 
-/// On each child itself; not on Pods.
+/// Returns the labels of the child objects. Pods use [`pod_labels`] instead.
 pub(crate) fn labels(writer: &str) -> BTreeMap<String, String> {
     let more = [
         (label::COMPONENT, "writer"),
@@ -113,7 +111,7 @@ pub(crate) fn labels(writer: &str) -> BTreeMap<String, String> {
     labels
 }
 
-/// Whose children are built.
+/// The Writer that owns the child objects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Parent<'a> {
     pub(crate) writer: &'a Writer,
@@ -130,7 +128,7 @@ impl Parent<'_> {
         ObjectMeta {
             name: Some(name),
             namespace: Some(self.namespace.to_owned()),
-            // An apply creates what is absent. With a uid it changes only the object that was seen.
+            // An apply creates a missing object, but with a UID it only changes the observed one.
             uid: existing_uid.map(str::to_owned),
             labels: Some(labels(self.name)),
             owner_references: Some(vec![self.owner()]),
@@ -138,7 +136,6 @@ impl Parent<'_> {
         }
     }
 
-    /// The Writer, as its children name it.
     pub(crate) fn owner(&self) -> OwnerReference {
         use kube::Resource as _;
         OwnerReference {
@@ -152,8 +149,8 @@ impl Parent<'_> {
     }
 }
 
-/// The account under which the Pods run. It has no rights in the cluster; a cloud may give it some
-/// at the object store, by annotations that are left alone.
+/// Builds the Pods' service account. It has no permissions in the cluster. A cloud provider may
+/// grant it access to the object store through annotations, which the operator preserves.
 pub(crate) fn service_account(parent: Parent<'_>, existing_uid: Option<&str>) -> ServiceAccount {
     ServiceAccount {
         metadata: parent.metadata(parent.names().main(), existing_uid),
@@ -162,7 +159,7 @@ pub(crate) fn service_account(parent: Parent<'_>, existing_uid: Option<&str>) ->
     }
 }
 
-/// Where producers come in: replicas that are ready.
+/// Builds the Service through which clients reach ready replicas.
 pub(crate) fn client_service(parent: Parent<'_>, existing_uid: Option<&str>) -> Service {
     Service {
         metadata: parent.metadata(parent.names().main(), existing_uid),
@@ -175,7 +172,7 @@ pub(crate) fn client_service(parent: Parent<'_>, existing_uid: Option<&str>) -> 
     }
 }
 
-/// The names of the replicas, also of those that are not ready: the operator must reach them.
+/// Builds the headless Service. It includes unready replicas, because the operator must reach them.
 pub(crate) fn peers_service(parent: Parent<'_>, existing_uid: Option<&str>) -> Service {
     Service {
         metadata: parent.metadata(parent.names().peers(), existing_uid),
@@ -199,8 +196,8 @@ fn port(name: &str, port: i32) -> ServicePort {
     }
 }
 
-/// The Secret with a new key-encryption key. It has no owner: without it all that is in the bucket
-/// is lost, so it must outlive the Writer.
+/// Builds the Secret for a new key-encryption key. It has no owner and outlives the Writer, because
+/// the data in the bucket is unreadable without it.
 pub(crate) fn kek_secret(parent: Parent<'_>, kek: [u8; KEK_BYTES]) -> Secret {
     Secret {
         metadata: ObjectMeta {
@@ -215,13 +212,13 @@ pub(crate) fn kek_secret(parent: Parent<'_>, kek: [u8; KEK_BYTES]) -> Secret {
     }
 }
 
-/// The Secret of the certificate, which says itself what it holds, with our labels and owner.
+/// Adds the Writer's labels and owner reference to a certificate Secret.
 pub(crate) fn tls_secret(parent: Parent<'_>, secret: Secret) -> Secret {
     let uid = secret.metadata.uid.clone();
     Secret { metadata: parent.metadata(parent.names().tls(), uid.as_deref()), ..secret }
 }
 
-/// Read by the owner and its group, which is the Pod's.
+/// Secret files are readable by their owner and by the Pod's group.
 const SECRET_MODE: i32 = 0o440;
 
 const DATA: &str = "/var/lib/pyramid";
@@ -230,24 +227,26 @@ const KEK: &str = "/etc/pyramid/kek";
 const S3: &str = "/etc/pyramid/s3";
 const S3_CA: &str = "/etc/pyramid/s3-ca";
 
-/// Name of the claim template, and so the beginning of the claim's.
+/// The name of the claim template, which is also the prefix of the claim's name.
 const DATA_CLAIM: &str = "data";
 
-/// A log of this size is replayed in minutes. Unit: bytes.
+/// The upper limit for the WAL size. A WAL of this size is replayed in minutes.
 const WAL_BYTES_MAX: u64 = 32 << 30;
-/// The log may fill this many hundredths of its volume.
+/// The share of the volume that the WAL may use.
 const WAL_PERCENT: u64 = 60;
 
-/// The volume of each replica.
+/// The size of each replica's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Volume<'a> {
-    /// Of the claim template. It can never be changed: the one of a `StatefulSet` that exists.
+    /// The size in the claim template. It is immutable, so an existing `StatefulSet` keeps its
+    /// value.
     pub(crate) claim_size: &'a str,
-    /// What there is room for now. Unit: bytes.
+    /// The currently usable capacity.
     pub(crate) bytes: u64,
 }
 
-/// The `StatefulSet`. `replicas` is always in it: an apply without it would make it one.
+/// Builds the `StatefulSet`. It always sets `replicas`, because an apply would otherwise reset it
+/// to one.
 pub(crate) fn stateful_set(
     parent: Parent<'_>,
     settings: &Settings,
@@ -262,14 +261,14 @@ pub(crate) fn stateful_set(
         spec: Some(StatefulSetSpec {
             replicas: Some(replicas),
             service_name: Some(names.peers()),
-            // All at once: a restart of all replicas needs a majority of them.
+            // Pods start in parallel, because a full restart needs a quorum to become ready.
             pod_management_policy: Some("Parallel".to_owned()),
-            // The operator decides when a Pod goes.
+            // The operator decides when a Pod is replaced.
             update_strategy: Some(StatefulSetUpdateStrategy {
                 type_: Some("OnDelete".to_owned()),
                 ..StatefulSetUpdateStrategy::default()
             }),
-            // A mistaken `kubectl scale` must not delete volumes.
+            // An accidental `kubectl scale` must not delete volumes.
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: retain(),
@@ -294,7 +293,7 @@ pub(crate) fn stateful_set(
     }
 }
 
-/// Without the version, or every release would restart every Pod.
+/// Returns the Pod labels. They omit the version, or every release would restart every Pod.
 fn pod_labels(writer: &str) -> BTreeMap<String, String> {
     let more = [(label::PART_OF, label::PYRAMID), (label::WRITER_NAME, writer)];
     let mut labels = selector(writer);
@@ -330,7 +329,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
     PodSpec {
         service_account_name: Some(parent.names().main()),
         automount_service_account_token: Some(false),
-        // A Service of an unlucky name would set one of the Writer's variables.
+        // A Service with an unfortunate name could otherwise set one of the Writer's variables.
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(60),
         image_pull_secrets: (!pull_secrets.is_empty()).then_some(pull_secrets),
@@ -355,7 +354,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
     }
 }
 
-/// Soft: a cluster of one node must do for a start.
+/// Builds a soft constraint, so that a single-node cluster still works.
 fn with_jitter(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
     TopologySpreadConstraint {
         max_skew: 1,
@@ -387,7 +386,8 @@ fn container(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Cont
                 })
                 .into(),
         ),
-        // An hour: a long log is replayed in it. A Writer that hangs is found later by liveness.
+        // Startup may take an hour to replay a long WAL. Later hangs are caught by the liveness
+        // probe.
         startup_probe: Some(probe("/startupz", 5, 3, 720)),
         liveness_probe: Some(probe("/healthz", 10, 5, 6)),
         readiness_probe: Some(probe("/readyz", 5, 3, 3)),
@@ -407,7 +407,7 @@ fn container(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Cont
     }
 }
 
-/// The image of a Writer: its own, or the one that belongs to the operator.
+/// Returns the image from the spec, or the operator's default.
 pub(crate) fn image<'a>(parent: Parent<'a>, settings: &'a Settings) -> &'a str {
     parent.writer.spec.image.as_deref().unwrap_or(&settings.writer_image)
 }
@@ -439,9 +439,9 @@ fn probe(path: &str, period_seconds: i32, timeout_seconds: i32, failure_threshol
     }
 }
 
-/// The settings of the Writer. They are variables, because an image of an earlier version ignores
-/// those that it does not know. It would refuse such a flag, and so would each Writer with an image of
-/// its own after an update of the operator.
+/// Returns the Writer's settings as environment variables. Older images ignore unknown variables
+/// but reject unknown flags, which would break Writers with a pinned image after an operator
+/// upgrade.
 fn environment(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Vec<EnvVar> {
     let ObjectStorage {
         bucket,
@@ -484,7 +484,7 @@ fn mounts(objects: &ObjectStorage) -> Vec<VolumeMount> {
         read_only: is_read_only.then_some(true),
         ..VolumeMount::default()
     };
-    // Whole directories: what is mounted with `subPath` is never updated.
+    // Mount whole directories, because `subPath` mounts are never updated.
     let mut mounts =
         vec![mount(DATA_CLAIM, DATA, false), mount("tls", TLS, true), mount("kek", KEK, true)];
     mounts.extend(objects.credentials_secret_ref.iter().map(|_| mount("s3", S3, true)));
@@ -582,7 +582,7 @@ mod tests {
         assert_eq!(value(&set), expected);
     }
 
-    /// `OpenShift` refuses a Pod that names the group of its volumes.
+    /// `OpenShift` rejects Pods that set `fsGroup`.
     #[test]
     fn a_pod_names_no_group_if_the_settings_have_none() {
         let mut settings = settings();
@@ -606,7 +606,7 @@ mod tests {
         assert_eq!(children, expected);
     }
 
-    /// Of two visits at different times to a Writer with another history, only the spec tells.
+    /// Only the spec may affect the result, regardless of the object's age and status.
     #[test]
     fn what_is_applied_has_no_time_and_no_history_in_it() {
         let young = writer();
@@ -622,7 +622,7 @@ mod tests {
         assert_ne!(build(&other, &settings()), build(&young, &settings()));
     }
 
-    /// A Writer with an image of its own keeps it when the operator is updated.
+    /// A Writer with a pinned image keeps it when the operator is upgraded.
     #[test]
     fn an_earlier_image_is_given_no_flag_that_it_could_refuse() {
         let set = build(&writer(), &settings());
@@ -673,7 +673,7 @@ mod tests {
     fn labels_of_the_longest_writer_are_short_enough() {
         let longest = "w".repeat(pyramid_crds::writer::NAME_LEN_MAX);
         let names = Names::of(&longest);
-        // Of a Pod: the name of the StatefulSet, and a hash of ten characters.
+        // A Pod's revision label is the name of the StatefulSet plus a ten-character hash.
         let longest_label = [names.peers(), format!("{}-0123456789", names.main()), names.pod()]
             .iter()
             .map(String::len)

@@ -1,4 +1,4 @@
-//! Objects for tests.
+//! Test fixtures for the Writer controller.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
@@ -17,7 +17,7 @@ use crate::settings::Settings;
 
 pub(crate) const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 
-/// The Writer shop/billing.
+/// Returns the Writer shop/billing.
 pub(crate) fn writer() -> Writer {
     from(json!({
         "apiVersion": "pyramid.dev/v1alpha1",
@@ -50,7 +50,7 @@ pub(crate) fn settings() -> Settings {
     }))
 }
 
-/// The `StatefulSet`, seen by its controller.
+/// Returns a `StatefulSet` whose controller has observed the latest generation.
 pub(crate) fn set() -> StatefulSet {
     from(json!({
         "metadata": {
@@ -76,7 +76,7 @@ pub(crate) fn owner(uid: &str) -> Value {
     })
 }
 
-/// The Pod, of the newest revision and ready.
+/// Returns a ready Pod of the latest revision.
 pub(crate) fn pod() -> Pod {
     from(json!({
         "metadata": {
@@ -92,7 +92,7 @@ pub(crate) fn pod() -> Pod {
     }))
 }
 
-/// The claim, bound and marked.
+/// Returns a bound claim that is annotated with the cluster id.
 pub(crate) fn claim() -> PersistentVolumeClaim {
     from(json!({
         "metadata": {
@@ -122,7 +122,7 @@ pub(crate) fn info(shipping_error: &str) -> pb::GetInfoResponse {
     }
 }
 
-/// A Writer that runs.
+/// Returns the objects of a running Writer.
 pub(crate) fn live() -> LiveObjects {
     LiveObjects {
         is_enabled: true,

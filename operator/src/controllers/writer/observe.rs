@@ -1,8 +1,8 @@
-//! What is there now: objects of the API server and the answer of the replica, all read anew.
+//! Reads the current state of a Writer from the API server and from its replica.
 //!
-//! Nothing that decides comes from a cache. A Writer has few objects and is looked at rarely, and a
-//! step that destroys something must not be decided from the past. Only the number of Streams of a
-//! Writer that stays is as the watch of Streams tells it: it is shown, and nothing follows from it.
+//! No decision is based on a cache. A Writer has few objects and is reconciled rarely, and
+//! destructive steps must not rely on stale data. The only exception is the Stream count of a
+//! Writer that is not being deleted, which comes from the watch and is only displayed.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -36,17 +36,17 @@ use crate::controllers::cache::writers::{StreamBindings, WriterName, allows};
 use crate::kubernetes::PAGE_LEN;
 use crate::writer_client::AdminError;
 
-/// What one pass of the controller has done so far.
+/// The steps that the current reconciliation has completed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PassProgress {
     pub(crate) are_children_applied: bool,
     pub(crate) is_tls_applied: bool,
 }
 
-/// The file system of a volume that has grown follows within this time if it can while it is in use.
+/// The time within which a driver that supports online expansion resizes the file system.
 const RESIZE_WAIT: Duration = Duration::from_secs(600);
 
-/// The objects of one Writer.
+/// The current objects of one Writer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiveObjects {
     pub(crate) read_at: Timestamp,
@@ -57,26 +57,24 @@ pub(crate) struct LiveObjects {
     pub(crate) peers_service: Option<Service>,
     pub(crate) tls: Option<Secret>,
     pub(crate) kek: Option<Secret>,
-    /// What the spec names and is not there.
     pub(crate) missing: Vec<MissingInput>,
     pub(crate) set: Option<StatefulSet>,
     pub(crate) pod: Option<Pod>,
     pub(crate) claim: Option<PersistentVolumeClaim>,
-    /// Whether the claim's class lets volumes grow; known only if one has to.
+    /// Whether the `StorageClass` allows expansion. It is only read if the claim is too small.
     pub(crate) is_expandable: bool,
     pub(crate) streams: usize,
     pub(crate) response: Option<Result<pb::GetInfoResponse, AdminError>>,
 }
 
-/// Something that the spec names and that is not there.
+/// A Secret or ConfigMap that the spec references but that is missing or incomplete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingInput {
     pub(crate) input: InputKind,
-    /// What to make.
+    /// A description of the object that the user has to create.
     pub(crate) text: String,
 }
 
-/// What the spec names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InputKind {
     Key,
@@ -84,7 +82,7 @@ pub(crate) enum InputKind {
     CaBundle,
 }
 
-/// Reads all that belongs to a Writer.
+/// Reads all objects of a Writer and queries its replica.
 pub(crate) async fn read(
     context: &Context,
     bound: &StreamBindings,
@@ -94,7 +92,7 @@ pub(crate) async fn read(
     let is_deleting = parent.writer.metadata.deletion_timestamp.is_some();
     let is_namespace_terminating = is_deleting && reader.is_namespace_terminating().await?;
     if !context.settings.enables(parent.namespace) {
-        // We may not even look at what it has.
+        // The operator has no permission to read objects in this namespace.
         return Ok(LiveObjects { is_namespace_terminating, ..LiveObjects::default() });
     }
     let names = parent.names();
@@ -129,7 +127,7 @@ pub(crate) async fn read(
         ..LiveObjects::default()
     };
     live.streams = if is_deleting {
-        // The number decides about volumes.
+        // This count decides whether volumes are deleted, so it must not come from the cache.
         reader.streams(parent.writer).await?
     } else {
         displayed_stream_count(bound, parent)
@@ -143,7 +141,7 @@ pub(crate) async fn read(
     Ok(live)
 }
 
-/// How many Streams the Writer has. Until they are counted, what was shown before stays.
+/// Returns the Writer's Stream count. Until the watch has synced, the previous count is kept.
 fn displayed_stream_count(bound: &StreamBindings, parent: Parent<'_>) -> usize {
     let writer = WriterName { namespace: parent.namespace.into(), name: parent.name.into() };
     bound.count(&writer).unwrap_or_else(|| {
@@ -152,7 +150,7 @@ fn displayed_stream_count(bound: &StreamBindings, parent: Parent<'_>) -> usize {
     })
 }
 
-/// Whether it is worth asking: a name that is looked up too early is unknown for a while.
+/// Returns whether the Pod can be queried. A premature DNS lookup would be cached as a failure.
 fn is_running(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| {
         let states = status.container_statuses.iter().flatten();
@@ -192,7 +190,7 @@ impl Reader<'_> {
         Ok(namespace.is_none_or(|namespace| namespace.metadata.deletion_timestamp.is_some()))
     }
 
-    /// How many Streams of all namespaces keep the volume of this Writer.
+    /// Counts the Streams in all namespaces that block the deletion of this Writer's volume.
     async fn streams(&self, writer: &Writer) -> Result<usize, Error> {
         let api = Api::<DeserializeGuard<Stream>>::all(self.context.client.clone());
         let selector = format!("spec.writerRef.name={}", writer.name_any());
@@ -208,7 +206,6 @@ impl Reader<'_> {
         }
     }
 
-    /// What the spec names and is not there.
     async fn missing(&self, writer: &Writer) -> Result<Vec<MissingInput>, Error> {
         let mut missing = Vec::new();
         let mut miss = |input, text| missing.push(MissingInput { input, text });
@@ -260,12 +257,12 @@ impl Reader<'_> {
     }
 }
 
-/// Whether a Stream that names a Writer of this name keeps the volume of this one. Any tenant can create a
-/// Stream that names it, so one that the Writer does not allow counts only if it has records there, from
-/// a time when it was allowed.
+/// Returns whether a Stream that references this Writer's name blocks the deletion of its volume.
+/// Any tenant can create such a Stream, so a disallowed one counts only if it has records from a
+/// time when it was allowed.
 fn keeps_volume(stream: &DeserializeGuard<Stream>, writer: &Writer) -> bool {
     let Ok(stream) = &stream.0 else {
-        // It may name this Writer, and have records there.
+        // An undecodable Stream may reference this Writer and have records in it.
         return true;
     };
     let own = stream.namespace().unwrap_or_default();
@@ -275,7 +272,7 @@ fn keeps_volume(stream: &DeserializeGuard<Stream>, writer: &Writer) -> bool {
         && (allows(writer, &own) || has_records)
 }
 
-/// Keys are numbers; which one is in use is the Writer's business.
+/// Returns whether the Secret has a numbered key. The Writer chooses which one to use.
 fn has_kek(secret: &Secret) -> bool {
     secret.data.iter().flatten().any(|(name, _)| name.parse::<u32>().is_ok())
 }
@@ -285,12 +282,12 @@ fn has_keys(secret: &Secret, keys: &[&str]) -> bool {
     keys.iter().all(|key| data.is_some_and(|data| data.contains_key(*key)))
 }
 
-/// Sizes of a volume claim. Unit: bytes.
+/// The sizes of a volume claim in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ClaimSize {
     wanted: u64,
     requested: u64,
-    /// As far as it is known.
+    /// The actual capacity, if it has been reported.
     capacity: Option<u64>,
 }
 
@@ -312,8 +309,8 @@ impl LiveObjects {
         })
     }
 
-    /// The volume that the `StatefulSet` is to have. `None`: the spec's size cannot be read, and a
-    /// log of no size would end the Writer.
+    /// Returns the desired volume of the `StatefulSet`, or `None` if `storage.size` cannot be
+    /// parsed. A WAL limit of zero would crash the Writer.
     pub(crate) fn volume<'a>(&'a self, writer: &'a Writer) -> Option<Volume<'a>> {
         let size = &writer.spec.storage.size;
         let template = self.set.as_ref().and_then(|set| {
@@ -326,15 +323,15 @@ impl LiveObjects {
         let current = self
             .claim_size(writer)
             .and_then(|size| size.capacity)
-            // Some drivers say 0 of a volume that has no bound.
+            // Some drivers report 0 for a volume without a size limit.
             .filter(|capacity| *capacity > 0)
             .or_else(|| quantity::bytes(claim_size))
             .unwrap_or(wanted);
-        // A local volume is as large as its disk, which is not all ours.
+        // A local volume reports the size of the whole disk, which is shared.
         Some(Volume { claim_size, bytes: current.min(wanted) })
     }
 
-    /// What decides about the next step.
+    /// Reduces the objects to the inputs of the planner.
     pub(crate) fn observed(
         &self,
         parent: Parent<'_>,
@@ -417,8 +414,8 @@ impl LiveObjects {
         }
     }
 
-    /// Whether the file system waits for a start of the Pod. Drivers that can do it sooner need a
-    /// moment, and a Pod that has started since does not help.
+    /// Returns whether the file system resize is waiting for a Pod restart. Online expansion gets
+    /// [`RESIZE_WAIT`] to finish, and a Pod that has already restarted is not restarted again.
     fn needs_restart(&self, claim: &PersistentVolumeClaim) -> bool {
         let conditions = claim.status.as_ref().and_then(|status| status.conditions.as_ref());
         let pending = conditions.into_iter().flatten().find(|condition| {
@@ -468,7 +465,7 @@ fn member(status: &WriterStatus, names: &Names) -> Option<ObservedMember> {
     })
 }
 
-/// `None`: it is ours, or was when its owner was orphaned.
+/// Returns `None` if this Writer owns the object, or if it is an orphan with this Writer's labels.
 fn foreign_child(kind: &str, metadata: &ObjectMeta, parent: Parent<'_>) -> Option<ForeignChild> {
     let child = format!("{kind} {}", metadata.name.as_deref().unwrap_or_default());
     let controller = controller(metadata);
@@ -513,7 +510,7 @@ fn observe_set(set: &StatefulSet, parent: Parent<'_>) -> ObservedSet {
         uid: set.uid().unwrap_or_default(),
         is_owned: foreign_child("StatefulSet", &set.metadata, parent).is_none(),
         is_terminating: set.metadata.deletion_timestamp.is_some(),
-        // Right after an apply it is still that of the old template.
+        // Immediately after an apply, the status still has the revision of the old template.
         update_revision: status
             .filter(|_| is_current)
             .and_then(|status| status.update_revision.clone())
@@ -625,7 +622,7 @@ mod tests {
             (observed.claim.unwrap().size, live.volume(&writer).unwrap().bytes >> 30)
         };
         assert_eq!(size("10Gi", "10Gi", "10Gi", false), (SizeState::Sufficient, 10));
-        // A local volume is as large as its disk.
+        // A local volume reports the size of the whole disk.
         assert_eq!(size("10Gi", "10Gi", "900Gi", false), (SizeState::Sufficient, 10));
         assert_eq!(size("20Gi", "10Gi", "10Gi", true), (SizeState::Expandable, 10));
         assert_eq!(size("20Gi", "10Gi", "10Gi", false), (SizeState::NotExpandable, 10));

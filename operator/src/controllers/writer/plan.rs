@@ -1,13 +1,13 @@
-//! [`plan`]: what to do next about one Writer. Pure; the rest of the controller reads and acts.
+//! The pure function [`plan`], which chooses the next step for one Writer.
 //!
-//! One step at a time, decided from what is there and from nothing else: a crash between two
-//! steps is the same as a long pause. The order of the steps is the safety:
+//! Each step depends only on the observed state, so a crash between two steps is equivalent to a
+//! long pause. Safety relies on the order of the steps:
 //!
-//! * The cluster id is written down before there is a replica that could be founded under it.
-//! * A replica is founded only while nothing says that one was: no member in the status, no mark on
-//!   the volume. Afterwards an empty volume is a lost one, and it gets the data of the bucket only if
-//!   a person approves: this gives up what was not shipped.
-//! * Volumes go only under a finalizer of a Writer that is being deleted, after its `StatefulSet`.
+//! * The cluster id is persisted before any replica exists that could be bootstrapped with it.
+//! * A replica is bootstrapped only if the status has no member and the claim has no cluster id
+//!   annotation. After that, an empty volume means data loss. Recovery from the bucket then needs
+//!   the user's approval, because it abandons unshipped records.
+//! * Volumes are deleted only under the finalizer of a terminating Writer, after its `StatefulSet`.
 
 #[cfg(test)]
 mod model;
@@ -19,36 +19,36 @@ use pyramid_crds::writer::DeletionPolicy;
 
 use crate::controllers::cache::writers::WriterName;
 
-/// All that decides about the next step.
+/// The inputs of [`plan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Observed {
-    /// As the spec asks for.
+    /// The desired number of replicas.
     pub(crate) replicas: i32,
     pub(crate) when_deleted: DeletionPolicy,
     /// Set if the Writer is being deleted.
     pub(crate) deletion: Option<Deletion>,
-    /// The spec says a size from which that of the log follows.
+    /// Whether `storage.size` can be parsed. The WAL limit is derived from it.
     pub(crate) is_size_readable: bool,
-    /// Ours, which protects the volumes.
+    /// Whether the Writer has the finalizer that protects its volumes.
     pub(crate) has_finalizer: bool,
-    /// The operator may work in this namespace. If not, nothing below is known.
+    /// Whether the operator may run Writers in this namespace. If not, no child objects were read.
     pub(crate) is_enabled: bool,
-    /// Of the status.
+    /// The cluster id in the status.
     pub(crate) cluster_id: Option<ClusterId>,
-    /// Of the status. With it, the Writer is founded.
+    /// The member in the status. Its presence means that the Writer has been bootstrapped.
     pub(crate) member: Option<ObservedMember>,
-    /// Of the spec: the lost cluster whose data the Writer gets when it is founded.
+    /// The lost cluster that the spec names for recovery instead of a bootstrap.
     pub(crate) recover_from: Option<ClusterId>,
-    /// By annotation: an empty volume gets the data of the bucket.
+    /// Whether an annotation approves recovering an empty volume from the bucket.
     pub(crate) is_recovery_approved: bool,
-    /// A child with the right name and another owner; the first that was found.
+    /// The first child object found that has the expected name but a different owner.
     pub(crate) foreign: Option<ForeignChild>,
     pub(crate) kek: KekState,
-    /// What the spec names and is not there, such as a Secret; in words.
+    /// Descriptions of the missing Secrets and ConfigMaps that the spec references.
     pub(crate) missing: Vec<String>,
-    /// This pass has applied the children.
+    /// Whether this reconciliation has applied the child objects.
     pub(crate) are_children_applied: bool,
-    /// This pass has looked after the certificate.
+    /// Whether this reconciliation has checked and, if needed, renewed the certificate.
     pub(crate) is_tls_applied: bool,
     pub(crate) set: Option<ObservedSet>,
     pub(crate) pod: Option<ObservedPod>,
@@ -57,7 +57,7 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// It is founded, and its replica takes appends.
+    /// Returns whether the Writer is bootstrapped and its replica accepts appends.
     pub(crate) fn is_serving(&self) -> bool {
         let is_pod_ready = self.pod.as_ref().is_some_and(|pod| pod.is_ready);
         let leads = matches!(self.data, DataStatus::Member { leads: true, .. });
@@ -65,159 +65,158 @@ impl Observed {
     }
 }
 
-/// A Writer that is being deleted.
+/// The state of a Writer that is being deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Deletion {
     pub(crate) is_namespace_terminating: bool,
-    /// By annotation: leave the volumes and go.
+    /// Whether an annotation forces the deletion, which leaves the volumes in place.
     pub(crate) is_forced: bool,
-    /// How many Streams name the Writer.
+    /// The number of Streams that are bound to the Writer.
     pub(crate) streams: usize,
 }
 
-/// The member in the status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObservedMember {
-    /// [`UNKNOWN_NODE`] until the replica has told it.
+    /// The node id, or [`UNKNOWN_NODE`] until the replica has reported it.
     pub(crate) node_id: u64,
     pub(crate) volume_uid: Option<String>,
 }
 
-/// Node id of a member that was taken over with its volume and was not asked yet.
+/// The placeholder node id of a member that was adopted with its volume and has not been queried
+/// yet.
 pub(crate) const UNKNOWN_NODE: u64 = 0;
 
-/// A child that is not ours.
+/// An object that has the name of a child but does not belong to this Writer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignChild {
-    /// Kind and name.
+    /// The kind and name of the object.
     pub(crate) child: String,
-    /// Kind and name of its owner, or that it has none.
+    /// A description of its owner.
     pub(crate) owner: String,
-    /// Of an earlier Writer of this name: it is about to be collected.
+    /// Whether it belongs to a deleted Writer with the same name and is about to be garbage
+    /// collected.
     pub(crate) is_from_previous_writer: bool,
 }
 
-/// The key-encryption key.
+/// The state of the Secret with the key-encryption key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KekState {
-    /// The Secret that the operator makes is not there.
+    /// The operator-managed Secret does not exist.
     Absent,
-    /// It is there.
+    /// The operator-managed Secret exists.
     Present,
-    /// The user's own.
+    /// The Secret that the spec references exists.
     UserProvided,
-    /// The user's own is not there; it is named in [`Observed::missing`].
+    /// The Secret that the spec references is listed in [`Observed::missing`].
     UserProvidedMissing,
 }
 
-/// The `StatefulSet`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObservedSet {
     pub(crate) uid: String,
-    /// Its owner is this Writer.
+    /// Whether this Writer owns the `StatefulSet`.
     pub(crate) is_owned: bool,
     pub(crate) is_terminating: bool,
-    /// The hash that its newest template gives to Pods. `None` as long as its controller has not
-    /// seen that template.
+    /// The revision of the latest template, or `None` until the `StatefulSet` controller has
+    /// observed it.
     pub(crate) update_revision: Option<String>,
 }
 
-/// The Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObservedPod {
     pub(crate) uid: String,
-    /// The `StatefulSet` that is there now has made it.
+    /// Whether the current `StatefulSet` created the Pod.
     pub(crate) is_owned_by_set: bool,
     pub(crate) revision: Option<String>,
     pub(crate) is_ready: bool,
     pub(crate) is_terminating: bool,
 }
 
-/// The volume claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObservedClaim {
     pub(crate) uid: String,
-    /// The mark that says whose data it holds.
+    /// The cluster id annotation, which identifies the data on the volume.
     pub(crate) stamp: Option<String>,
     pub(crate) is_bound: bool,
     pub(crate) is_terminating: bool,
     pub(crate) size: SizeState,
 }
 
-/// How the size of a volume compares with the one that is asked for.
+/// The size of a volume compared with the size in the spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SizeState {
-    /// Large enough.
+    /// The volume is large enough.
     Sufficient,
-    /// Asked to grow, and does.
+    /// An expansion is in progress.
     Growing,
-    /// It has grown, and its file system does so when the Pod starts again.
+    /// The volume has been expanded, but resizing its file system requires a Pod restart.
     NeedsRestart,
-    /// Too small, and its class can grow it.
+    /// The volume is too small, and its `StorageClass` allows expansion.
     Expandable,
-    /// Too small, and its class cannot grow it.
+    /// The volume is too small, and its `StorageClass` does not allow expansion.
     NotExpandable,
 }
 
-/// What the replica says about its data.
+/// The state of the volume's data, as reported by the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataStatus {
-    /// It does not answer.
+    /// The replica did not respond.
     Unknown,
     Empty,
-    /// It is empty, and gets its data from the bucket.
+    /// The volume is empty, and a recovery from the bucket is in progress.
     Recovering,
-    /// It is empty, and could not get them.
+    /// The volume is empty, and the recovery has failed.
     RecoveryFailed,
     Member {
         cluster_id: ClusterId,
         node_id: u64,
         leads: bool,
     },
-    /// Of a form or a disk that it does not take.
+    /// The data has an unsupported format or belongs to another disk.
     Foreign,
-    /// Not to be read.
+    /// The data is corrupt.
     Damaged,
 }
 
-/// What to do.
+/// The next action of the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Nothing, and only a person can change that.
+    /// Do nothing until the user intervenes.
     Stall(StallReason),
-    /// Nothing now: something else has to happen first.
+    /// Wait for another component.
     Wait(WaitFor),
-    /// Nothing: all is as it should be.
+    /// The Writer matches its spec.
     Stable,
-    /// Nothing: the Writer goes, and holds nobody up.
+    /// The Writer is being deleted and needs no cleanup.
     Deleted,
     /// Add the finalizer that protects the volumes.
     AddFinalizer,
     /// Remove the finalizer that protects the volumes.
     RemoveFinalizer,
-    /// Write a cluster id into the status: that of a lost cluster, or one that is drawn.
+    /// Write a cluster id to the status: that of the lost cluster, or a random one.
     AssignClusterId { recover_from: Option<ClusterId> },
-    /// Write the cluster id of a kept volume into the status, and the volume as its member.
+    /// Write the cluster id of a retained volume to the status, and record the volume as its
+    /// member.
     AdoptCluster { cluster_id: ClusterId, volume_uid: String },
     /// Create the Secret with the key-encryption key.
     CreateKek,
-    /// The Secret of the certificate only.
+    /// Apply only the certificate Secret.
     ApplyTls,
-    /// Account, certificate, Services, and then the `StatefulSet`.
+    /// Apply the service account, the certificate, the Services, and finally the `StatefulSet`.
     ApplyChildren,
     /// Bootstrap the Raft cluster on the empty replica.
     Bootstrap { cluster_id: ClusterId },
-    /// Have the replica get the data of the cluster from the bucket.
+    /// Start recovering the cluster's data from the bucket.
     Recover {
         cluster_id: ClusterId,
-        /// The Kubernetes objects that have declared its streams are still there.
+        /// Whether the Kubernetes objects that declared the streams still exist.
         is_in_place: bool,
     },
-    /// Remove the approval, which is for one loss.
+    /// Remove the approval annotation, which is valid for a single recovery.
     ClearRecoveryApproval,
-    /// Write the member into the status. From then on the Writer is founded.
+    /// Write the member to the status, which marks the Writer as bootstrapped.
     RecordMember { node_id: u64, volume_uid: String },
-    /// Mark the volume with the cluster id.
+    /// Annotate the volume claim with the cluster id.
     StampClaim { uid: String, cluster_id: ClusterId },
     /// Request the size from the spec for the volume claim.
     GrowClaim { uid: String },
@@ -229,29 +228,29 @@ pub(crate) enum Step {
     DeleteClaim { uid: String },
 }
 
-/// Why a person has to act.
+/// The reason why the user has to intervene.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StallReason {
     NamespaceNotEnabled,
     ReplicasNotSupported,
-    /// The size of the volumes is no number of bytes that the operator can reckon with.
+    /// `storage.size` cannot be converted to a number of bytes.
     SizeUnreadable,
-    /// The API server refuses what was to be done, and will again; in its words.
+    /// The API server permanently rejects a step, with this message.
     Refused(String),
     ForeignChild(ForeignChild),
-    /// The Writer is founded, and the Secret with its key is gone.
+    /// The Writer has been bootstrapped, but its KEK Secret is missing.
     KekLost,
-    /// The Writer is founded, and its volume is empty.
+    /// The Writer has been bootstrapped, but its volume is empty.
     VolumeLost,
-    /// The replica could not get its data from the bucket, and says why.
+    /// The replica failed to recover its data from the bucket.
     RecoveryFailed,
-    /// The volume holds data that is not this Writer's; in words.
+    /// The volume holds data that does not belong to this Writer. The text gives the details.
     ForeignVolume(String),
 }
 
 impl StallReason {
-    /// Whether a replica that serves goes on to, and is said to: only what is new in the spec does
-    /// not count.
+    /// Returns whether a serving replica stays `Ready` because only a change to the spec is
+    /// blocked.
     pub(crate) fn keeps_serving(&self) -> bool {
         match self {
             Self::SizeUnreadable | Self::Refused(_) => true,
@@ -266,38 +265,38 @@ impl StallReason {
     }
 }
 
-/// What has to happen first.
+/// The event that the controller is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitFor {
-    /// The garbage collector removes what an earlier Writer of this name has left.
+    /// The garbage collector removes the children of a previous Writer with the same name.
     PreviousWriter,
-    /// The claim of an earlier Writer goes.
+    /// The claim of a previous Writer is deleted.
     PreviousClaim,
-    /// Somebody makes what the spec names.
+    /// The user creates a missing Secret or ConfigMap.
     MissingInput,
-    /// The `StatefulSet` goes, or its controller has not seen its newest form.
+    /// The `StatefulSet` is deleted, or its controller observes the latest generation.
     StatefulSet,
-    /// The Pod comes up.
+    /// The Pod starts.
     Pod,
-    /// Another Writer whose Pod was replaced is stable again.
+    /// Another Writer finishes its rollout.
     Rollout { writer: WriterName },
-    /// The volume is bound, and the replica says that it is empty.
+    /// The volume is bound, and the replica reports it as empty.
     Empty,
-    /// The replica answers.
+    /// The replica responds.
     Response,
-    /// The replica has its data from the bucket.
+    /// The replica finishes its recovery from the bucket.
     Recovery,
-    /// The replica leads and is ready.
+    /// The replica becomes the leader and is ready.
     Leader,
-    /// The volume grows.
+    /// The volume expansion completes.
     Expansion,
-    /// Streams are bound to the Writer that is being deleted.
+    /// The Streams that are bound to the terminating Writer are deleted.
     Streams,
-    /// What is being deleted goes.
+    /// A terminating child object disappears.
     Deletion,
 }
 
-/// The next step.
+/// Returns the next step.
 pub(crate) fn plan(state: &Observed) -> Step {
     if let Some(deletion) = state.deletion {
         return plan_deletion(state, deletion);
@@ -323,7 +322,7 @@ pub(crate) fn plan(state: &Observed) -> Step {
         (DeletionPolicy::Retain, true) => return Step::RemoveFinalizer,
         (DeletionPolicy::Delete, true) | (DeletionPolicy::Retain, false) => {}
     }
-    // The id of a lost cluster can be corrected until the Writer is founded.
+    // A mistyped `recoverFrom` id can be corrected until the Writer is bootstrapped.
     let is_wrong = |id: ClusterId| state.recover_from.is_some_and(|lost| lost != id);
     match state.cluster_id {
         Some(cluster_id) if state.member.is_some() || !is_wrong(cluster_id) => {
@@ -333,7 +332,7 @@ pub(crate) fn plan(state: &Observed) -> Step {
     }
 }
 
-/// A Writer without a cluster id takes that of a lost cluster, that of a volume that was kept, or a new one.
+/// Chooses the cluster id: that of a lost cluster, that of a retained volume, or a new one.
 fn plan_identity(state: &Observed) -> Step {
     let recover_from = state.recover_from;
     let Some(claim) = &state.claim else {
@@ -364,7 +363,7 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
     }
     let is_bootstrapped = state.member.is_some() || is_stamped;
     match state.kek {
-        // A second key would not open what the first has closed.
+        // A new key could not decrypt the existing data.
         KekState::Absent | KekState::UserProvidedMissing
             if is_bootstrapped || state.recover_from.is_some() =>
         {
@@ -374,7 +373,8 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
         KekState::Present | KekState::UserProvided | KekState::UserProvidedMissing => {}
     }
     if !state.missing.is_empty() && state.set.is_none() {
-        // A volume that was missing once is tried again only after a while.
+        // The kubelet retries a failed volume mount only after a delay, so do not start the Pod
+        // yet.
         return Step::Wait(WaitFor::MissingInput);
     }
     if !state.are_children_applied {
@@ -395,8 +395,8 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
     plan_replica(state, cluster_id, set, pod, is_bootstrapped)
 }
 
-/// A Writer that was never founded takes the volume of its name as it is, also if the earlier
-/// Writer had no time to mark it; unless it is to get the data of a lost one.
+/// Adopts an existing volume for a Writer that was never bootstrapped, even if the previous Writer
+/// did not get to annotate it. A Writer with `recoverFrom` never adopts a volume.
 fn plan_retained_volume(
     state: &Observed,
     named: ClusterId,
@@ -419,7 +419,7 @@ fn plan_retained_volume(
     }
 }
 
-/// A volume that is not the one that it should be. If it is empty, its data may be lost.
+/// Returns a reason to stall if the volume does not hold the expected data.
 fn check_data(data: DataStatus, cluster_id: ClusterId, is_lost: bool) -> Option<StallReason> {
     let foreign = |detail: String| Some(StallReason::ForeignVolume(detail));
     match data {
@@ -446,7 +446,8 @@ fn plan_replica(
 ) -> Step {
     let claim = state.claim.as_ref().filter(|claim| claim.is_bound && !claim.is_terminating);
     if let (DataStatus::Member { node_id, .. }, Some(claim)) = (state.data, claim) {
-        // Marked first: a volume without a mark never held anything under a key that may be lost.
+        // Annotate first, so that a volume without the annotation is known to hold no encrypted
+        // data.
         if claim.stamp.is_none() {
             return Step::StampClaim { uid: claim.uid.clone(), cluster_id };
         }
@@ -468,9 +469,9 @@ fn plan_replica(
         return Step::Wait(WaitFor::Pod);
     };
     let needs_restart = claim.is_some_and(|claim| claim.size == SizeState::NeedsRestart);
-    // Also one that is not ready: it may never become so with its old template.
+    // An unready Pod is evicted too, because it may never become ready with its old template.
     if pod.revision.as_ref() != Some(revision) || needs_restart {
-        // The next one could not even start.
+        // The replacement Pod would not be able to start.
         if pod.is_ready && !state.missing.is_empty() {
             return Step::Wait(WaitFor::MissingInput);
         }
@@ -506,8 +507,8 @@ fn plan_replica(
     }
 }
 
-/// Looks after the certificate of a Writer that runs, and then does no more: whatever else is the
-/// matter, it must be able to prove who it is.
+/// Renews the certificate of a running Writer before returning `last`. A blocked Writer must still
+/// be able to authenticate.
 fn renew_certificate_then(state: &Observed, last: Step) -> Step {
     let is_running = state.set.as_ref().is_some_and(|set| set.is_owned);
     if is_running && !state.is_tls_applied && state.foreign.is_none() {
@@ -519,7 +520,7 @@ fn renew_certificate_then(state: &Observed, last: Step) -> Step {
 
 fn plan_deletion(state: &Observed, deletion: Deletion) -> Step {
     if !state.has_finalizer {
-        // What has an owner is collected with it.
+        // The garbage collector deletes the owned objects.
         return Step::Deleted;
     }
     let Deletion { is_namespace_terminating, is_forced, streams } = deletion;
@@ -533,7 +534,7 @@ fn plan_deletion(state: &Observed, deletion: Deletion) -> Step {
         return renew_certificate_then(state, Step::Wait(WaitFor::Streams));
     }
     let Some(cluster_id) = state.cluster_id else {
-        // It never had a volume.
+        // A Writer without a cluster id never had a volume.
         return Step::RemoveFinalizer;
     };
     match &state.set {
@@ -556,11 +557,10 @@ fn plan_deletion(state: &Observed, deletion: Deletion) -> Step {
     }
 }
 
-/// Identity of a Writer's data. In text: 32 hexadecimal digits.
+/// The identity of a Writer's data, written as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ClusterId(pub(crate) [u8; 16]);
 
-/// The text is no cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a cluster id is 32 hexadecimal digits in lower case")]
 pub(crate) struct ParseClusterIdError;
@@ -615,14 +615,14 @@ mod tests {
         state.pod.as_mut().unwrap()
     }
 
-    /// The plan of a Writer at rest in which one thing is different.
+    /// Plans for a stable Writer after applying `change`.
     fn with(change: impl FnOnce(&mut Observed)) -> Step {
         let mut state = stable();
         change(&mut state);
         plan(&state)
     }
 
-    /// A Writer whose replica waits to be founded, with one thing different.
+    /// Plans for a Writer that is waiting for its bootstrap, after applying `change`.
     fn unbootstrapped(change: impl FnOnce(&mut Observed)) -> Step {
         with(|state| {
             state.member = None;
@@ -703,7 +703,7 @@ mod tests {
         assert!(stops(with(|state| state.data = DataStatus::Foreign)));
         assert!(stops(with(|state| state.data = DataStatus::Damaged)));
         assert!(stops(with(|state| claim(state).stamp = Some(OTHER.to_string()))));
-        // One that was not takes the volume of its name.
+        // A Writer that was never bootstrapped adopts the volume instead.
         let adopt = Step::AdoptCluster { cluster_id: OTHER, volume_uid: "c1".to_owned() };
         assert_eq!(unbootstrapped(|state| state.data = member_of(OTHER)), adopt);
     }
@@ -748,7 +748,7 @@ mod tests {
             new(|state| state.data = DataStatus::RecoveryFailed),
             Step::Stall(StallReason::RecoveryFailed)
         );
-        // No other volume is taken in the place of the lost one.
+        // Another volume is never adopted in place of the lost one.
         let others: [fn(&mut Observed); 2] = [
             |state| state.data = member_of(OTHER),
             |state| claim(state).stamp = Some(OTHER.to_string()),
@@ -870,7 +870,7 @@ mod tests {
             state.data = DataStatus::Unknown;
         };
         assert_eq!(with(broken), evict);
-        // Not before the controller has seen the newest template.
+        // The eviction waits until the `StatefulSet` controller has observed the new template.
         let unseen = with(|state| {
             old(state);
             state.set.as_mut().unwrap().update_revision = None;

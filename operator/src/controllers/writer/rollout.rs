@@ -1,11 +1,12 @@
-//! [`blocker`]: whether a Pod that serves may be replaced now by one of the newest template.
+//! Serializes rolling updates across Writers.
 //!
-//! One Writer at a time loses such a Pod, and the next one only after it is stable again. So a template
-//! that does not work, for example with an image that does not exist, stops one Writer and no other.
+//! Only one Writer at a time has a serving Pod evicted, and the next one waits until it is stable
+//! again. A broken template, such as one with a nonexistent image, therefore takes down a single
+//! Writer.
 //!
-//! A Writer has the reason `RollingUpdate` in `Progressing` before its Pod is evicted and until it is
-//! stable, also while later templates are tried. Nothing is kept in memory: the next leader decides the
-//! same.
+//! A Writer's `Progressing` condition has the reason `RollingUpdate` from before the eviction until
+//! the Writer is stable, even across later templates. No state is kept in memory, so a new leader
+//! makes the same decisions.
 
 use std::time::Duration;
 
@@ -19,11 +20,12 @@ use pyramid_crds::condition::{find, reasons, types};
 use crate::controllers::cache::writers::WriterName;
 use crate::settings::Settings;
 
-/// After this time a Writer no longer blocks others with the same image if another one is stable with
-/// the newest template: then something else is wrong, and its owner must not be able to stop all updates.
+/// After this time, a Writer stops blocking others with the same image if another Writer is stable
+/// on the new template. The template then works, and one tenant must not be able to block all
+/// updates.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The Writer that has to be stable before `own` may lose a Pod that serves.
+/// Returns the Writer that must become stable before a serving Pod of `own` may be evicted.
 pub(super) fn blocker(
     own: &Writer,
     writers: &[Writer],
@@ -34,8 +36,8 @@ pub(super) fn blocker(
         writer.spec.image.clone().unwrap_or_else(|| settings.writer_image.clone())
     };
     let (own, image) = (WriterName::of(own), wanted(own));
-    // One that waits for its update is ready, too, but with its old template, which may differ in more than
-    // the image.
+    // A Writer that is waiting for its update is also ready, but its old template may differ in
+    // more than the image.
     let works = |writer: &Writer| {
         let running = writer.status.as_ref().and_then(|status| status.image.as_ref());
         let is_stable =
@@ -50,7 +52,7 @@ pub(super) fn blocker(
             && settings.enables(&namespace)
             && wanted(writer) == image
             && rolling(writer).is_some_and(|rolling| {
-                // A time in the future comes from another clock.
+                // A time in the future is caused by clock skew.
                 let elapsed = now.duration_since(rolling.last_transition_time.0);
                 let elapsed = Duration::try_from(elapsed).unwrap_or_default();
                 elapsed < BLOCKING_TIMEOUT || !(is_ready(writer) || has_worked)
@@ -59,7 +61,7 @@ pub(super) fn blocker(
     writers.iter().filter(is_other).find(blocks).map(WriterName::of)
 }
 
-/// Whether the status says that a Pod that served is being replaced.
+/// Returns whether the status shows that a serving Pod is being replaced.
 pub(super) fn is_rolling(writer: &Writer) -> bool {
     rolling(writer).is_some()
 }
@@ -87,7 +89,7 @@ mod tests {
     const NEW: &str = "localhost/pyramid-writer:0.1.0";
     const OLD: &str = "localhost/pyramid-writer:0.0.9";
 
-    /// Its Pod runs `image`. `progressing` is a reason that is true since 2030.
+    /// Returns a Writer that runs `image` and has had the reason `progressing` since 2030.
     fn writer(name: &str, image: &str, ready: &str, progressing: &str) -> Writer {
         let condition = |r#type: &str, status: &str, reason: &str| {
             json!({
@@ -127,7 +129,7 @@ mod tests {
         assert_eq!(at(NEXT_DAY, &[writer("first", NEW, "True", "Stable")]), None);
     }
 
-    /// Such as one with a security context that the cluster refuses.
+    /// An example is a template with a security context that the cluster rejects.
     #[test]
     fn a_bad_template_with_the_old_image_stops_at_the_first_writer() {
         let first = writer("first", NEW, "False", "RollingUpdate");
@@ -137,10 +139,10 @@ mod tests {
 
     #[test]
     fn writers_are_replaced_one_after_the_other() {
-        // Its Pod was evicted a moment ago: the status does not show it yet.
+        // The Pod was just evicted, and the status does not reflect that yet.
         let evicted = [writer("a", OLD, "True", "RollingUpdate")];
         assert_eq!(at(ONE_SECOND_LATER, &evicted).as_deref(), Some("shop/a"));
-        // The eviction is refused, for example by a PodDisruptionBudget.
+        // The eviction is denied, for example by a PodDisruptionBudget.
         assert_eq!(at(NEXT_DAY, &evicted), None);
     }
 

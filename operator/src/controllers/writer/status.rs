@@ -1,4 +1,4 @@
-//! What is said about a Writer: its status, whole, as a function of what was seen.
+//! Computes the status of a Writer from the observed state.
 
 use k8s_openapi::api::core::v1::{ContainerState, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -17,25 +17,25 @@ use super::rollout;
 use crate::controllers::status::log_time;
 use crate::settings::Settings;
 
-/// Text of the cluster's own that is repeated at most. Unit: bytes.
+/// The maximum length of external text that is quoted in a condition message.
 const DETAIL_BYTES_MAX: usize = 512;
 
-/// All that the status is made from.
+/// The inputs from which the status is computed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StatusInputs<'a> {
     pub(crate) parent: Parent<'a>,
     pub(crate) settings: &'a Settings,
     pub(crate) live: &'a LiveObjects,
     pub(crate) observed: &'a Observed,
-    /// With which the pass ended.
+    /// The last step of the reconciliation.
     pub(crate) step: &'a Step,
 }
 
-/// Whether, why, and what to do.
+/// The status, reason and message of a condition.
 type ConditionValue = (ConditionStatus, &'static str, String);
 
 impl StatusInputs<'_> {
-    /// The whole status. Conditions that did not change keep their time.
+    /// Returns the complete status. Unchanged conditions keep their transition time.
     pub(crate) fn status(&self, now: &Time) -> WriterStatus {
         let writer = self.parent.writer;
         let previous = writer.status.clone().unwrap_or_default();
@@ -76,12 +76,12 @@ impl StatusInputs<'_> {
         matches!(self.observed.data, DataStatus::Member { leads: true, .. })
     }
 
-    /// The recovery that the replica runs or has run.
+    /// Returns the replica's current or last recovery.
     fn recovery(&self) -> Option<&pb::Recovery> {
         self.live.response.as_ref()?.as_ref().ok()?.recovery.as_ref()
     }
 
-    /// What it has brought back. The replica forgets it when it restarts.
+    /// Returns the result of a finished recovery. The replica forgets it on restart.
     fn recovered(&self) -> Option<Recovered> {
         let finished =
             |recovery: &&pb::Recovery| recovery.step.is_empty() && recovery.error.is_empty();
@@ -98,7 +98,7 @@ impl StatusInputs<'_> {
         Some(Recovered { stream_count, streams: streams.collect() })
     }
 
-    /// How far a recovery is, and why it failed last.
+    /// Describes the progress of a recovery and its last error.
     fn recovery_progress(&self) -> String {
         let recovery = self.recovery().cloned().unwrap_or_default();
         let pb::Recovery { step, error, .. } = recovery;
@@ -106,8 +106,8 @@ impl StatusInputs<'_> {
         format!("gets its data from the bucket: {step}{}", truncated(&failed))
     }
 
-    /// Whether a Pod that served is being replaced by one of the newest template. It is until the Writer is
-    /// stable, however many templates are tried.
+    /// Returns whether a serving Pod is being replaced. The rollout lasts until the Writer is
+    /// stable, even across several templates.
     fn is_rolling(&self) -> bool {
         let is_served = self.observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
         (matches!(self.step, Step::EvictPod { .. }) && is_served)
@@ -177,7 +177,7 @@ impl StatusInputs<'_> {
     fn progressing(&self) -> ConditionValue {
         let yes = |reason, message: &str| (True, reason, message.to_owned());
         match self.step {
-            // Its reason keeps other Writers from getting the same template.
+            // This reason prevents other Writers from being updated to the same template.
             Step::Stall(_) if self.is_rolling() => {
                 let message = "the replica does not serve with the newest template; see Stalled";
                 (False, reasons::ROLLING_UPDATE, message.to_owned())
@@ -305,7 +305,7 @@ impl StatusInputs<'_> {
         Some((True, reasons::DELETING, "replicas and volumes go".to_owned()))
     }
 
-    /// Reason, and what a person has to do.
+    /// Returns the condition reason and a message with the required action.
     fn stop(&self, stop: &StallReason) -> (&'static str, String) {
         let namespace = self.parent.namespace;
         let names = self.parent.names();
@@ -386,7 +386,6 @@ impl StatusInputs<'_> {
         )
     }
 
-    /// Why nothing came back, and what a person has to do.
     fn recovery_failure(&self) -> String {
         let error = self.recovery().map(|recovery| &*recovery.error).unwrap_or_default();
         format!(
@@ -398,7 +397,7 @@ impl StatusInputs<'_> {
         )
     }
 
-    /// The Secret with the key.
+    /// Returns the name of the KEK Secret.
     fn kek(&self) -> String {
         let encryption = self.parent.writer.spec.encryption.as_ref();
         encryption.map_or_else(|| self.parent.names().kek(), |of| of.key_secret_ref.name.clone())
@@ -408,7 +407,8 @@ impl StatusInputs<'_> {
         self.observed.missing.join(", and ")
     }
 
-    /// What keeps the Pod from being ready, with a colon in front; empty if nothing is known.
+    /// Returns why the Pod is not ready, prefixed with a colon, or an empty string if that is
+    /// unknown.
     fn pod_problem(&self) -> String {
         if !self.observed.missing.is_empty() {
             return format!(": make {}", self.missing());
@@ -418,7 +418,7 @@ impl StatusInputs<'_> {
     }
 }
 
-/// Why a Pod is not ready, in the words of the cluster.
+/// Returns why a Pod is not ready, as reported by Kubernetes.
 fn pod_problem(pod: &Pod) -> Option<String> {
     if observe::is_pod_ready(pod) {
         return None;
@@ -434,7 +434,7 @@ fn pod_problem(pod: &Pod) -> Option<String> {
     }
     let container = status.container_statuses.iter().flatten().next()?;
     let finished = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
-    // The last line of its log says more than that it is started again later.
+    // The last log line is more useful than `CrashLoopBackOff`.
     if let Some(finished) = finished.filter(|finished| finished.exit_code != 0) {
         let text = last_log_message(finished.message.as_deref().unwrap_or_default());
         return Some(format!("it ended with code {}: {text}", finished.exit_code));
@@ -447,7 +447,7 @@ fn pod_problem(pod: &Pod) -> Option<String> {
     Some(text.collect::<Vec<_>>().join(": "))
 }
 
-/// What the end of a log says: its last line. Of a line in JSON the message and the error.
+/// Returns the last line of a log. For a JSON line, returns its message and error fields.
 fn last_log_message(log: &str) -> String {
     let last = log.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
     let line: serde_json::Value = serde_json::from_str(last).unwrap_or_default();
@@ -460,7 +460,7 @@ fn truncated(text: &str) -> &str {
     truncate(text, DETAIL_BYTES_MAX)
 }
 
-/// A change of the status that a person should hear of.
+/// A Kubernetes event for a status change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StatusEvent {
     pub(crate) type_: EventType,
@@ -468,8 +468,7 @@ pub(crate) struct StatusEvent {
     pub(crate) note: String,
 }
 
-/// What a new status tells that the one before did not: that the Writer has stalled, that it serves, or what
-/// has come back from the bucket.
+/// Returns the events for a Writer that has stalled, become ready, or finished a recovery.
 pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<StatusEvent> {
     let changed = |r#type: &str| {
         let condition = find(&after.conditions, r#type)?;
@@ -526,7 +525,7 @@ mod tests {
         inputs.status(&from(json!(NOW)))
     }
 
-    /// Type, status and reason of all conditions.
+    /// Returns the type, status and reason of each condition.
     fn verdicts(status: &WriterStatus) -> Vec<(&str, &str, &str)> {
         let conditions = status.conditions.iter();
         conditions.map(|of| (&*of.type_, &*of.status, &*of.reason)).collect()
@@ -678,7 +677,7 @@ mod tests {
         }
     }
 
-    /// The types of conditions that hold, and the reason of `Stalled`.
+    /// Returns the type and status of each condition, and the message of `Stalled`.
     fn stalled_conditions(
         live: &LiveObjects,
         stop: StallReason,
@@ -769,7 +768,7 @@ mod tests {
             .map(|status_events| (status_events.type_, &*status_events.reason))
             .collect();
         assert_eq!(events, [(EventType::Normal, "Ready"), (EventType::Warning, "Recovered")]);
-        // A replica that has restarted does not know it any more.
+        // The status keeps the result after a restarted replica has forgotten it.
         writer.status = Some(status.clone());
         assert_eq!(status_of(&writer, &live(), &Step::Stable).recovery, status.recovery);
     }
@@ -849,11 +848,11 @@ mod tests {
             "False/RollingUpdate"
         );
         assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Recovery)), "True/RollingUpdate");
-        // The Pod of a later template takes the place of one that never served, and may not serve either.
+        // A Pod that never served is replaced with a later template, and the rollout continues.
         assert_eq!(progressing(&starting, &evict), "True/RollingUpdate");
         assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Pod)), "True/RollingUpdate");
         assert_eq!(progressing(&live(), &Step::Stable), "False/Stable");
-        // Now no Pod that serves is lost.
+        // Evicting an unready Pod outside a rollout does not start one.
         assert_eq!(progressing(&starting, &evict), "True/Starting");
     }
 

@@ -30,7 +30,7 @@ fn writer(yaml: &str) -> Arc<Writer> {
     Arc::new(serde_saphyr::from_str(yaml).unwrap())
 }
 
-/// What is there, beside the Stream.
+/// The inputs of `decide` other than the Stream.
 struct Fixture {
     writers: Vec<Arc<Writer>>,
     availability: Availability,
@@ -113,7 +113,7 @@ fn unreachable() -> Lookup {
     Lookup::Failed(AdminError::Unreachable { address: "w:1".into(), message: "gone".into() })
 }
 
-/// Type, status and reason of each condition.
+/// Returns the type, status and reason of each condition.
 fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
     decision
         .verdicts
@@ -397,7 +397,7 @@ fn a_stream_that_goes_is_purged_until_no_object_is_left() {
     let purge = fixture.decide(&stream);
     assert_eq!(purge.step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
     assert!(summary(&purge).contains(&("Deleting", "True", "PurgePending")));
-    // The Writer has forgotten it, and its objects are still there.
+    // The Writer has dropped the stream, but its objects are still in the bucket.
     fixture.lookup = nothing();
     assert_eq!(fixture.decide(&stream).step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
     fixture.objects_left = Some(1);
@@ -524,8 +524,9 @@ mod any_state {
     }
 
     proptest! {
-        /// Purging needs all of: our finalizer, a deletion timestamp, the policy, and records that
-        /// are this object's. Ready needs all of: declared as it is now, open, and told.
+        /// A purge requires the finalizer, a deletion timestamp, the `Delete` policy, and records
+        /// that belong to this object. `Ready` requires a current, open declaration and a bootstrap
+        /// entry.
         #[test]
         fn nothing_is_purged_or_ready_without_cause(
             lookup in lookup(),

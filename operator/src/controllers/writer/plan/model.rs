@@ -1,9 +1,8 @@
-//! A small model of a cluster, in which the plan is followed through random trouble.
+//! Model-based tests that run the planner against a simulated cluster with random faults.
 //!
-//! The model has what matters to the plan: the Writer object with its version, the `StatefulSet`,
-//! the Pod, the claim with its data, the key, and controllers that move them on. Each act has the
-//! preconditions of the real one. Trouble comes between any two steps, also between deciding a step
-//! and doing it.
+//! The model covers the versioned Writer object, the `StatefulSet`, the Pod, the claim with its
+//! data, the key, and the Kubernetes controllers. Each step has the preconditions of the real one.
+//! Faults occur between any two steps, and also between planning and executing a step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +10,10 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An event, and perhaps one that comes between deciding and doing.
+/// Generates an event and, optionally, a second one that occurs between planning and execution.
 fn event_pair(events: Vec<Event>) -> impl Strategy<Value = (Event, Option<Event>)> {
     let event = proptest::sample::select(events);
-    // Mostly the operator and the cluster work.
+    // Most events are normal progress of the operator or the cluster.
     let what = prop_oneof![
         4 => Just(Event::Operate),
         2 => Just(Event::Controllers),
@@ -36,7 +35,7 @@ fn run_events(events: &[(Event, Option<Event>)]) -> World {
     world
 }
 
-/// The user comes to rest: one Writer, not being deleted, of one replica.
+/// Leaves the world with one Writer that has one replica and is not being deleted.
 fn settle_user(world: &mut World) {
     for event in [Event::Rejoin, Event::ScaleToOne] {
         world.apply_event(event);
@@ -65,7 +64,7 @@ proptest! {
         let mut world = run_events(&events);
         settle_user(&mut world);
         let last = world.run_until_idle();
-        // It serves what it has always served, or asks for a person.
+        // The Writer either serves its original data or stalls for the user.
         prop_assert!(matches!(last, Some(Step::Stable | Step::Stall(_))), "{:?}", world.done);
     }
 
@@ -78,7 +77,7 @@ proptest! {
         prop_assert_eq!(world.run_until_idle(), Some(Step::Stable), "{:?}", world.done);
         let steps = world.done.len();
         world.operate(None);
-        // At rest it looks after its children, and changes nothing.
+        // A stable Writer only has its children reapplied.
         prop_assert_eq!(world.operate(None), Some(Step::Stable));
         prop_assert_eq!(&world.done[steps..], [Step::ApplyChildren, Step::Stable]);
     }
@@ -100,15 +99,15 @@ fn a_new_writer_comes_up_in_this_order() {
     assert_eq!(world.bootstrapped.len(), 1);
 }
 
-/// When the operator dies: right before a step has its effect, or right after.
+/// Whether the operator crashes just before or just after a step takes effect.
 #[derive(Clone, Copy, Debug)]
 enum CrashPoint {
     Before,
     After,
 }
 
-/// A new Writer after so many steps of the operator, with the controllers of the cluster going on
-/// whenever it waits. `None` if that Writer is stable before.
+/// Returns the world after `steps` steps for a new Writer, or `None` if it is stable sooner. The
+/// Kubernetes controllers run whenever the operator waits.
 fn world_after(steps: usize) -> Option<World> {
     let mut world = World::default();
     world.apply_event(Event::CreateWriter);
@@ -123,8 +122,8 @@ fn world_after(steps: usize) -> Option<World> {
     Some(world)
 }
 
-/// It dies at each step of the way, and its successor comes at once, or finds that the cluster has
-/// gone on without it.
+/// The operator crashes at every step. Its successor starts either immediately or after the
+/// Kubernetes controllers have made progress.
 #[test]
 fn wherever_the_operator_dies_one_cluster_is_founded() {
     let worlds = (0..).map_while(|steps| Some((steps, world_after(steps)?)));
@@ -173,7 +172,7 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
     }
 }
 
-/// A volume that was never marked cannot hide that its key is gone.
+/// The loss of the key is detected even if the Writer is deleted immediately after bootstrap.
 #[test]
 fn a_lost_key_of_a_kept_volume_is_never_replaced() {
     let mut world = World::default();
@@ -189,7 +188,7 @@ fn a_lost_key_of_a_kept_volume_is_never_replaced() {
     assert_eq!(world.kek, None);
 }
 
-/// There is no record yet that the lost key would open.
+/// No record has been encrypted with the lost key yet.
 #[test]
 fn a_key_that_is_lost_before_its_volume_is_in_use_is_made_anew() {
     let mut world = World::default();
@@ -257,7 +256,7 @@ struct ClaimObject {
     stamp: Option<ClusterId>,
     is_bound: bool,
     is_terminating: bool,
-    /// `None`: empty.
+    /// The cluster whose data is on the volume, or `None` if it is empty.
     data: Option<ClusterId>,
 }
 
@@ -273,24 +272,24 @@ struct World {
     next: u64,
     are_children_applied: bool,
     is_tls_applied: bool,
-    /// The key that was in use when a cluster was recorded as founded.
+    /// The key that was in use when each cluster was recorded as bootstrapped.
     keys_by_cluster: BTreeMap<String, u64>,
-    /// Clusters that were founded, ever.
+    /// Every cluster that has been bootstrapped.
     bootstrapped: BTreeSet<String>,
-    /// What was done, for the message of a failure.
+    /// The executed steps, for failure messages.
     done: Vec<Step>,
 }
 
-/// Something that happens, by the user, the cluster or bad luck.
+/// An action of the user or the cluster, or a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
-    /// The operator decides one step and does it.
+    /// The operator plans and executes one step.
     Operate,
-    /// It is restarted.
+    /// The operator restarts.
     Crash,
-    /// It is restarted when the children are applied and it does not know yet.
+    /// The operator restarts after applying the children but before it sees the result.
     CrashAmongChildren,
-    /// The controllers of the cluster go on.
+    /// The Kubernetes controllers make progress.
     Controllers,
     CreateWriter,
     DeleteWriter,
@@ -306,9 +305,9 @@ enum Event {
     Rejoin,
     KillPod,
     DeleteSet,
-    /// The disk dies, and comes back empty.
+    /// The disk fails and is replaced by an empty one.
     WipeVolume,
-    /// The claim is deleted, and made anew.
+    /// The claim is deleted and recreated.
     ReplaceClaim,
     LoseKek,
     ApproveRecovery,
@@ -410,7 +409,7 @@ impl World {
         }
     }
 
-    /// One step, with something that happens between deciding and doing it.
+    /// Runs one step. The `interleaved` event occurs between planning and execution.
     fn operate(&mut self, interleaved: Option<Event>) -> Option<Step> {
         let state = self.observe()?;
         let version = self.writer.as_ref().map(|writer| (writer.uid, writer.version));
@@ -424,7 +423,7 @@ impl World {
         Some(step)
     }
 
-    /// The rules that no step may break.
+    /// Asserts the safety invariants for `step`.
     fn check(&self, state: &Observed, step: &Step) {
         let done = &self.done;
         match step {
@@ -517,7 +516,8 @@ impl World {
                     writer.member = Some(ObservedMember { node_id: UNKNOWN_NODE, volume_uid });
                     writer.version += 1;
                     let (id, kek) = (cluster_id.to_string(), kek.unwrap_or_default());
-                    // A volume without a mark never held anything under a key that may be lost.
+                    // A volume without the annotation holds no data that was encrypted with a lost
+                    // key.
                     if self.claim.as_ref().is_some_and(|claim| claim.stamp.is_none()) {
                         self.keys_by_cluster.insert(id, kek);
                     } else {
@@ -580,7 +580,7 @@ impl World {
         }
     }
 
-    /// An owner that is gone makes a child that is collected.
+    /// Applies the `StatefulSet`. If the owner is deleted, the garbage collector removes it later.
     fn apply_children(&mut self, uid: u64) {
         if let Some(writer) = &self.writer {
             let (owner, template) = (writer.uid, writer.template);
@@ -598,7 +598,8 @@ impl World {
         self.is_tls_applied = false;
     }
 
-    /// The garbage collector, the `StatefulSet`'s controller, scheduler, volumes and kubelet.
+    /// Simulates the garbage collector, the `StatefulSet` controller, the scheduler, storage and
+    /// the kubelet.
     fn controllers(&mut self) {
         let fresh = (self.uid(), self.uid());
         let owner = self.writer.as_ref().map(|writer| writer.uid);
@@ -702,7 +703,7 @@ impl World {
         }
     }
 
-    /// Time passes, the operator works, and nothing else happens. The last step.
+    /// Runs the operator and the controllers without faults, and returns the last step.
     fn run_until_idle(&mut self) -> Option<Step> {
         let mut last = None;
         for _ in 0..80 {
