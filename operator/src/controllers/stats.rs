@@ -683,7 +683,7 @@ mod tests {
         states.change(&writer("slow"), |state| state.slow = Some(Instant::now()));
         let lanes = || [Lane::Quick, Lane::Slow].map(|lane| states.of_lane(lane, all()));
         assert_eq!(lanes(), [vec![writer("quick")], vec![writer("slow")]]);
-        tokio::time::advance(SLOW_LANE_PERIOD).await;
+        advance(SLOW_LANE_PERIOD).await;
         assert_eq!(lanes(), [all(), vec![]]);
     }
 

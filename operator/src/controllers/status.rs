@@ -278,10 +278,10 @@ status:
             "status": {"observedGeneration": 3, "conditions": [condition]},
         });
         let (status, conditions) = split_status(serde_json::from_value(found).unwrap());
-        let again = |status| {
+        let again = |ready_status| {
             let object = &stream();
             let present = CurrentStatus { object, status: status.clone(), conditions: &conditions };
-            let verdicts = &[ready(status)];
+            let verdicts = &[ready(ready_status)];
             let fields = vec![("observedGeneration", json!(3))];
             let update = StatusUpdate { manager: "m", fields, types: &[types::READY], verdicts };
             changed(&present, &update, time("2030-02-02T00:00:00Z"))

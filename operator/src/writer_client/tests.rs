@@ -262,7 +262,7 @@ async fn a_replica_is_called_by_its_headless_name_on_one_connection() {
 #[tokio::test]
 async fn calls_tell_the_term_from_when_on_this_process_leads() {
     let fixture = Fixture::new();
-    let term = OperatorTerm::of_lease(1_764_000_000, 3);
+    let term = OperatorTerm::from_lease(1_764_000_000, 3);
     let replica = fixture.replica();
     for leads in [false, true] {
         if leads {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
 use pyramid_crds::{Stream, Subscription, Writer};
-use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionPlace, WriterAddress, other_streams};
+use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionRoute, WriterAddress, other_streams};
 use serde::Serialize;
 
 use crate::controllers::cache::writers::{WriterName, allows};
@@ -67,7 +67,7 @@ pub(crate) fn render(
 }
 
 /// Returns the Subscription's entry, or `None` if its port is out of range.
-pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionPlace> {
+pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
     let port = u16::try_from(subscription.spec.target.port).ok()?;
     Some(SubscriptionRoute { writer: writer.to_string(), port })
 }
@@ -349,8 +349,8 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         }
     }
 
-    fn place_at(port: u16) -> SubscriptionPlace {
-        SubscriptionPlace { writer: "a/w".to_owned(), port }
+    fn place_at(port: u16) -> SubscriptionRoute {
+        SubscriptionRoute { writer: "a/w".to_owned(), port }
     }
 
     #[test]
@@ -447,7 +447,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
         let mut all =
             bootstrap(others.chain([stream_in_w("zoo/bills"), stream_in_w("shop/orders")]));
-        let place = SubscriptionPlace { writer: "a/w".to_owned(), port: 1 };
+        let place = SubscriptionRoute { writer: "a/w".to_owned(), port: 1 };
         all.subscriptions.insert("projector".to_owned(), place.clone());
         let fitted = fit_into(all, "shop", capacity);
         assert_eq!(fitted.subscriptions, [("projector".to_owned(), place)].into());

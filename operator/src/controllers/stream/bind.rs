@@ -77,7 +77,7 @@ pub(super) fn binding(
         ));
     };
     let mut spec = spec.clone();
-    // It is there for Streams of all namespaces, unless somebody outcome otherwise.
+    // The default Writer serves all namespaces unless the chart values restrict it.
     spec.entry("allowedStreams").or_insert_with(|| json!({ "from": "All" }));
     Binding::Create(spec)
 }
