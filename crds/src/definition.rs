@@ -9,7 +9,7 @@ use crate::condition::{ConditionStatus, reasons, types};
 use crate::{Stream, Subscription, Writer, stream, subscription, writer};
 
 /// The message of a new object's default condition.
-const PENDING_MESSAGE: &str = "waiting for the operator";
+const PENDING_MESSAGE: &str = "Waiting for the operator";
 
 /// The JSON pointer to the schema of `spec`.
 const SPEC: &str = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
@@ -65,7 +65,7 @@ pub fn all() -> Vec<Definition> {
         subscriptions,
     ];
     for Definition { object, .. } in &mut definitions {
-        limit_strings(object.pointer_mut(SPEC).expect("each kind has a spec"));
+        limit_strings(object.pointer_mut(SPEC).expect("every kind has a spec"));
         *object = canonical(std::mem::take(object));
     }
     definitions
@@ -92,7 +92,7 @@ fn limit_selector(subscriptions: &mut Value) {
 fn define<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> Definition {
     let definition = K::crd();
     let plural = definition.spec.names.plural.clone();
-    let mut object = serde_json::to_value(definition).expect("a definition is JSON");
+    let mut object = serde_json::to_value(definition).expect("a CRD serializes to JSON");
     let schema = object
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
         .expect("a derived definition has one version with a schema");
@@ -124,9 +124,9 @@ fn pending() -> Value {
 
 /// Inserts `value` at the JSON pointer `place`, whose parent must exist.
 fn set(schema: &mut Value, place: &str, value: &Value) {
-    let (parent, key) = place.rsplit_once('/').expect("a place starts with a slash");
+    let (parent, key) = place.rsplit_once('/').expect("a JSON pointer starts with a slash");
     let parent = schema.pointer_mut(parent).and_then(Value::as_object_mut);
-    parent.expect("the schema of a kind has this part").insert(key.to_owned(), value.clone());
+    parent.expect("the parent exists in the schema").insert(key.to_owned(), value.clone());
 }
 
 /// Recursively removes `nullable` and titles, and unwraps descriptions.

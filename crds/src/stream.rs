@@ -1,13 +1,10 @@
 //! The [`Stream`] resource, an ordered log of records.
 #![expect(
     unreachable_pub,
-    reason = "KubeSchema repeats a type inside a function, as visible as it is"
+    reason = "KubeSchema copies the type and its visibility into a function"
 )]
-#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments as they are")]
-#![expect(
-    clippy::duplicated_attributes,
-    reason = "each column of a table has a name, a type and a path"
-)]
+#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
+#![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
@@ -34,28 +31,28 @@ pub const ANY_ACCOUNT: &str = "*";
     derive = "PartialEq",
     shortname = "pstr",
     category = "pyramid",
-    doc = "A Stream is an ordered log of records with the offsets 0, 1, 2, ... without gaps. A Stream \
-           with a name and nothing else works: it is bound to the default Writer, and every service \
-           account of its namespace may append and read. On the wire its name is \
+    doc = "A Stream is an ordered log of records with consecutive offsets starting at 0. The spec \
+           is optional: by default the Stream is bound to the default Writer, and all service \
+           accounts in its namespace may append and read. Clients address it as \
            \"NAMESPACE/NAME\".",
     selectable = ".spec.writerRef.name",
     printcolumn(
         name = "Writer",
         type_ = "string",
         json_path = ".spec.writerRef.name",
-        description = "The Writer that keeps it"
+        description = "The Writer that stores the Stream"
     ),
     printcolumn(
         name = "Next",
         type_ = "integer",
         json_path = ".status.nextOffset",
-        description = "Offset that the next record will get"
+        description = "The offset of the next record"
     ),
     printcolumn(
         name = "Bytes",
         type_ = "integer",
         json_path = ".status.sizeBytes",
-        description = "Size of all records that are kept"
+        description = "The total size of the retained records"
     ),
     printcolumn(
         name = "Ready",
@@ -72,7 +69,7 @@ pub const ANY_ACCOUNT: &str = "*";
         name = "RecoveryPoint",
         type_ = "date",
         json_path = ".status.recoveryPoint",
-        description = "Age of the oldest record that is not in the bucket yet",
+        description = "The age of the oldest record that is not in the bucket yet",
         priority = 1
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -139,7 +136,7 @@ pub struct StreamSpec {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("has(self.maxAgeSeconds) || has(self.maxBytes)")
-        .message("retention needs maxAgeSeconds or maxBytes; leave it out to keep records for ever")
+        .message("retention must set maxAgeSeconds or maxBytes; omit it to keep records forever")
 )]
 pub struct Retention {
     /// The maximum age of a record in seconds, for example 604800 for one week. Only time during

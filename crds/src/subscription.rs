@@ -1,13 +1,10 @@
 //! The [`Subscription`] resource, which delivers Streams to an application.
 #![expect(
     unreachable_pub,
-    reason = "KubeSchema repeats a type inside a function, as visible as it is"
+    reason = "KubeSchema copies the type and its visibility into a function"
 )]
-#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments as they are")]
-#![expect(
-    clippy::duplicated_attributes,
-    reason = "each column of a table has a name, a type and a path"
-)]
+#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
+#![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector};
 use kube::{CustomResource, KubeSchema};
@@ -30,32 +27,33 @@ pub const WORST_STREAMS_MAX: usize = 10;
     derive = "PartialEq",
     shortname = "psub",
     category = "pyramid",
-    doc = "A Subscription gives one application the records of one or many Streams. Name it in the \
-           annotation pyramid.dev/subscriptions of the application's Pods: a pusher is then added to \
-           them and calls the application with the records, in order.",
+    doc = "A Subscription delivers the records of one or more Streams to an application. Add its \
+           name to the pyramid.dev/subscriptions annotation of the application's Pods. The \
+           operator then injects a pusher sidecar that calls the application with the records in \
+           order.",
     printcolumn(
         name = "Mode",
         type_ = "string",
         json_path = ".spec.delivery.mode",
-        description = "Whether each Pod gets every record or one does"
+        description = "Whether records are delivered to all Pods or to one"
     ),
     printcolumn(
         name = "Streams",
         type_ = "integer",
         json_path = ".status.streamCount",
-        description = "Streams that it has now"
+        description = "The number of selected Streams"
     ),
     printcolumn(
         name = "Lag",
         type_ = "integer",
         json_path = ".status.lagRecords",
-        description = "Records that the application has not accepted yet"
+        description = "The number of records that the application has not accepted yet"
     ),
     printcolumn(
         name = "Pushers",
         type_ = "integer",
         json_path = ".status.connectedPushers",
-        description = "Pods whose pusher is connected"
+        description = "The number of Pods with a connected pusher"
     ),
     printcolumn(
         name = "Ready",
@@ -72,7 +70,7 @@ pub const WORST_STREAMS_MAX: usize = 10;
         name = "Delivering",
         type_ = "string",
         json_path = ".status.conditions[?(@.type=='Delivering')].reason",
-        description = "Whether records reach the application, or why not",
+        description = "The reason of the Delivering condition",
         priority = 1
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -80,7 +78,7 @@ pub const WORST_STREAMS_MAX: usize = 10;
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("has(self.streams) || has(self.selector)")
-        .message("set streams, selector or both")
+        .message("at least one of streams and selector must be set")
 )]
 pub struct SubscriptionSpec {
     /// Selects between 1 and 64 Streams by name. All Streams of a Subscription must be bound to the
@@ -219,7 +217,7 @@ pub struct Target {
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(
         validation = Rule::new("self != 7410 && self != 7411")
-            .message("7410 and 7411 are ports of the pusher; give the application another one")
+            .message("ports 7410 and 7411 are reserved for the pusher")
     )]
     pub port: i32,
 }

@@ -1,13 +1,10 @@
 //! The [`Writer`] resource, a replicated log backed by a bucket.
 #![expect(
     unreachable_pub,
-    reason = "KubeSchema repeats a type inside a function, as visible as it is"
+    reason = "KubeSchema copies the type and its visibility into a function"
 )]
-#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments as they are")]
-#![expect(
-    clippy::duplicated_attributes,
-    reason = "each column of a table has a name, a type and a path"
-)]
+#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
+#![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
 
 use std::collections::BTreeMap;
 
@@ -92,9 +89,10 @@ const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
     derive = "PartialEq",
     shortname = "pwr",
     category = "pyramid",
-    doc = "A Writer keeps Streams: it makes records durable on its volumes and ships them to a bucket, \
-           compressed and encrypted. One Writer serves many Streams. You rarely need to make one: a \
-           Stream that names no Writer goes to the default Writer, which the operator makes.",
+    doc = "A Writer stores Streams. It persists records on its volumes and ships them to a \
+           bucket, compressed and encrypted. One Writer serves many Streams. You rarely need to \
+           create one, because the operator creates a default Writer for Streams without a \
+           writerRef.",
     scale(
         spec_replicas_path = ".spec.replicas",
         status_replicas_path = ".status.replicas",
@@ -104,25 +102,25 @@ const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
         name = "Replicas",
         type_ = "integer",
         json_path = ".spec.replicas",
-        description = "Replicas that are asked for"
+        description = "The desired number of replicas"
     ),
     printcolumn(
         name = "Up",
         type_ = "integer",
         json_path = ".status.readyReplicas",
-        description = "Replicas that are ready"
+        description = "The number of ready replicas"
     ),
     printcolumn(
         name = "Leader",
         type_ = "string",
         json_path = ".status.leader",
-        description = "The Pod that takes appends"
+        description = "The Pod that accepts appends"
     ),
     printcolumn(
         name = "Streams",
         type_ = "integer",
         json_path = ".status.streams",
-        description = "Streams that are bound to it"
+        description = "The number of bound Streams"
     ),
     printcolumn(
         name = "Ready",
@@ -139,7 +137,7 @@ const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
         name = "RecoveryPoint",
         type_ = "date",
         json_path = ".status.recoveryPoint",
-        description = "Age of the oldest record that is not in the bucket yet",
+        description = "The age of the oldest record that is not in the bucket yet",
         priority = 1
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -150,7 +148,7 @@ const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
         .message("storage.storageClassName cannot be added or removed")
         .field_path(".storage.storageClassName"),
     validation = Rule::new("has(oldSelf.encryption) == has(self.encryption) && (!has(self.encryption) || self.encryption.keySecretRef.name == oldSelf.encryption.keySecretRef.name)")
-        .message("encryption is fixed when the Writer is created; rotate keys inside the Secret")
+        .message("encryption is immutable; rotate keys inside the Secret instead")
         .field_path(".encryption")
 )]
 pub struct WriterSpec {
@@ -211,7 +209,7 @@ pub struct Storage {
             .message("storage.size must be a quantity of at least 1Gi"),
         validation = Rule::new(SIZE_AT_MOST).message("storage.size must be at most 64Ti"),
         validation = Rule::new("!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0")
-            .message("storage.size may only grow")
+            .message("storage.size cannot be decreased")
     )]
     pub size: String,
     /// The StorageClass of the volumes. Defaults to the cluster's default class. Immutable. Volumes
@@ -266,7 +264,7 @@ pub struct ObjectStorage {
     /// The name of an existing bucket. Immutable.
     #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9.-]*[a-z0-9]$"))]
     #[x_kube(validation = Rule::new("!self.contains('..') && !isIP(self)")
-        .message("objectStorage.bucket must be a name without two dots together, and no address"))]
+        .message("objectStorage.bucket must not contain consecutive dots or be an IP address"))]
     pub bucket: String,
     /// The key prefix for all objects. Defaults to "NAMESPACE/NAME". Immutable. The objects of a
     /// new Writer never collide with those of a previous Writer with the same name.
@@ -281,7 +279,7 @@ pub struct ObjectStorage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(validation = Rule::new("self.matches('^[a-z0-9-]+$')")
-        .message("objectStorage.region must be of lower case letters, digits and '-', such as eu-north-1"))]
+        .message("objectStorage.region must consist of lowercase letters, digits and '-', such as eu-north-1"))]
     pub region: Option<String>,
     /// The URL of an S3-compatible object store, consisting of http or https, a host and an
     /// optional port. Defaults to AWS S3. It can be changed after creation, but not added or
@@ -292,9 +290,9 @@ pub struct ObjectStorage {
         validation = Rule::new("isURL(self) && url(self).getScheme() in ['https', 'http']")
             .message("objectStorage.endpoint must be an http or https URL"),
         validation = Rule::new("!isURL(self) || self.matches('^[a-zA-Z]+://[^/?#@]+/?$')")
-            .message("objectStorage.endpoint must be scheme, host and port alone, such as https://s3.example.com:9000; credentials go into a Secret"),
+            .message("objectStorage.endpoint must contain only a scheme, host and port, such as https://s3.example.com:9000; put credentials in a Secret"),
         validation = Rule::new(NO_METADATA)
-            .message("objectStorage.endpoint must not be where a machine gets its own credentials from, such as 169.254.169.254; give the address of an object store")
+            .message("objectStorage.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store")
     )]
     pub endpoint: Option<String>,
     /// A Secret in the Writer's namespace with the keys "accessKeyId", "secretAccessKey" and, for
@@ -372,9 +370,9 @@ pub struct Scheduling {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
     validation = Rule::new(MEMORY_WITHIN_LIMIT)
-        .message("resources.requests.memory must not be above resources.limits.memory"),
+        .message("resources.requests.memory must not exceed resources.limits.memory"),
     validation = Rule::new(CPU_WITHIN_LIMIT)
-        .message("resources.requests.cpu must not be above resources.limits.cpu")
+        .message("resources.requests.cpu must not exceed resources.limits.cpu")
 )]
 pub struct Resources {
     /// The minimum amount of each resource that a replica requires.

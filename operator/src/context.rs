@@ -56,7 +56,7 @@ impl Context {
             secondary: related,
         };
         if let Err(error) = self.recorder.publish(&event, object).await {
-            tracing::debug!(error = error_chain(&error), reason, "publish an event");
+            tracing::debug!(error = error_chain(&error), reason, "failed to publish event");
         }
     }
 }

@@ -68,7 +68,7 @@ async fn run_cached(
     // Stop everything when one task exits, because a missing controller would go unnoticed.
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {
-            tracing::error!(%error, "a controller broke down");
+            tracing::error!(%error, "controller task failed");
         }
         if !shutdown.is_cancelled() {
             return;

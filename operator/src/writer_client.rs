@@ -225,13 +225,15 @@ impl Replica {
             .await?
             .results;
         if results.len() != requested {
-            return Err(AdminError::internal("the Writer answered for another number of streams"));
+            return Err(AdminError::internal(
+                "the Writer returned the wrong number of stream results",
+            ));
         }
         let results =
             results.into_iter().map(|pb::PutStreamResult { result, created }| match result {
                 Some(PutResult::Stream(stream)) => Ok(PutStreamOutcome { stream, created }),
                 Some(PutResult::Refused(refusal)) => Err(AdminError::from_refusal(refusal)),
-                None => Err(AdminError::internal("the Writer answered nothing about a stream")),
+                None => Err(AdminError::internal("the Writer returned an empty stream result")),
             });
         Ok(results.collect())
     }
@@ -283,7 +285,7 @@ impl Replica {
             .results;
         if results.len() != requested {
             return Err(AdminError::internal(
-                "the Writer answered for another number of subscriptions",
+                "the Writer returned the wrong number of subscription results",
             ));
         }
         let results = results.into_iter().map(|pb::PutSubscriptionResult { refused }| {
@@ -319,7 +321,7 @@ impl Replica {
     ) -> Result<(), AdminError> {
         let listed = timeout(LISTING_TIMEOUT, Box::pin(self.list_pages(on_page))).await;
         listed.unwrap_or_else(|_elapsed| {
-            let message = format!("its listing did not end within {LISTING_TIMEOUT:?}");
+            let message = format!("listing timed out after {LISTING_TIMEOUT:?}");
             Err(AdminError::Unreachable { address: self.address.clone(), message })
         })
     }
@@ -355,7 +357,7 @@ impl Replica {
             Ok(Response::new(first))
         };
         let first = self.call(AdminCall::WatchStats, first).await?;
-        first.ok_or_else(|| AdminError::internal("the Writer ended its numbers before the first"))
+        first.ok_or_else(|| AdminError::internal("the Writer closed WatchStats without a response"))
     }
 
     async fn call<T>(
@@ -380,7 +382,7 @@ impl Replica {
             Ok(Err(status)) => status,
             Err(_elapsed) => {
                 self.drop_connection();
-                return Err(unreachable(format!("nothing within {CALL_TIMEOUT:?}")));
+                return Err(unreachable(format!("timed out after {CALL_TIMEOUT:?}")));
             }
         };
         if status.metadata().get_bin(TRAILER).is_some() {
@@ -417,14 +419,14 @@ mod tests;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AdminError {
     /// The names do not form a valid identity or address, so no such Writer can exist.
-    #[error("{namespace}/{writer} is not the name of a Writer")]
+    #[error("invalid Writer name {namespace}/{writer}")]
     InvalidName { namespace: String, writer: String },
     /// No response arrived, although the call may have taken effect. Retry later.
-    #[error("no answer from {address}: {message}")]
+    #[error("no response from {address}: {message}")]
     Unreachable { address: String, message: String },
     /// The Writer is starting, has no leader, is overloaded, or has fenced this operator, which is
     /// then about to notice that it lost the lease. Retry later.
-    #[error("the Writer cannot do it now: {message}")]
+    #[error("the Writer is temporarily unavailable: {message}")]
     Unavailable { message: String, retry_after: Duration },
     /// The stream, subscription or object does not exist.
     #[error("{message}")]

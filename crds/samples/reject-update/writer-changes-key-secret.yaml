@@ -1,4 +1,4 @@
-# rejected by a rule: encryption is fixed when the Writer is created; rotate keys inside the Secret
+# rejected by a rule: encryption is immutable; rotate keys inside the Secret instead
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

@@ -1,4 +1,4 @@
-# rejected by a rule: storage.size may only grow
+# rejected by a rule: storage.size cannot be decreased
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

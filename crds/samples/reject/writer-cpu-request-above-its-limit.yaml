@@ -1,4 +1,4 @@
-# rejected by a rule: resources.requests.cpu must not be above resources.limits.cpu
+# rejected by a rule: resources.requests.cpu must not exceed resources.limits.cpu
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

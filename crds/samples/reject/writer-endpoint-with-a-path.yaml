@@ -1,4 +1,4 @@
-# rejected by a rule: objectStorage.endpoint must be scheme, host and port alone, such as https://s3.example.com:9000; credentials go into a Secret
+# rejected by a rule: objectStorage.endpoint must contain only a scheme, host and port, such as https://s3.example.com:9000; put credentials in a Secret
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

@@ -1,4 +1,4 @@
-# rejected by a rule: resources.requests.memory must not be above resources.limits.memory
+# rejected by a rule: resources.requests.memory must not exceed resources.limits.memory
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

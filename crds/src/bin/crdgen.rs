@@ -12,7 +12,7 @@ fn main() -> anyhow::Result<()> {
         let dir = root.join(dir);
         // Start from an empty directory, so that the files of removed kinds are deleted.
         if dir.exists() {
-            fs::remove_dir_all(&dir).with_context(|| format!("empty {}", dir.display()))?;
+            fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
         }
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     }

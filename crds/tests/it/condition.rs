@@ -14,7 +14,7 @@ fn ready(status: &str) -> Vec<Condition> {
         type_: types::READY.into(),
         status: status.into(),
         reason: reasons::NO_LEADER.into(),
-        message: "no replica leads".into(),
+        message: "No replica is the leader".into(),
         observed_generation: Some(1),
         last_transition_time: time("2030-01-01T12:00:00Z"),
     }]
@@ -31,7 +31,7 @@ fn ready_now(previous: &[Condition]) -> Condition {
 }
 
 #[test]
-fn a_changed_status_moves_the_time() {
+fn status_change_updates_transition_time() {
     let expected = Condition {
         type_: "Ready".into(),
         status: "True".into(),
@@ -46,7 +46,7 @@ fn a_changed_status_moves_the_time() {
 }
 
 #[test]
-fn an_unchanged_status_keeps_the_time_and_takes_the_rest() {
+fn unchanged_status_keeps_transition_time() {
     let expected = Condition {
         type_: "Ready".into(),
         status: "True".into(),
@@ -59,7 +59,7 @@ fn an_unchanged_status_keeps_the_time_and_takes_the_rest() {
 }
 
 #[test]
-fn only_true_is_true() {
+fn is_true_requires_matching_type_and_status() {
     assert!(is_true(&ready("True"), types::READY));
     assert!(!is_true(&ready("True"), types::STALLED));
     assert!(!is_true(&ready("Unknown"), types::READY));

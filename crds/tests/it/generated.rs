@@ -40,7 +40,7 @@ fn files_match_the_types() {
 }
 
 #[test]
-fn what_is_read_back_is_what_was_derived() {
+fn manifests_parse_back_to_the_definitions() {
     for definition in definition::all() {
         let text = on_disk(PLAIN).remove(&format!("{}.yaml", definition.plural)).unwrap();
         assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), definition.object);
@@ -49,13 +49,13 @@ fn what_is_read_back_is_what_was_derived() {
 
 /// Both copies have an identical `spec`, and it contains no template actions.
 #[test]
-fn templates_hold_the_same_specification() {
+fn templates_contain_the_same_spec() {
     let plain = on_disk(PLAIN);
     for (name, template) in on_disk(CHART) {
         let from_spec =
             |text: &str| text.get(text.find("\nspec:\n").unwrap()..).unwrap().to_owned();
         let specification = from_spec(&plain[&name]);
-        assert!(!specification.contains("{{"), "Helm would take {name} for a template");
+        assert!(!specification.contains("{{"), "{name} contains Helm template syntax");
         assert_eq!(from_spec(&template), format!("{specification}{{{{- end }}}}\n"));
     }
 }
@@ -69,7 +69,7 @@ fn files_are_small() {
 
 /// The values schema lets Helm reject unknown fields, which the API server would silently drop.
 #[test]
-fn the_values_of_the_chart_know_each_field_of_the_default_writer() {
+fn values_schema_covers_the_writer_spec() {
     let values = on_disk("helm/pyramid").remove("values.schema.json").unwrap();
     let values: Value = serde_json::from_str(&values).unwrap();
     let values = &values["properties"]["defaultWriter"]["properties"]["spec"]["anyOf"][1];

@@ -70,7 +70,7 @@ fn violations(sample: &Sample) -> Vec<String> {
 }
 
 #[test]
-fn rules_accept_what_is_right() {
+fn rules_accept_valid_samples() {
     for dir in ["accept", "accept-update"] {
         for sample in samples(dir) {
             assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
@@ -79,12 +79,17 @@ fn rules_accept_what_is_right() {
 }
 
 #[test]
-fn rules_refuse_what_is_wrong_and_say_why() {
+fn rules_reject_invalid_samples_with_a_message() {
     for dir in ["reject", "reject-update"] {
         for sample in samples(dir) {
             let expected: Vec<&str> = sample.header(BY_RULE).into_iter().collect();
             let by_schema = sample.header(BY_SCHEMA).is_some();
-            assert_ne!(by_schema, !expected.is_empty(), "{}: who refuses it?", sample.name);
+            assert_ne!(
+                by_schema,
+                !expected.is_empty(),
+                "{}: expected exactly one kind of header",
+                sample.name
+            );
             assert_eq!(violations(&sample), expected, "{dir}/{}", sample.name);
         }
     }
@@ -92,7 +97,7 @@ fn rules_refuse_what_is_wrong_and_say_why() {
 
 /// This shows that a rejected update fails because of the change, not because of the original.
 #[test]
-fn what_is_updated_was_right_before() {
+fn update_samples_start_from_a_valid_object() {
     for dir in ["accept-update", "reject-update"] {
         for mut sample in samples(dir) {
             assert_eq!(sample.objects.len(), 2, "{}", sample.name);
@@ -103,7 +108,7 @@ fn what_is_updated_was_right_before() {
 }
 
 #[test]
-fn every_rule_has_a_sample_that_it_refuses() {
+fn every_rule_has_a_rejected_sample() {
     fn messages(schema: &Value, into: &mut BTreeSet<String>) {
         match schema {
             Value::Array(items) => items.iter().for_each(|item| messages(item, into)),
@@ -130,7 +135,7 @@ fn every_rule_has_a_sample_that_it_refuses() {
 
 /// The operator can decode every accepted object without losing a field.
 #[test]
-fn accepted_samples_are_read_by_the_types() {
+fn accepted_samples_round_trip_through_the_types() {
     for sample in samples("accept") {
         let mut object = sample.objects[0].clone();
         if object.get("spec").is_none() {
@@ -146,7 +151,7 @@ fn accepted_samples_are_read_by_the_types() {
             "Subscription" => serde_json::to_value(
                 serde_json::from_value::<Subscription>(object.clone()).unwrap(),
             ),
-            other => panic!("no kind {other}"),
+            other => panic!("unknown kind {other}"),
         }
         .unwrap();
         assert_contains(&read["spec"], &object["spec"], &sample.name);

@@ -40,12 +40,12 @@ fn problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec
 #[track_caller]
 fn assert_no_problems(check: impl Fn(&str, &Value) -> Option<&'static str>) {
     let (count, found) = problems(check);
-    assert!(count > 100, "only {count} schemas were looked at");
+    assert!(count > 100, "only {count} schemas were checked");
     assert_eq!(found, Vec::<String>::new());
 }
 
 #[test]
-fn every_field_is_explained() {
+fn every_field_has_a_description() {
     assert_no_problems(|path, schema| {
         let is_field = path.contains(".spec") || path.contains(".status");
         let explained = schema.get("description").is_some_and(|text| text != "");
@@ -59,25 +59,25 @@ fn nothing_is_nullable() {
         let text = json!({"enum": schema.get("enum"), "nullable": schema.get("nullable")});
         (text["nullable"] != Value::Null
             || text["enum"].as_array().is_some_and(|values| values.contains(&Value::Null)))
-        .then_some("takes null")
+        .then_some("accepts null")
     });
 }
 
 #[test]
-fn lists_of_specs_are_bounded_and_merged_by_key() {
+fn lists_have_a_limit_and_a_list_type() {
     // These lists come from Kubernetes types.
     let foreign = |path: &str| path.contains(".selector.") || path.contains(".tolerations[]");
     assert_no_problems(|path, schema| {
         let ours = schema["type"] == "array" && !foreign(path);
         let bounded = schema["maxItems"].is_u64();
         let merged = schema["x-kubernetes-list-type"].is_string();
-        (ours && !(bounded && merged)).then_some("has no bound or no way to merge")
+        (ours && !(bounded && merged)).then_some("has no maxItems or no list type")
     });
 }
 
 /// The limits protect the operator, which caches all objects in memory.
 #[test]
-fn everything_in_a_spec_has_a_greatest_size() {
+fn every_spec_field_has_a_size_limit() {
     assert_no_problems(|path, schema| {
         let is_text = schema["type"] == "string" || schema["x-kubernetes-int-or-string"] == true;
         let is_unbounded = (is_text && schema["enum"].is_null() && !schema["maxLength"].is_u64())
@@ -85,13 +85,13 @@ fn everything_in_a_spec_has_a_greatest_size() {
             || (schema["additionalProperties"].is_object()
                 && !(schema["maxProperties"].is_u64()
                     && schema["x-kubernetes-validations"].is_array()));
-        (path.contains(".spec") && is_unbounded).then_some("has no bound")
+        (path.contains(".spec") && is_unbounded).then_some("has no size limit")
     });
 }
 
 /// With an invalid selector, a Subscription would silently keep its previous declaration.
 #[test]
-fn a_selector_takes_only_operators_that_exist() {
+fn selector_accepts_only_valid_operators() {
     let (_, schema) = schemas().remove(2);
     let selector = &schema["properties"]["spec"]["properties"]["selector"];
     let expression = &selector["properties"]["matchExpressions"]["items"]["properties"];
@@ -100,19 +100,19 @@ fn a_selector_takes_only_operators_that_exist() {
 }
 
 #[test]
-fn no_rule_stands_at_the_root() {
+fn root_has_no_validation_rules() {
     for (plural, schema) in schemas() {
         assert_eq!(schema.get("x-kubernetes-validations"), None, "{plural}");
     }
 }
 
 #[test]
-fn a_new_object_waits_for_the_operator() {
+fn new_object_defaults_to_pending() {
     let expected = json!({"conditions": [{
         "type": "Ready",
         "status": "Unknown",
         "reason": "Pending",
-        "message": "waiting for the operator",
+        "message": "Waiting for the operator",
         "lastTransitionTime": "1970-01-01T00:00:00Z",
     }]});
     for (_, schema) in schemas() {
@@ -121,7 +121,7 @@ fn a_new_object_waits_for_the_operator() {
 }
 
 #[test]
-fn only_a_stream_needs_no_spec() {
+fn only_stream_spec_is_optional() {
     let required: Vec<(String, Value, Value)> = schemas()
         .into_iter()
         .map(|(plural, schema)| {
@@ -137,7 +137,7 @@ fn only_a_stream_needs_no_spec() {
 }
 
 #[test]
-fn numbers_are_whole() {
+fn schemas_contain_no_floats() {
     fn floats(value: &Value) -> usize {
         match value {
             Value::Number(number) => usize::from(number.is_f64()),
@@ -155,7 +155,7 @@ fn numbers_are_whole() {
 }
 
 #[test]
-fn columns_and_names_are_those_that_are_documented() {
+fn columns_and_short_names_match_the_docs() {
     let shown: Vec<String> = definition::all()
         .into_iter()
         .map(|definition| {

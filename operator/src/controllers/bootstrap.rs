@@ -151,7 +151,7 @@ impl Reconciler {
         let bootstrap = fit_into(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
         if bootstrap.omitted > before.omitted {
             let omitted = bootstrap.omitted;
-            tracing::warn!(namespace, omitted, "the ConfigMap {CONFIG_MAP} is full");
+            tracing::warn!(namespace, omitted, "ConfigMap {CONFIG_MAP} is full");
         }
         let data = [(TRUST_BUNDLE_KEY, bundle), (BOOTSTRAP_KEY, bootstrap.to_json())];
         let data = data.map(|(key, text)| (key.to_owned(), text)).into();
@@ -251,12 +251,12 @@ fn readable_ca_ref<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a Lo
 pub(crate) fn no_entry(is_full: bool) -> DesiredCondition {
     if is_full {
         let text = format!(
-            "the ConfigMap {CONFIG_MAP} of this namespace is full: it holds at most 1 MiB; move \
-             Subscriptions to other namespaces, or bind the Streams of a namespace to one Writer"
+            "ConfigMap {CONFIG_MAP} in this namespace has reached its limit of 1 MiB; move \
+             Subscriptions to other namespaces, or bind all Streams of a namespace to one Writer"
         );
         DesiredCondition::new(types::READY, False, reasons::BOOTSTRAP_FULL, text)
     } else {
-        let text = format!("the ConfigMap {CONFIG_MAP} does not name it yet");
+        let text = format!("Waiting for an entry in ConfigMap {CONFIG_MAP}");
         DesiredCondition::new(types::READY, False, reasons::PENDING, text)
     }
 }
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn authorities_are_read_only_where_writers_may_be() {
+    fn ca_is_read_only_in_writer_namespaces() {
         let settings = Settings {
             writer_namespaces: vec!["pyramid-system".to_owned()],
             ..Settings::for_tests()
@@ -314,7 +314,7 @@ spec: {{objectStorage: {{bucket: abc {storage}}}}}"
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_pass_over_a_namespace_waits_for_the_rest_of_a_second() {
+    async fn throttle_delays_each_namespace_separately() {
         let throttle = Throttle::default();
         assert_eq!(throttle.wait("shop"), None);
         throttle.record("shop");

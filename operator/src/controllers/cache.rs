@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_object_that_is_added_twice_is_taken_once() {
+    async fn queue_deduplicates_objects() {
         let queue = Arc::<Queue<ConfigMap>>::default();
         let [a, b] = ["a", "b"].map(|name| ObjectRef::<ConfigMap>::new(name).within("ns"));
         queue.extend([a.clone(), b.clone(), a.clone()]);

@@ -174,7 +174,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn named_and_selected_streams_are_joined_and_each_counts_once() {
+    fn named_and_selected_streams_are_merged() {
         let streams = Listed(vec![
             stream("shop", "orders", BOUND),
             stream("shop", "bills", BOUND),
@@ -192,7 +192,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_stream_elsewhere_must_let_every_account_of_the_subscription_read() {
+    fn cross_namespace_stream_must_permit_all_accounts() {
         let resolve_with = |subscribers: &str, accounts: &str| {
             let streams = Listed(vec![stream("web", "clicks", subscribers)]);
             let subscription = subscription(&format!(
@@ -215,7 +215,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_lies_elsewhere_is_told() {
+    fn reports_missing_streams_and_multiple_writers() {
         let elsewhere = "{writerRef: {name: v, namespace: a}}";
         let streams = Listed(vec![
             stream("shop", "a", BOUND),

@@ -223,7 +223,7 @@ async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Pushers> {
         }
         Err(error) => {
             let error = &error as &dyn std::error::Error;
-            tracing::warn!(writer = %writer.name, error, "ask for numbers");
+            tracing::warn!(writer = %writer.name, error, "failed to poll Writer statistics");
             None
         }
     }
@@ -287,7 +287,7 @@ async fn clean_up_in(
         let failure = error.failure();
         let wait = cache.retries.failed(&cleanup_key(&name), failure);
         let error = &error as &dyn std::error::Error;
-        tracing::warn!(%name, ?wait, error, "settle what is gone");
+        tracing::warn!(%name, ?wait, error, "failed to clean up declaration, retrying");
         (failure, wait)
     })
 }
@@ -312,7 +312,7 @@ async fn in_order<'a>(
 }
 
 fn cleanup_key(name: &ObjectKey) -> String {
-    format!("gone {:?} {name}", name.kind)
+    format!("cleanup {:?} {name}", name.kind)
 }
 
 fn new_throttle(cache: &Cache) -> WriteThrottle {
@@ -432,13 +432,13 @@ async fn write_subscription(
         }
         // The last known statistics are kept.
         Some(Some(None)) => {
-            let text = "the Writer does not answer";
+            let text = "The Writer is not responding";
             let reason = reasons::ADMIN_UNREACHABLE;
             let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reason, text);
             (previous_fields(&present.status), verdict)
         }
         Some(None) | None => {
-            let text = "nothing was heard of pushers yet";
+            let text = "Waiting for pusher reports";
             let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
             (previous_fields(&Value::Null), verdict)
         }
@@ -477,7 +477,7 @@ fn previous_fields(status: &Value) -> Vec<(&'static str, Value)> {
 fn log_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) {
     if let Err(error) = written {
         let error = &error as &dyn std::error::Error;
-        tracing::warn!(namespace, name, error, "write numbers");
+        tracing::warn!(namespace, name, error, "failed to write statistics to status");
     }
 }
 
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_subscription_does_not_wait_for_a_thousand_streams() {
+    async fn subscription_stats_do_not_wait_for_streams() {
         let (sender, mut written) = mpsc::channel(4_096);
         let service = tower::service_fn(move |request: Request<Body>| {
             sender.try_send(request.uri().path().to_owned()).unwrap();
@@ -644,13 +644,13 @@ mod tests {
         };
         tokio::select! {
             () = test => {}
-            () = write_subscriptions(&cache, receiver.clone()) => panic!("it ends"),
-            () = write_streams(&cache, receiver) => panic!("it ends"),
+            () = write_subscriptions(&cache, receiver.clone()) => panic!("the loop exited"),
+            () = write_streams(&cache, receiver) => panic!("the loop exited"),
         }
     }
 
     #[test]
-    fn a_stream_is_as_large_as_its_chunks_and_what_is_not_shipped() {
+    fn stream_size_includes_unshipped_records() {
         let info = pb::StreamInfo {
             first_offset: 3,
             next_offset: 9,
@@ -672,7 +672,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_writer_is_asked_apart_from_the_others_for_a_while() {
+    async fn slow_writer_moves_to_the_slow_lane() {
         let writer = |name: &str| WriterTarget {
             name: WriterName { namespace: "shop".to_owned(), name: name.to_owned() },
             cluster_id: [7; 16],
@@ -688,7 +688,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_call_that_fails_in_passing_is_the_last_for_its_writer() {
+    async fn transient_failure_stops_cleanup_of_a_writer() {
         const WAIT: Duration = Duration::from_secs(7);
         let names = ["a", "b", "c"].map(|name| ObjectKey::stream("shop", name));
         let tried = async |failure: Failure| {
@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_a_writer_that_does_not_answer_stay() {
+    fn stats_of_unreachable_writer_are_kept() {
         let status = json!({"connectedPushers": 2, "lagRecords": 7, "observedGeneration": 1});
         let expected = vec![
             ("connectedPushers", json!(2)),
@@ -721,7 +721,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn each_name_is_due_at_its_own_time() {
+    async fn retry_queue_releases_entries_when_due() {
         let [a, b] = ["a", "b"].map(|name| ObjectKey::stream("shop", name));
         let mut retry_queue = RetryQueue::default();
         retry_queue.add(a.clone(), 300 * SECOND);
@@ -737,7 +737,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ten_writes_a_second_are_made_and_no_more() {
+    async fn throttle_allows_ten_writes_per_second() {
         let mut throttle = WriteThrottle::new(Duration::from_secs(30));
         let start = Instant::now();
         for n in 0..11 {
@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_object_is_due_again_after_the_interval() {
+    async fn object_is_due_again_after_the_interval() {
         let mut throttle = WriteThrottle::new(Duration::from_secs(30));
         assert!(throttle.is_due("a"));
         throttle.take("a").await;

@@ -231,7 +231,7 @@ status:
     }
 
     #[test]
-    fn a_log_time_is_the_same_when_it_is_read_back() {
+    fn log_time_round_trips_through_json() {
         let written = log_time(1_893_456_000_999).unwrap();
         assert_eq!(json!(written), "2030-01-01T00:00:00Z");
         assert_eq!(serde_json::from_value::<Time>(json!(written)).unwrap(), written);
@@ -239,14 +239,14 @@ status:
     }
 
     #[test]
-    fn nothing_is_written_while_the_managers_part_is_as_it_shall_be() {
+    fn unchanged_status_is_not_written() {
         let fields = || vec![("observedGeneration", json!(3)), ("streamID", json!("7"))];
         let owned = [types::READY, types::STALLED];
         assert_eq!(status(&stream(), fields(), &owned, &[ready(True)]), None);
     }
 
     #[test]
-    fn the_whole_part_is_written_when_one_thing_differs() {
+    fn any_change_writes_all_owned_fields() {
         let fields = |id: Value| vec![("observedGeneration", json!(3)), ("streamID", id)];
         let condition = |status: &str, time: &str| {
             json!([{"type": "Ready", "status": status, "reason": "Ready", "message": "",
@@ -267,14 +267,14 @@ status:
 
     /// Otherwise every reconciliation of an undecodable object would update its status.
     #[test]
-    fn what_is_said_of_an_object_that_does_not_decode_is_said_once() {
+    fn undecodable_object_is_reported_once() {
         let condition = json!({"type": "Ready", "status": "False", "reason": "Ready",
             "message": "", "observedGeneration": 3, "lastTransitionTime": "2030-01-01T00:00:00Z"});
         let found = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Stream",
             "metadata": {"name": "orders", "namespace": "shop", "generation": 3},
-            "spec": {"retention": "a word"},
+            "spec": {"retention": "invalid"},
             "status": {"observedGeneration": 3, "conditions": [condition]},
         });
         let (status, conditions) = split_status(serde_json::from_value(found).unwrap());
@@ -291,7 +291,7 @@ status:
     }
 
     #[test]
-    fn a_condition_that_shall_go_is_left_out() {
+    fn obsolete_condition_is_removed() {
         let owned = [types::READY, types::DELETING];
         let written = status(&stream(), vec![], &owned, &[ready(True)]).unwrap();
         assert_eq!(written["conditions"].as_array().unwrap().len(), 1);

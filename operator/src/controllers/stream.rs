@@ -229,7 +229,7 @@ impl<'a> Reconciliation<'a> {
         }
         if !done.created && before.is_some_and(|before| before != uid) {
             self.cache.declarations.reattached(writer, &self.name, uid);
-            let note = "records of an earlier Stream of this name were found and are kept";
+            let note = "Adopted the records of a previous Stream with the same name";
             self.cache
                 .publish_event(self.stream, EventType::Normal, "StreamReattached", note)
                 .await;
@@ -256,7 +256,7 @@ impl<'a> Reconciliation<'a> {
         self.cache.declarations.removed(writer, &self.name);
         self.objects_left = Some(left);
         if left == 0 {
-            let note = "its records are gone from the Writer and the bucket";
+            let note = "Purged the records from the Writer and the bucket";
             self.cache.publish_event(self.stream, EventType::Normal, "StreamPurged", note).await;
         }
         Ok(())
@@ -277,7 +277,7 @@ impl<'a> Reconciliation<'a> {
         let update =
             StatusUpdate { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
         let written = status::write(&self.cache.context.client, &present, &update).await;
-        written.map(|_| ()).map_err(Error::kube("write a status"))
+        written.map(|_| ()).map_err(Error::kube("update status"))
     }
 
     async fn act(&self, step: Step) -> Result<(), Error> {
@@ -321,7 +321,7 @@ impl<'a> Reconciliation<'a> {
     async fn exists(&self, writer: &WriterName) -> Result<bool, Error> {
         let api = status::api::<Writer>(&self.cache.context.client, &writer.namespace);
         let found = api.get_metadata_opt(&writer.name).await;
-        let found = found.map_err(Error::kube("read a Writer"))?;
+        let found = found.map_err(Error::kube("read Writer"))?;
         Ok(found.is_some())
     }
 
@@ -339,12 +339,12 @@ impl<'a> Reconciliation<'a> {
         let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
         let params = PatchParams::apply(BIND_MANAGER).force();
         let bound = api.patch(&self.stream.name_any(), &params, &Patch::Apply(&patch)).await;
-        bound.map_err(Error::kube("bind a Stream"))?;
-        let note = format!("bound to Writer {writer}");
+        bound.map_err(Error::kube("bind Stream"))?;
+        let note = format!("Bound to Writer {writer}");
         self.cache.publish_event(self.stream, EventType::Normal, "StreamBound", &note).await;
         if !ignored.is_empty() {
             let note = format!(
-                "namespace {} has several default Writers; {} was taken as the oldest, not {}",
+                "Namespace {} has multiple default Writers; chose the oldest, {}, over {}",
                 writer.namespace,
                 writer.name,
                 ignored.join(", ")
@@ -377,7 +377,7 @@ impl<'a> Reconciliation<'a> {
         match api.create(&params, &default).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            Err(source) => Err(Error::kube("make the default Writer")(source)),
+            Err(source) => Err(Error::kube("create the default Writer")(source)),
         }
     }
 
@@ -391,7 +391,7 @@ impl<'a> Reconciliation<'a> {
         match api.patch(&self.stream.name_any(), &params, &patch).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            Err(source) => Err(Error::kube("change the finalizers of a Stream")(source)),
+            Err(source) => Err(Error::kube("update the finalizers of the Stream")(source)),
         }
     }
 }
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn our_finalizer_is_added_and_removed_beside_those_of_others() {
+    fn finalizer_patch_preserves_other_finalizers() {
         let ours = finalizer::PURGE_STREAM;
         let add = |list: Value| json!({"op": "add", "path": "/metadata/finalizers", "value": list});
         let added = add(json!(["a/b", ours]));

@@ -209,7 +209,7 @@ impl<'a> Reconciliation<'a> {
         // The statistics controller owns `Delivering` but runs later. Initialize it on that
         // controller's behalf, so that all conditions exist after the first reconciliation.
         if find(conditions, types::DELIVERING).is_none() {
-            let text = "nothing was heard of pushers yet";
+            let text = "Waiting for pusher reports";
             let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
             let (types, verdicts) = (&[types::DELIVERING], &[verdict]);
             let update =

@@ -68,10 +68,10 @@ pub(crate) enum Error {
     Kube { action: &'static str, source: Box<kube::Error> },
     #[error(transparent)]
     Admin(#[from] AdminError),
-    #[error("make the certificate")]
+    #[error("issue the certificate")]
     Certificate(#[from] pki::Error),
     /// The cluster id was edited by hand.
-    #[error("{text:?} is not the cluster id of a Writer; put back what it was")]
+    #[error("invalid cluster id {text:?}; restore the previous value")]
     ClusterId { text: String, source: plan::ParseClusterIdError },
 }
 
@@ -163,7 +163,7 @@ pub(crate) async fn run(
         .for_each(|result| async move {
             if let Err(error) = result {
                 let error = pyramid_protocol::text::error_chain(&error);
-                tracing::debug!(error, "Writers are watched again");
+                tracing::debug!(error, "Writer controller error, retrying");
             }
         })
         .await;
@@ -222,7 +222,7 @@ async fn reconcile(found: Arc<Guarded>, reconciler: Arc<Reconciler>) -> Result<A
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the controller calls it so")]
+#[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
 fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>) -> Action {
     let name = found.name_any();
     let namespace = found.namespace().unwrap_or_default();
@@ -243,7 +243,7 @@ fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>)
     }
     let wait = jittered(wait, &SystemEntropy);
     let error = pyramid_protocol::text::error_chain(error);
-    tracing::warn!(namespace, name, ?wait, error, "the Writer is looked at again later");
+    tracing::warn!(namespace, name, ?wait, error, "Writer reconciliation failed, retrying");
     Action::requeue(wait)
 }
 
@@ -297,9 +297,9 @@ impl Reconciler {
                 return Ok(self.requeue(&step));
             }
             if matches!(step, Step::ApplyChildren | Step::ApplyTls) {
-                tracing::debug!(namespace, name, ?step, "Writer");
+                tracing::debug!(namespace, name, ?step, "executing Writer step");
             } else {
-                tracing::info!(namespace, name, ?step, "Writer");
+                tracing::info!(namespace, name, ?step, "executing Writer step");
             }
             let executor =
                 Executor { context: &self.context, parent, live: &live, applied: &applied };
@@ -313,13 +313,13 @@ impl Reconciler {
                     let written = self.update_status(parent, &live, &observed, &step, key).await;
                     if let Err(write_error) = written {
                         let error = pyramid_protocol::text::error_chain(&write_error);
-                        tracing::warn!(namespace, name, error, "the status is written later");
+                        tracing::warn!(namespace, name, error, "failed to update Writer status");
                     }
                 }
                 return Err(error);
             }
         }
-        tracing::warn!(namespace, name, "the Writer needs more steps than it should");
+        tracing::warn!(namespace, name, "Writer reconciliation exceeded the step limit");
         Ok(Action::requeue(self.context.settings.waits.progress()))
     }
 
@@ -391,7 +391,7 @@ impl Reconciler {
         // The time must be stable, or each status update would trigger another one.
         let since = invalid.metadata.creation_timestamp.clone().unwrap_or_else(now);
         let observation = Observation { previous: &[], generation, now: since };
-        let message = format!("the spec cannot be read: {}", invalid.error);
+        let message = format!("Invalid spec: {}", invalid.error);
         let conditions = [(types::READY, False), (types::STALLED, True)].map(|(r#type, status)| {
             observation.condition(r#type, status, reasons::INVALID_SPEC, &*message)
         });
@@ -436,7 +436,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_does_not_answer_is_called_again_soon_and_one_that_refuses_later() {
+    fn backoff_is_short_only_for_transient_errors() {
         let message = "m".to_owned();
         let silent = AdminError::Unreachable { address: "a".to_owned(), message: message.clone() };
         let wait = |error: AdminError| retries::backoff(20, Error::Admin(error).failure());
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_is_at_most_a_tenth_in_both_directions() {
+    fn jitter_is_at_most_ten_percent() {
         let entropy = SeededEntropy::new(1);
         let waits: Vec<_> =
             (0..1000).map(|_| jittered(Duration::from_secs(100), &entropy)).collect();
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn children_are_watched_where_writers_may_run() {
+    fn children_are_watched_in_writer_namespaces() {
         let names =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         assert_eq!(namespaces(&names(&["a", "b"])), [Some("a"), Some("b")]);
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_new_numbers_of_streams_are_told_once_in_five_seconds() {
+    async fn stream_count_changes_are_debounced() {
         let bound = Arc::new(StreamBindings::default());
         let mut events = std::pin::pin!(bindings(Arc::clone(&bound)));
         assert_eq!(events.next().now_or_never(), None);
@@ -480,10 +480,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_refusal_of_a_namespace_that_goes_counts_as_done() {
+    fn terminating_namespace_error_is_recognized() {
         let error = |message: &str, code| {
             let status = kube::core::Status::failure(message, "Forbidden").with_code(code);
-            Error::kube("apply a child")(kube::Error::Api(Box::new(status)))
+            Error::kube("apply child object")(kube::Error::Api(Box::new(status)))
         };
         let terminating =
             "unable to create new content in namespace t because it is being terminated";
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_child_is_told_in_the_status() {
+    async fn rejected_child_is_reported_in_the_status() {
         for code in [400, 403, 422] {
             let (reported, failed) = statuses_after(&new_writer(), code).await;
             let [status] = &*reported else { panic!("{code}: {reported:?}") };
@@ -591,7 +591,7 @@ mod tests {
 
     /// Otherwise the two field managers would keep overwriting each other.
     #[tokio::test]
-    async fn the_recovery_point_is_left_to_the_manager_of_numbers() {
+    async fn status_update_omits_the_recovery_point() {
         let mut writer = new_writer();
         let since = fixture::from(json!("2030-01-01T00:00:00Z"));
         writer.status.as_mut().unwrap().recovery_point = Some(since);
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_writer_without_a_leader_says_so_while_its_children_cannot_be_applied() {
+    async fn missing_leader_is_reported_while_applies_fail() {
         for code in [429, 500, 503] {
             for (writer, reason) in
                 [(new_writer(), "Bootstrapping"), (fixture::writer(), "NoLeader")]
@@ -702,7 +702,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_that_serves_is_evicted_only_if_no_other_writer_has_trouble_with_its_update() {
+    async fn eviction_waits_for_other_rollouts() {
         let history = |reason: &str| {
             history_with(fixture::writer(), fixture::pod(), progressing("first", reason))
         };
@@ -713,7 +713,7 @@ mod tests {
 
     /// Otherwise a second bad image would take down the next Writer.
     #[tokio::test]
-    async fn a_pod_that_never_served_is_replaced_while_its_writer_blocks_the_others() {
+    async fn unready_pod_is_replaced_during_its_rollout() {
         let mut pod = fixture::pod();
         pod.status = None;
         let writer = progressing("billing", "RollingUpdate");

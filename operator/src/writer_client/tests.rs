@@ -45,7 +45,7 @@ impl Fake {
 }
 
 fn unexpected<T>() -> Result<Response<T>, Status> {
-    Err(Status::internal("this call was not expected"))
+    Err(Status::internal("unexpected call"))
 }
 
 #[tonic::async_trait]
@@ -60,7 +60,8 @@ impl Admin for Fake {
         if self.script().is_silent {
             std::future::pending::<()>().await;
         }
-        let response = self.script().infos.pop_front().expect("an answer for each call");
+        let response =
+            self.script().infos.pop_front().expect("a response is scripted for each call");
         response.map(Response::new)
     }
 
@@ -69,7 +70,7 @@ impl Admin for Fake {
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
         if request.into_inner().cluster_id != CLUSTER.to_vec() {
-            return Err(Refusal::new(Reason::Foreign, "of another cluster").into());
+            return Err(Refusal::new(Reason::Foreign, "wrong cluster id").into());
         }
         Ok(Response::new(pb::BootstrapResponse { node_id: 1 }))
     }
@@ -85,14 +86,16 @@ impl Admin for Fake {
         &self,
         _: Request<pb::PutStreamsRequest>,
     ) -> Result<Response<pb::PutStreamsResponse>, Status> {
-        Ok(Response::new(self.script().puts.pop_front().expect("an answer for each call")))
+        Ok(Response::new(
+            self.script().puts.pop_front().expect("a response is scripted for each call"),
+        ))
     }
 
     async fn get_stream_config(
         &self,
         _: Request<pb::GetStreamConfigRequest>,
     ) -> Result<Response<pb::GetStreamConfigResponse>, Status> {
-        Err(Status::unimplemented("the operator does not ask"))
+        Err(Status::unimplemented("not used by the operator"))
     }
 
     async fn delete_stream(
@@ -110,7 +113,7 @@ impl Admin for Fake {
         if request.into_inner().closed {
             return Ok(Response::new(pb::SetClosedResponse {}));
         }
-        Err(Refusal::new(Reason::StreamRecreated, "another id").into())
+        Err(Refusal::new(Reason::StreamRecreated, "wrong stream id").into())
     }
 
     async fn put_subscriptions(
@@ -118,7 +121,7 @@ impl Admin for Fake {
         _: Request<pb::PutSubscriptionsRequest>,
     ) -> Result<Response<pb::PutSubscriptionsResponse>, Status> {
         let response = self.script().put_subscriptions.pop_front();
-        Ok(Response::new(response.expect("an answer for each call")))
+        Ok(Response::new(response.expect("a response is scripted for each call")))
     }
 
     async fn delete_subscription(
@@ -128,7 +131,7 @@ impl Admin for Fake {
         if request.into_inner().object.unwrap_or_default().uid == "mine" {
             return Ok(Response::new(pb::DeleteSubscriptionResponse {}));
         }
-        Err(Refusal::new(Reason::AlreadyExists, "of another object").into())
+        Err(Refusal::new(Reason::AlreadyExists, "declared by another object").into())
     }
 
     async fn list_config(
@@ -143,7 +146,7 @@ impl Admin for Fake {
         let mut script = self.script();
         script.page_tokens.push(request.into_inner().after);
         let page = script.pages.pop_front();
-        Ok(Response::new(page.ok_or_else(|| Status::unavailable("it stops"))?))
+        Ok(Response::new(page.ok_or_else(|| Status::unavailable("shutting down"))?))
     }
 
     async fn watch_stats(
@@ -153,7 +156,7 @@ impl Admin for Fake {
         let stats = std::mem::take(&mut self.script().stats);
         let (sender, receiver) = mpsc::channel(8);
         for response in stats {
-            sender.try_send(Ok(response)).expect("there is room");
+            sender.try_send(Ok(response)).expect("the channel has capacity");
         }
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -246,7 +249,7 @@ fn info(version: &str) -> pb::GetInfoResponse {
 }
 
 #[tokio::test]
-async fn a_replica_is_called_by_its_headless_name_on_one_connection() {
+async fn replica_is_dialed_by_headless_name_once() {
     let fixture = Fixture::new();
     for version in ["1", "2"] {
         fixture.fake.script().infos.push_back(Ok(info(version)));
@@ -260,7 +263,7 @@ async fn a_replica_is_called_by_its_headless_name_on_one_connection() {
 }
 
 #[tokio::test]
-async fn calls_tell_the_term_from_when_on_this_process_leads() {
+async fn calls_carry_the_term_after_election() {
     let fixture = Fixture::new();
     let term = OperatorTerm::from_lease(1_764_000_000, 3);
     let replica = fixture.replica();
@@ -275,13 +278,13 @@ async fn calls_tell_the_term_from_when_on_this_process_leads() {
 }
 
 #[tokio::test]
-async fn a_refusal_keeps_the_connection_and_a_broken_one_is_opened_again() {
+async fn only_transport_errors_drop_the_connection() {
     let fixture = Fixture::new();
-    let refused = Refusal::new(Reason::Unavailable, "it starts").with_retry_after_ms(250);
+    let refused = Refusal::new(Reason::Unavailable, "starting").with_retry_after_ms(250);
     let responses = [Err(refused.into()), Ok(info("1"))];
     fixture.fake.script().infos.extend(responses);
     let error = fixture.replica().get_info().await.unwrap_err();
-    let message = "it starts".to_owned();
+    let message = "starting".to_owned();
     assert_eq!(error, AdminError::Unavailable { message, retry_after: Duration::from_millis(250) });
     assert!(fixture.replica().get_info().await.is_ok());
     assert_eq!(fixture.opened(), 1);
@@ -295,7 +298,7 @@ async fn a_refusal_keeps_the_connection_and_a_broken_one_is_opened_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_says_nothing_is_given_up_after_five_seconds() {
+async fn unresponsive_replica_times_out() {
     let fixture = Fixture::new();
     fixture.fake.script().is_silent = true;
     let start = Instant::now();
@@ -304,14 +307,14 @@ async fn a_replica_that_says_nothing_is_given_up_after_five_seconds() {
         error,
         AdminError::Unreachable {
             address: "billing-writer-0.billing-writer-peers.shop.svc.k8s.test:7402".to_owned(),
-            message: "nothing within 5s".to_owned(),
+            message: "timed out after 5s".to_owned(),
         }
     );
     assert_eq!(start.elapsed(), CALL_TIMEOUT);
 }
 
 #[tokio::test]
-async fn connections_of_a_forgotten_writer_are_closed_and_no_others() {
+async fn forget_closes_only_that_writers_connections() {
     let fixture = Fixture::new();
     fixture.fake.script().infos.extend([Ok(info("1")), Ok(info("2")), Ok(info("3"))]);
     let other = || fixture.writers.replica("shop", "other-billing", 0).unwrap();
@@ -327,7 +330,7 @@ async fn connections_of_a_forgotten_writer_are_closed_and_no_others() {
 }
 
 #[tokio::test]
-async fn each_declared_stream_has_its_own_result() {
+async fn put_streams_returns_a_result_per_stream() {
     let fixture = Fixture::new();
     let stream = pb::StreamInfo { stream_id: 5, ..Default::default() };
     let refused = Refusal::new(Reason::AlreadyExists, "newer");
@@ -349,7 +352,7 @@ async fn each_declared_stream_has_its_own_result() {
 }
 
 #[tokio::test]
-async fn each_declared_subscription_has_its_own_result() {
+async fn put_subscriptions_returns_a_result_per_item() {
     let fixture = Fixture::new();
     let refused = Some(Refusal::new(Reason::Invalid, "no streams"));
     let results =
@@ -368,7 +371,7 @@ async fn listed(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminErr
 }
 
 #[tokio::test]
-async fn a_listing_is_read_to_its_end() {
+async fn list_config_follows_page_tokens() {
     let fixture = Fixture::new();
     let object = |name: &str| pb::ConfiguredObject { name: name.to_owned(), ..Default::default() };
     let first = pb::ListConfigResponse { objects: vec![object("a")], next: "stream a".to_owned() };
@@ -384,7 +387,7 @@ async fn a_listing_is_read_to_its_end() {
 
 /// An empty object takes two bytes on the wire and three hundred in memory.
 #[tokio::test]
-async fn a_page_of_many_empty_objects_is_refused_before_it_is_decoded() {
+async fn oversized_listing_is_rejected() {
     let fixture = Fixture::new();
     let page = |count: usize, next: &str| pb::ListConfigResponse {
         objects: vec![pb::ConfiguredObject::default(); count],
@@ -400,7 +403,7 @@ async fn a_page_of_many_empty_objects_is_refused_before_it_is_decoded() {
 }
 
 #[test]
-fn a_page_with_the_longest_names_of_kubernetes_fits() {
+fn page_with_longest_names_fits_the_limit() {
     let name = format!("{}/{}", "n".repeat(63), "s".repeat(63));
     let uid = "01234567-89ab-cdef-0123-456789abcdef".to_owned();
     let stream = pb::StreamInfo {
@@ -434,7 +437,7 @@ fn a_page_with_the_longest_names_of_kubernetes_fits() {
 
 /// Every page arrives within the call timeout, but there is always another one.
 #[tokio::test(start_paused = true)]
-async fn a_listing_without_an_end_is_given_up_after_thirty_seconds() {
+async fn endless_listing_times_out() {
     let fixture = Fixture::new();
     fixture.fake.script().is_endless = true;
     let start = Instant::now();
@@ -444,7 +447,7 @@ async fn a_listing_without_an_end_is_given_up_after_thirty_seconds() {
 }
 
 #[tokio::test]
-async fn the_first_numbers_are_taken_and_the_stream_is_left() {
+async fn stats_returns_the_first_response() {
     let fixture = Fixture::new();
     let stats = |stream_count| pb::WatchStatsResponse { stream_count, ..Default::default() };
     fixture.fake.script().stats = vec![stats(3), stats(4)];
@@ -454,16 +457,16 @@ async fn the_first_numbers_are_taken_and_the_stream_is_left() {
 }
 
 #[tokio::test]
-async fn the_other_calls_say_what_to_do_next() {
+async fn refusals_map_to_error_variants() {
     let fixture = Fixture::new();
     let replica = fixture.replica();
     assert_eq!(replica.bootstrap(CLUSTER).await, Ok(1));
-    let message = "of another cluster".to_owned();
+    let message = "wrong cluster id".to_owned();
     assert_eq!(replica.bootstrap([8; 16]).await, Err(AdminError::OtherCluster { message }));
 
     assert_eq!(replica.delete_stream(CLUSTER, "shop/orders", 9).await, Ok(9));
     assert_eq!(replica.set_closed(CLUSTER, "shop/orders", 9, true).await, Ok(()));
-    let message = "another id".to_owned();
+    let message = "wrong stream id".to_owned();
     assert_eq!(
         replica.set_closed(CLUSTER, "shop/orders", 9, false).await,
         Err(AdminError::Conflict { message })
@@ -472,7 +475,7 @@ async fn the_other_calls_say_what_to_do_next() {
     let object =
         |uid: &str| pb::ObjectRef { uid: uid.to_owned(), generation: 1, ..Default::default() };
     assert_eq!(replica.delete_subscription(CLUSTER, "shop/s", object("mine")).await, Ok(()));
-    let message = "of another object".to_owned();
+    let message = "declared by another object".to_owned();
     assert_eq!(
         replica.delete_subscription(CLUSTER, "shop/s", object("theirs")).await,
         Err(AdminError::Conflict { message })
@@ -480,7 +483,7 @@ async fn the_other_calls_say_what_to_do_next() {
 }
 
 #[test]
-fn only_passing_failures_are_called_passing() {
+fn only_retryable_refusals_are_transient() {
     let error = |reason| AdminError::from_refusal(Refusal::new(reason, ""));
     for reason in [Reason::NotLeader, Reason::WalFull, Reason::Unavailable, Reason::Dropped] {
         assert!(error(reason).is_transient(), "{reason:?}");

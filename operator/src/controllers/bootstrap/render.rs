@@ -273,7 +273,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn a_namespace_is_told_its_streams_its_subscriptions_and_their_writers() {
+    fn renders_streams_subscriptions_and_writers() {
         let spec = "{replicas: 3, allowedStreams: {from: All},
             objectStorage: {bucket: abc, endpoint: 'http://s3:8333'}}";
         let [a, b] = [writer("a", spec), writer("b", ALL)];
@@ -310,7 +310,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn a_stream_whose_writer_is_absent_or_refuses_it_is_left_out() {
+    fn stream_without_usable_writer_is_omitted() {
         let orders = stream("shop", "orders", &on("a"));
         let named = |writer: &Writer, key: WriterName| {
             let writers = [(key, WriterInfo { writer, object_store_ca: None })].into();
@@ -322,7 +322,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn a_stream_concerns_its_own_namespace_and_those_of_its_lists() {
+    fn stream_is_visible_in_own_and_listed_namespaces() {
         let spec = "{appenders: [{serviceAccount: a}, {namespace: web, serviceAccount: a}],
             subscribers: [{namespace: bank, serviceAccount: '*'}],
             managers: [{namespace: ops, serviceAccount: m}]}";
@@ -335,7 +335,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn a_port_that_is_none_has_no_place() {
+    fn out_of_range_port_has_no_route() {
         let place = |port| place(&subscription(port), &name("a")).map(|place| place.port);
         assert_eq!(place(65_535), Some(65_535));
         assert_eq!(place(65_536), None);
@@ -354,7 +354,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn what_is_in_doubt_is_told_as_before_and_what_is_gone_is_not() {
+    fn only_unresolved_entries_are_carried_over() {
         let named = |names: [&str; 2]| names.map(str::to_owned).into();
         let before = Bootstrap {
             writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:1"))]
@@ -363,18 +363,20 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             streams: [("s/*", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
-            subscriptions: ["gone", "kept", "known"].map(|s| (s.to_owned(), place_at(1))).into(),
+            subscriptions: ["gone", "kept", "expected a completed lookup"]
+                .map(|s| (s.to_owned(), place_at(1)))
+                .into(),
             ..Bootstrap::default()
         };
         let mut now = Bootstrap {
             writers: [("a/w".to_owned(), address("w:2"))].into(),
             streams: [("s/known".to_owned(), "a/w".to_owned())].into(),
-            subscriptions: [("known".to_owned(), place_at(2))].into(),
+            subscriptions: [("expected a completed lookup".to_owned(), place_at(2))].into(),
             ..Bootstrap::default()
         };
         let unresolved = Unresolved {
             streams: named(["s/kept", "s/known"]),
-            subscriptions: named(["kept", "known"]),
+            subscriptions: named(["kept", "expected a completed lookup"]),
         };
         carry_over(&mut now, &before, &unresolved);
         let expected = Bootstrap {
@@ -383,8 +385,11 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             streams: [("s/kept", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
-            subscriptions: [("kept".to_owned(), place_at(1)), ("known".to_owned(), place_at(2))]
-                .into(),
+            subscriptions: [
+                ("kept".to_owned(), place_at(1)),
+                ("expected a completed lookup".to_owned(), place_at(2)),
+            ]
+            .into(),
             ..Bootstrap::default()
         };
         assert_eq!(now, expected);
@@ -421,7 +426,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn a_hundred_thousand_streams_of_one_writer_take_one_entry() {
+    fn streams_of_one_writer_share_one_entry() {
         let streams = (0..100_000).map(|number| stream_in_w(&format!("shop/{number}")));
         let fitted =
             fit_into(bootstrap(streams.chain([("shop/x".to_owned(), "a/v")])), "shop", CAPACITY);
@@ -430,7 +435,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn another_namespace_cannot_fill_the_config_map() {
+    fn other_namespace_cannot_fill_the_config_map() {
         let mut all = many("evil", 50_000);
         all.extend([stream_in_w("bank/bills"), stream_in_w("shop/orders")]);
         let fitted = fit_into(bootstrap(all), "shop", CAPACITY);
@@ -442,7 +447,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn many_namespaces_displace_neither_the_own_streams_nor_those_with_few() {
+    fn large_namespaces_do_not_displace_small_ones() {
         let capacity = 4 * SHARE_BYTES_MAX;
         let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
         let mut all =
@@ -459,7 +464,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn a_writer_whose_address_is_too_long_is_left_out_with_its_streams() {
+    fn oversized_writer_is_omitted_with_its_streams() {
         let mut all = bootstrap([("evil/a".to_owned(), "a/v"), stream_in_w("shop/orders")]);
         all.writers.insert("a/v".to_owned(), address_with_ca(CAPACITY));
         let mut expected = Bootstrap { omitted: 1, ..bootstrap([stream_in_w("shop/*")]) };
@@ -468,7 +473,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     #[test]
-    fn the_own_namespace_may_fill_the_config_map_and_no_more() {
+    fn own_namespace_may_use_the_full_capacity() {
         let fitted = fit_into(bootstrap(many("shop", 100_000)), "shop", CAPACITY);
         let len = fitted.to_json().len();
         assert!(len <= CAPACITY && len > CAPACITY - 10_000, "{len}");

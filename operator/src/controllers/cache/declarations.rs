@@ -262,7 +262,7 @@ impl DeclarationCache {
         }
         let read = timeout(FIRST_LISTING_TIMEOUT, Box::pin(self.read(writers, writer))).await;
         read.unwrap_or_else(|_elapsed| {
-            let message = "its listing is not read yet".to_owned();
+            let message = "the initial listing has not completed yet".to_owned();
             let error = AdminError::Unreachable { address: writer.name.to_string(), message };
             view.state.lock().failed = Some((Instant::now(), error.clone()));
             Err(error)
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_from_what_was_put_is_told_at_each_listing() {
+    fn drift_is_reported_by_every_listing() {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
         declarations.put(&writer(), &orders, wanted(2), declared(2, false));
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_during_a_listing_is_newer_than_the_listing() {
+    fn local_change_wins_over_concurrent_listing() {
         let declarations = DeclarationCache::default();
         let [orders, bills] = ["orders", "bills"].map(|name| ObjectKey::stream("shop", name));
         let listing = declarations.start_listing(&writer());
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn who_found_records_of_an_earlier_stream_is_remembered_by_its_uid() {
+    fn reattachment_is_remembered_by_uid() {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
         declarations.put(&writer(), &orders, wanted(1), declared(1, false));
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_was_made_anew_holds_nothing() {
+    fn recreated_writer_has_no_declarations() {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
         declarations.put(&writer(), &orders, wanted(1), declared(1, false));
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_that_breaks_off_removes_nothing() {
+    fn incomplete_listing_removes_nothing() {
         let declarations = DeclarationCache::default();
         let [orders, bills] =
             ["shop/orders", "shop/bills"].map(|name| listed(name, &declared(1, false)));
@@ -631,9 +631,13 @@ mod tests {
     }
 
     #[test]
-    fn the_recovery_point_of_a_writer_is_that_of_its_oldest_record() {
+    fn recovery_point_is_the_oldest_unshipped_record() {
         let declarations = DeclarationCache::default();
-        assert_eq!(declarations.unshipped_since_ms(&writer()), None, "no listing was read");
+        assert_eq!(
+            declarations.unshipped_since_ms(&writer()),
+            None,
+            "no listing has been read yet"
+        );
         let stream = |name: &str, unshipped_since_ms| {
             let stream = pb::StreamInfo { unshipped_since_ms, ..pb::StreamInfo::default() };
             pb::ConfiguredObject { stream: Some(stream), ..listed(name, &declared(1, false)) }

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_five_minutes_and_a_fifth() {
+    fn backoff_doubles_up_to_five_minutes() {
         let retries = Retries::default();
         for count in 0..40_u32 {
             let exact = Duration::from_secs(2_u64.saturating_pow(count)).min(WAIT_MAX);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_pass_waits_less_than_a_quarter_of_a_minute() {
+    fn transient_backoff_stays_below_15_seconds() {
         let longest = |failure| {
             let retries = Retries::default();
             let of = |object: &str| (0..40).map(|_| retries.failed(object, failure)).max();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_of_another_kind_counts_on() {
+    fn failure_count_is_shared_between_classes() {
         let retries = Retries::default();
         for _ in 0..20 {
             retries.failed("a", Failure::Transient);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn success_starts_anew_for_this_object_only() {
+    fn reset_affects_only_one_object() {
         let retries = Retries::default();
         let first = ["a", "b"].map(|name| retries.failed(name, Failure::Permanent));
         let second = retries.failed("b", Failure::Permanent);
@@ -143,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn objects_that_fail_together_come_back_apart() {
+    fn jitter_differs_between_objects() {
         let waits: std::collections::HashSet<Duration> =
             (0..100).map(|n| wait(&format!("object-{n}"), 5, Failure::Transient)).collect();
         assert!(waits.len() > 10, "{waits:?}");
     }
 
     #[test]
-    fn only_silence_and_haste_of_a_writer_pass_by_themselves() {
+    fn unreachable_or_busy_writer_is_transient() {
         let message = String::new();
         let [a, b, c, d] = [(); 4].map(|()| message.clone());
         for (error, failure) in [
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_the_server_lasts_and_its_troubles_pass() {
+    fn api_errors_are_classified_by_status_code() {
         let classify = |code| {
             let status = kube::core::Status::failure("m", "r").with_code(code);
             Failure::from_api_error(&kube::Error::Api(Box::new(status)))
@@ -180,7 +180,7 @@ mod tests {
         for code in [400, 403, 404, 408, 410, 422, 428, 430, 499] {
             assert_eq!(classify(code), Failure::Permanent, "{code}");
         }
-        let no_response = kube::Error::Service("it is away".into());
+        let no_response = kube::Error::Service("connection refused".into());
         assert_eq!(Failure::from_api_error(&no_response), Failure::Transient);
     }
 }

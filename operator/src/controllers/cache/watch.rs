@@ -410,7 +410,11 @@ async fn run<K, S: Default>(
             Some(Ok(event)) => on(&cache, &mut state, &event),
             Some(Err(error)) => {
                 let kind = K::kind(&()).into_owned();
-                tracing::warn!(kind, error = &error as &dyn std::error::Error, "watch");
+                tracing::warn!(
+                    kind,
+                    error = &error as &dyn std::error::Error,
+                    "watch failed, retrying"
+                );
             }
             None => return,
         }
@@ -476,7 +480,7 @@ status:
     const MEMBER: &str = "[{name: w-writer-0, id: '1'}]";
 
     #[test]
-    fn a_writer_that_becomes_ready_ends_all_waits_for_it() {
+    fn ready_writer_resets_backoff() {
         let ready = observe("True", MEMBER, 1);
         for before in [Some(observe("False", MEMBER, 1)), Some(observe("Unknown", MEMBER, 1)), None]
         {
@@ -486,7 +490,7 @@ status:
     }
 
     #[test]
-    fn a_writer_that_goes_away_has_its_streams_looked_at_and_one_that_counts_them_has_not() {
+    fn outage_triggers_streams_but_count_does_not() {
         let ready = observe("True", MEMBER, 1);
         let down = observe("False", MEMBER, 1);
         assert_eq!(down.after(Some(ready)), WriterChange::Changed);
@@ -496,7 +500,7 @@ status:
     }
 
     #[test]
-    fn a_writer_that_is_founded_has_its_streams_looked_at_before_it_is_ready() {
+    fn bootstrap_triggers_streams_before_ready() {
         let bootstrapped = observe("False", MEMBER, 0);
         assert_eq!(bootstrapped.after(Some(observe("False", "[]", 0))), WriterChange::Changed);
         assert_eq!(bootstrapped.after(None), WriterChange::Changed);

@@ -119,7 +119,7 @@ impl Availability {
         if !remaining.is_zero() {
             Self::Restarting(remaining)
         } else if ready.is_some_and(|ready| ready.status == Unknown.as_str()) {
-            let text = format!("the operator does not reach Writer {name}: {reason}");
+            let text = format!("The operator cannot reach Writer {name}: {reason}");
             Self::Unreachable(format!("{text}; see its conditions"))
         } else {
             Self::Down(format!("Writer {name} is not ready: {reason}; see its conditions"))
@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_id_has_32_hexadecimal_digits() {
+    fn cluster_id_needs_32_hex_digits() {
         let text = "00112233445566778899aabbccddeeFF";
         let bytes = [0, 17, 34, 51, 68, 85, 102, 119, 136, 153, 170, 187, 204, 221, 238, 255];
         assert_eq!(cluster_id(text), Some(bytes));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_list_uids_and_ids_with_commas_or_spaces() {
+    fn annotation_lists_split_at_commas_and_spaces() {
         let writer = writer(
             "metadata: {name: w, namespace: a, annotations: {
   pyramid.dev/approved-namespaces: 'one two,three', pyramid.dev/purge-streams: '7, 8 x 7'}}
@@ -310,7 +310,7 @@ spec: {objectStorage: {bucket: abc}}",
     }
 
     #[test]
-    fn a_writer_is_founded_once_it_has_a_member() {
+    fn writer_is_a_target_once_it_has_a_member() {
         let with = |members: &str| {
             writer(&format!(
                 "metadata: {{name: w, namespace: a}}
@@ -340,7 +340,7 @@ status:
     const LEADER: &str = "leader: w-writer-0";
 
     #[test]
-    fn a_writer_that_leads_has_not_stopped() {
+    fn writer_with_a_leader_is_not_stopped() {
         assert_eq!(stopped(&writer_with_ready("False", "NoLeader", "")), Some("NoLeader"));
         assert_eq!(stopped(&writer_with_ready("True", "Ready", LEADER)), None);
         let unreachable = writer_with_ready("Unknown", "AdminUnreachable", "");
@@ -356,7 +356,7 @@ status:
     }
 
     #[test]
-    fn a_writer_is_down_once_no_restart_takes_that_long() {
+    fn writer_is_down_after_the_grace_period() {
         let at = |time: &str| {
             Availability::of(
                 &writer_with_ready("False", "VolumeLost", ""),
@@ -379,13 +379,13 @@ status:
     }
 
     #[test]
-    fn streams_do_not_seem_ready_while_their_writer_is_not_reached() {
+    fn unreachable_writer_makes_readiness_unknown() {
         let at = |writer: &Writer, time: &str| Availability::of(writer, time.parse().unwrap());
         let mut writer = writer_with_ready("Unknown", "AdminUnreachable", "");
         let restart = Availability::Restarting(Duration::from_secs(1));
         assert_eq!(at(&writer, "2030-01-01T00:00:29Z"), restart);
-        let text = "the operator does not reach Writer a/w: AdminUnreachable; see its conditions"
-            .to_owned();
+        let text =
+            "The operator cannot reach Writer a/w: AdminUnreachable; see its conditions".to_owned();
         let unreachable = at(&writer, "2030-01-01T00:00:30Z");
         assert_eq!(unreachable, Availability::Unreachable(text.clone()));
         let good = |r#type| DesiredCondition::new(r#type, True, reasons::ACCEPTED, "");
@@ -408,7 +408,7 @@ status:
     }
 
     #[test]
-    fn who_waits_for_a_restart_looks_again_when_it_has_taken_too_long() {
+    fn requeues_at_the_end_of_the_grace_period() {
         let resync = Duration::from_secs(300);
         let remaining = Duration::from_secs(29);
         assert_eq!(Availability::Restarting(remaining).requeue_after(resync), remaining);
@@ -445,7 +445,7 @@ status:
     }
 
     #[test]
-    fn nothing_is_said_before_all_streams_were_seen() {
+    fn count_is_unknown_before_sync() {
         let bound = StreamBindings::default();
         bound.set(&bound_to("orders", "billing"));
         assert_eq!(count(&bound, "shop", "billing"), None);
@@ -454,7 +454,7 @@ status:
     }
 
     #[test]
-    fn a_writer_is_known_by_its_namespace_and_name() {
+    fn streams_are_counted_per_namespaced_writer() {
         let bound = StreamBindings::default();
         let elsewhere = json!({"writerRef": {"name": "billing", "namespace": "bank"}});
         let all = [bound_to("a", "billing"), bound_to("b", "billing"), stream("c", &elsewhere)];
@@ -465,7 +465,7 @@ status:
     }
 
     #[test]
-    fn a_change_is_told_and_what_changes_no_number_is_not() {
+    fn only_count_changes_notify() {
         let bound = StreamBindings::default();
         bound.replace(&[Arc::new(stream("orders", &json!({})))]);
         assert!(has_changed(&bound) && !has_changed(&bound));
@@ -482,7 +482,7 @@ status:
     }
 
     #[test]
-    fn a_stream_that_cannot_be_read_any_more_stays_where_it_was() {
+    fn undecodable_stream_keeps_its_binding() {
         let bound = StreamBindings::default();
         bound.replace(&[Arc::new(bound_to("orders", "billing"))]);
         bound.set(&unreadable("orders"));

@@ -107,7 +107,8 @@ fn delivering(
         return verdict(False, reasons::PAUSED, "spec.state is Paused".to_owned());
     }
     if has_no_pushers {
-        let text = "no pod with a pusher for it is connected; name it in the pods' annotation";
+        let text = "No pusher is connected; add the Subscription to the pyramid.dev/subscriptions \
+             annotation of the Pods";
         return verdict(False, reasons::NO_CONSUMERS, text.to_owned());
     }
     let describe = |name: &str, report: &Report<'_>| {
@@ -124,9 +125,9 @@ fn delivering(
         return verdict(False, reasons::CONSUMER_UNREACHABLE, describe(name, entry));
     }
     if worst.values().all(|report| report.report.state() == PushState::Waiting) && lag == 0 {
-        return verdict(True, reasons::IDLE, "all records are accepted".to_owned());
+        return verdict(True, reasons::IDLE, "All records have been accepted".to_owned());
     }
-    verdict(True, reasons::DELIVERING, "records are being pushed".to_owned())
+    verdict(True, reasons::DELIVERING, "Records are being delivered".to_owned())
 }
 
 /// Returns the condition reason if `state` is a halt.
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_that_of_the_pod_furthest_behind_summed_over_streams() {
+    fn lag_sums_the_slowest_pod_of_each_stream() {
         use PushState::{Pushing, Standby, Waiting};
         let pushers = [
             pusher("p0", &[("shop/a", 90, Pushing), ("shop/b", 100, Waiting)]),
@@ -199,7 +200,7 @@ mod tests {
             state: Some(state.into()),
             message: Some("m".into()),
         };
-        let text = "records are being pushed";
+        let text = "Records are being delivered";
         let expected = Delivery {
             connected_pushers: 2,
             lag_records: Some(30),
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pusher_that_has_not_heard_from_its_application_has_no_lag() {
+    fn lag_is_unknown_without_a_position() {
         let mut starting = pusher("p", &[("shop/a", 0, PushState::Asking)]);
         starting.streams[0].report.as_mut().unwrap().accepted = None;
         let delivery = delivery("shop/s", false, &[starting]);
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_thing_is_said() {
+    fn delivering_reports_the_worst_state() {
         use PushState::{HaltedRejected, Pushing, Retrying, Waiting};
         let (yes, no) = (True, False);
         let single = |streams: &[(&str, u64, PushState)]| vec![pusher("p", streams)];
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_stands_hides_behind_no_pod_that_lags() {
+    fn halted_pod_outranks_lagging_pod() {
         use PushState::{HaltedTrimmed, Pushing};
         let pushers = [
             pusher("p0", &[("shop/a", 99, HaltedTrimmed)]),
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_retries_comes_before_ten_that_lag() {
+    fn retrying_stream_outranks_lagging_streams() {
         let names: Vec<String> = (0..10).map(|n| format!("shop/s{n}")).collect();
         let lagging = names.iter().map(|name| (name.as_str(), 0, PushState::Pushing));
         let streams: Vec<_> = lagging.chain([("shop/x", 99, PushState::Retrying)]).collect();
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ten_worst_streams_are_shown() {
+    fn status_lists_the_ten_worst_streams() {
         let names: Vec<String> = (0..12).map(|n| format!("shop/s{n}")).collect();
         let streams: Vec<(&str, u64, PushState)> = names
             .iter()

@@ -115,7 +115,7 @@ pub(super) async fn clean_up(
         ObjectKind::Stream if is_purged => {
             let id = declared.stream_id;
             let done = replica.delete_stream(writer.cluster_id, &full_name, id).await.map(drop);
-            let note = format!("stream {full_name} ({id}) is erased, as the annotation says");
+            let note = format!("Purged stream {full_name} ({id}) as requested by annotation");
             (done, "StreamPurged", note)
         }
         ObjectKind::Stream => {
@@ -124,13 +124,17 @@ pub(super) async fn clean_up(
             }
             let id = declared.stream_id;
             let done = replica.set_closed(writer.cluster_id, &full_name, id, true).await;
-            let note = format!("stream {full_name} was closed, its Stream is gone; records stay");
+            let note = format!(
+                "Closed stream {full_name} because its Stream was deleted; the records are \
+                 retained"
+            );
             (done, "StreamClosed", note)
         }
         ObjectKind::Subscription => {
             let object = declared.object.clone();
             let done = replica.delete_subscription(writer.cluster_id, &full_name, object).await;
-            let note = format!("subscription {full_name} was removed, its object is gone");
+            let note =
+                format!("Removed subscription {full_name} because its Subscription was deleted");
             (done, "SubscriptionRemoved", note)
         }
     };
@@ -150,7 +154,7 @@ pub(super) async fn clean_up(
         }
         ObjectKind::Subscription => cache.declarations.removed(writer, name),
     }
-    tracing::info!(writer = %writer.name, name = full_name, reason, "an object is gone");
+    tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up orphaned declaration");
     if let Some(guarded) = cache.writer(&writer.name)
         && let Ok(object) = &guarded.0
     {
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_no_object_is_an_orphan() {
+    fn declaration_without_object_is_an_orphan() {
         let is = |kind, live: &LiveObject| is_orphan(kind, live, "mine", &writer("w"));
         for kind in [ObjectKind::Stream, ObjectKind::Subscription] {
             assert!(is(kind, &LiveObject::Absent));
@@ -217,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn only_the_object_that_declared_a_stream_protects_it_from_the_owner_of_the_writer() {
+    fn only_the_declaring_object_prevents_a_purge() {
         let all =
             [LiveObject::Absent, live("other", Some("w")), live("other", None), live("mine", None)];
         assert_eq!(all.map(|live| is_replaced(&live, "mine")), [true, true, true, false]);
     }
 
     #[test]
-    fn an_event_names_what_is_gone_so_that_two_are_not_counted_as_one() {
+    fn event_references_the_deleted_object() {
         let [stream, subscription] =
             [ObjectKey::stream("shop", "a"), ObjectKey::subscription("shop", "a")]
                 .map(|name| serde_json::json!(reference(&name)));
@@ -237,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_writer_of_a_live_stream_is_read_from_its_spec() {
+    fn live_stream_writer_is_read_from_the_spec() {
         let found = |spec: Value| {
             let object = serde_json::json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
                 "metadata": {"name": "s", "uid": "u"}, "spec": spec});

@@ -58,9 +58,10 @@ pub(super) fn binding(
     }
     if !settings.create {
         return Binding::NoDefault(format!(
-            "spec.writerRef is absent and no default Writer is there; annotate a Writer of namespace \
-             {namespace} or {operator_namespace} with {}={}, or let the operator make one: helm upgrade \
-             pyramid <chart> -n {operator_namespace} --reset-then-reuse-values --set defaultWriter.create=true",
+            "spec.writerRef is not set and there is no default Writer; annotate a Writer in \
+             namespace {namespace} or {operator_namespace} with {}={}, or let the operator create \
+             one: helm upgrade pyramid <chart> -n {operator_namespace} --reset-then-reuse-values \
+             --set defaultWriter.create=true",
             annotation::IS_DEFAULT_WRITER,
             annotation::TRUE
         ));
@@ -72,8 +73,9 @@ pub(super) fn binding(
     };
     let Some(spec) = spec.filter(bucket) else {
         return Binding::NoObjectStorage(format!(
-            "the default Writer needs a bucket: helm upgrade pyramid <chart> -n {operator_namespace} \
-             --reset-then-reuse-values --set defaultWriter.spec.objectStorage.bucket=<bucket>"
+            "The default Writer needs a bucket: helm upgrade pyramid <chart> -n \
+             {operator_namespace} --reset-then-reuse-values --set \
+             defaultWriter.spec.objectStorage.bucket=<bucket>"
         ));
     };
     let mut spec = spec.clone();
@@ -98,21 +100,19 @@ fn age(writer: &Writer) -> (bool, Option<&Time>) {
 /// Explains why the existing Writer named `default` cannot serve this Stream. The operator never
 /// edits that Writer, because any change to it is assumed to be intentional.
 fn why_unusable(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
-    let made_name = WriterName::of(default);
+    let name = WriterName::of(default);
     if default.metadata.deletion_timestamp.is_some() {
-        return format!(
-            "Writer {made_name} is being deleted; the next one is made when it is gone"
-        );
+        return format!("Writer {name} is being deleted and will be recreated afterwards");
     }
     if is_default(default) {
         return format!(
-            "Writer {made_name} does not allow Streams of namespace {namespace}; set its \
-             spec.allowedStreams.from to All, or name another Writer in spec.writerRef"
+            "Writer {name} does not allow Streams from namespace {namespace}; set its \
+             spec.allowedStreams.from to All, or set spec.writerRef to another Writer"
         );
     }
     format!(
-        "Writer {made_name} is not the default any more; name it in spec.writerRef, or: kubectl \
-         annotate writers.pyramid.dev {DEFAULT_NAME} -n {operator_namespace} {}={}",
+        "Writer {name} is no longer the default; reference it in spec.writerRef, or run: \
+         kubectl annotate writers.pyramid.dev {DEFAULT_NAME} -n {operator_namespace} {}={}",
         annotation::IS_DEFAULT_WRITER,
         annotation::TRUE
     )
@@ -156,7 +156,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     }
 
     #[test]
-    fn the_own_namespaces_default_comes_before_the_operators() {
+    fn default_in_own_namespace_is_preferred() {
         let own = writer("shop", "own", NEW, DEFAULT, "Same");
         let operator_namespace = writer(OPERATOR_NAMESPACE, "big", OLD, DEFAULT, "All");
         let elsewhere = writer("web", "x", OLD, DEFAULT, "All");
@@ -172,7 +172,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     }
 
     #[test]
-    fn only_a_writer_that_is_marked_and_stays_and_allows_it_is_taken() {
+    fn default_must_be_annotated_live_and_permissive() {
         assert_eq!(
             bound(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "All")]),
             to(OPERATOR_NAMESPACE, "a", &[])
@@ -186,14 +186,14 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     }
 
     #[test]
-    fn of_two_defaults_the_older_wins_and_of_twins_the_first_name() {
+    fn oldest_default_wins_then_first_name() {
         let [a, b, c] = [("a", NEW), ("b", OLD), ("c", OLD)]
             .map(|(name, created)| writer("shop", name, created, DEFAULT, "Same"));
         assert_eq!(bound(&[a, c, b]), to("shop", "b", &["c", "a"]));
     }
 
     #[test]
-    fn the_default_writer_is_made_for_all_namespaces_if_there_is_a_bucket() {
+    fn default_writer_is_created_if_a_bucket_is_set() {
         let spec = json!({"replicas": 3, "objectStorage": {"bucket": "acme"}});
         let default = binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
         let expected = json!({"replicas": 3, "objectStorage": {"bucket": "acme"},
@@ -207,25 +207,26 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
             let Binding::NoObjectStorage(text) =
                 binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))
             else {
-                panic!("there is no bucket");
+                panic!("expected NoObjectStorage");
             };
             assert_eq!(
                 text,
-                "the default Writer needs a bucket: helm upgrade pyramid <chart> -n pyramid-system \
-                 --reset-then-reuse-values --set defaultWriter.spec.objectStorage.bucket=<bucket>"
+                "The default Writer needs a bucket: helm upgrade pyramid <chart> -n \
+                 pyramid-system --reset-then-reuse-values --set \
+                 defaultWriter.spec.objectStorage.bucket=<bucket>"
             );
         }
     }
 
     #[test]
-    fn the_default_writer_is_made_for_those_namespaces_that_the_values_name() {
+    fn default_writer_keeps_configured_allowed_streams() {
         let spec = json!({"objectStorage": {"bucket": "acme"}, "allowedStreams": {"from": "Same"}});
         let default = binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
         assert_eq!(default, Binding::Create(spec.as_object().unwrap().clone()));
     }
 
     #[test]
-    fn the_writer_that_was_made_is_not_made_again_whatever_became_of_it() {
+    fn existing_default_writer_is_never_recreated() {
         let settings = settings(true, json!({"objectStorage": {"bucket": "acme"}}));
         let message = |writer: Arc<Writer>| {
             let bound = binding("shop", &[writer], OPERATOR_NAMESPACE, &settings);

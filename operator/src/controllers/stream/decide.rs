@@ -47,7 +47,7 @@ pub(super) struct Observed<'a> {
 
 /// The next action of the controller.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "there is one at a time")]
+#[expect(clippy::large_enum_variant, reason = "only one value exists at a time")]
 pub(super) enum Step {
     /// Wait for a change.
     Idle,
@@ -99,20 +99,20 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     let decision = |step, verdicts| Decision { step, stream_id: known_id(stream), verdicts };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
     if wants_purge(stream) && !has_finalizer(stream) {
-        return decision(Step::AddFinalizer, pending("its deletion is being prepared"));
+        return decision(Step::AddFinalizer, pending("Adding the purge finalizer"));
     }
     if !wants_purge(stream) && has_finalizer(stream) {
-        return decision(Step::RemoveFinalizer, pending("its deletion will keep the records"));
+        return decision(Step::RemoveFinalizer, pending("Removing the purge finalizer"));
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
         return match binding(own, state.writers, state.operator_namespace, state.default_writer) {
             Binding::To { writer, ignored } => {
-                let text = format!("it is being bound to Writer {writer}");
+                let text = format!("Binding to Writer {writer}");
                 decision(Step::Bind { writer, ignored }, pending(&text))
             }
             Binding::Create(spec) => {
-                decision(Step::CreateDefault(spec), pending("the default Writer is being made"))
+                decision(Step::CreateDefault(spec), pending("Creating the default Writer"))
             }
             Binding::NoDefault(text) => {
                 decision(Step::Idle, refused(state, reasons::NO_DEFAULT_WRITER, text))
@@ -129,8 +129,8 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     };
     if !allows(writer, own) {
         let text = format!(
-            "Writer {name} takes Streams of its own namespace only; set its \
-             spec.allowedStreams.from to All, or delete this Stream and make it with another Writer"
+            "Writer {name} only allows Streams from its own namespace; set its \
+             spec.allowedStreams.from to All, or recreate this Stream with another Writer"
         );
         let step = close_if_open(state, writer);
         return decision(step, refused(state, reasons::NOT_ALLOWED_BY_WRITER, text));
@@ -142,7 +142,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
             return decision(Step::Idle, verdicts);
         }
     };
-    let text = format!("Writer {name} keeps it");
+    let text = format!("Accepted by Writer {name}");
     let accepted = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, text);
     program(state, writer, put, &accepted)
 }
@@ -174,11 +174,11 @@ fn missing_writer(state: &Observed<'_>, name: &WriterName, own: &str) -> String 
     let default = || binding(own, state.writers, state.operator_namespace, state.default_writer);
     if is_default && matches!(default(), Binding::Create(_)) {
         format!(
-            "there is no Writer {name}; create it, or a Stream without spec.writerRef in namespace \
-             {own}, for which the operator makes it"
+            "Writer {name} not found; create it, or create a Stream without spec.writerRef in \
+             namespace {own} so that the operator recreates it"
         )
     } else {
-        format!("there is no Writer {name}; create it")
+        format!("Writer {name} not found; create it")
     }
 }
 
@@ -197,12 +197,12 @@ fn program(
     };
     let is_deleting = writer.metadata.deletion_timestamp.is_some();
     let Some(bootstrapped) = WriterTarget::of(writer).filter(|_| !is_deleting) else {
-        let text = if is_deleting { "is being deleted" } else { "does not serve yet" };
+        let text = if is_deleting { "is being deleted" } else { "is not ready yet" };
         let text = format!("Writer {name} {text}");
         return outcome(Step::Idle, known_id, False, reasons::WRITER_NOT_READY, text);
     };
     let pending = |step| {
-        let text = format!("it is being declared in Writer {name}");
+        let text = format!("Configuring Writer {name}");
         outcome(step, known_id, Unknown, reasons::PENDING, text)
     };
     let known = match state.lookup {
@@ -242,10 +242,10 @@ fn program(
         return pending(Step::Open { writer: bootstrapped, stream_id });
     }
     let (reason, text) = if state.is_reattached || was_reattached(state.stream) {
-        let text = "the records of an earlier Stream of this name are in it";
-        (reasons::REATTACHED, format!("it is stream {stream_id} of Writer {name}; {text}"))
+        let text = "adopted the records of a previous Stream";
+        (reasons::REATTACHED, format!("Stored as stream {stream_id} in Writer {name}; {text}"))
     } else {
-        (reasons::PROGRAMMED, format!("it is stream {stream_id} of Writer {name}"))
+        (reasons::PROGRAMMED, format!("Stored as stream {stream_id} in Writer {name}"))
     };
     outcome(Step::Idle, Some(stream_id), True, reason, text)
 }
@@ -263,9 +263,9 @@ fn namespace_replaced(
     let annotate =
         format!("kubectl annotate writers.pyramid.dev {name} -n {namespace} --overwrite");
     let text = format!(
-        "Writer {namespace}/{name} keeps records that a deleted namespace of this name has left; its \
-         owner can hand them over: {annotate} {}={namespace_uid}, or erase them: {annotate} \
-         {}={stream_id}",
+        "Writer {namespace}/{name} holds records from a deleted namespace with the same name; its \
+         owner can approve their adoption: {annotate} {}={namespace_uid}, or purge them: \
+         {annotate} {}={stream_id}",
         annotation::APPROVED_NAMESPACES,
         annotation::PURGE_STREAMS
     );
@@ -292,31 +292,36 @@ fn deletion(state: &Observed<'_>) -> Decision {
         outcome(Step::RemoveFinalizer, known_id, reasons::PURGE_PENDING, text.to_owned())
     };
     if !has_finalizer(stream) {
-        return outcome(Step::Idle, known_id, reasons::PURGE_PENDING, "it goes".to_owned());
+        return outcome(
+            Step::Idle,
+            known_id,
+            reasons::PURGE_PENDING,
+            "The Stream is being deleted".to_owned(),
+        );
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !wants_purge(stream) {
-        return release("it goes without its records");
+        return release("Deleting the Stream without purging its records");
     }
     let Some(reference) = &stream.spec.writer_ref else {
-        return release("it never had a Writer");
+        return release("The Stream was never bound to a Writer");
     };
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let name = WriterName::named(reference, own);
     let Some(writer) = find(state.writers, &name) else {
-        let text = format!("Writer {name} is gone");
+        let text = format!("Writer {name} no longer exists");
         return outcome(Step::ReleaseWithout(name), known_id, reasons::WRITER_UNREACHABLE, text);
     };
     let Some(bootstrapped) = WriterTarget::of(writer) else {
         if known_id.is_none() {
-            return release("it never was in a Writer");
+            return release("The Stream has no records to purge");
         }
-        let text = format!("Writer {name} does not serve yet");
+        let text = format!("Writer {name} is not ready yet");
         return outcome(Step::Requeue, known_id, reasons::WRITER_UNREACHABLE, text);
     };
     let known = match state.lookup {
         Lookup::Pending => {
-            let text = format!("Writer {name} is being asked");
+            let text = format!("Querying Writer {name}");
             return outcome(Step::LookUp(bootstrapped), known_id, reasons::PURGE_PENDING, text);
         }
         Lookup::Failed(error) => {
@@ -329,23 +334,23 @@ fn deletion(state: &Observed<'_>) -> Decision {
     let stream_id = match &known.declared {
         // The records under this name belong to a previous or a later object.
         Some(Declaration { object, .. }) if object.uid != uid => {
-            return release("the records of this name are another Stream's");
+            return release("The records belong to another Stream");
         }
         Some(declared) => Some(declared.stream_id),
         None => known_id,
     };
-    let Some(stream_id) = stream_id else { return release("it never was in a Writer") };
+    let Some(stream_id) = stream_id else { return release("The Stream has no records to purge") };
     match state.objects_left {
-        Some(0) => release("its records are gone"),
+        Some(0) => release("The records have been purged"),
         Some(_) if state.is_terminating => {
-            release("its Writer erases the records, and the namespace does not wait for that")
+            release("The Writer is purging the records in the background")
         }
         Some(left) => {
-            let text = format!("{left} objects are left in the bucket");
+            let text = format!("{left} objects remain in the bucket");
             outcome(Step::Requeue, Some(stream_id), reasons::PURGE_PENDING, text)
         }
         None => {
-            let text = format!("Writer {name} deletes its records");
+            let text = format!("Writer {name} is purging the records");
             let step = Step::Purge { writer: bootstrapped, stream_id };
             outcome(step, Some(stream_id), reasons::PURGE_PENDING, text)
         }
@@ -382,7 +387,7 @@ fn refused(state: &Observed<'_>, reason: &'static str, text: String) -> Vec<Desi
 }
 
 fn not_programmed() -> DesiredCondition {
-    let text = "it is not accepted yet";
+    let text = "The Stream has not been accepted yet";
     DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, text)
 }
 
@@ -392,7 +397,7 @@ fn conditions(
     programmed: DesiredCondition,
 ) -> Vec<DesiredCondition> {
     let ready = if state.is_in_bootstrap {
-        DesiredCondition::new(types::READY, True, reasons::READY, "it takes appends")
+        DesiredCondition::new(types::READY, True, reasons::READY, "The Stream accepts appends")
     } else {
         no_entry(state.is_bootstrap_full)
     };

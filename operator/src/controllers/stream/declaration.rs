@@ -10,8 +10,8 @@ use crate::controllers::writer::quantity;
 /// An access list entry that is not a valid service account name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "spec.{list} names the service account {account:?} of namespace {namespace:?}, which cannot \
-     exist; take its name as kubectl get serviceaccounts shows it"
+    "spec.{list} has an invalid service account {account:?} in namespace {namespace:?}; use a \
+     name that kubectl get serviceaccounts lists"
 )]
 pub(crate) struct InvalidServiceAccount {
     list: &'static str,
@@ -83,20 +83,20 @@ mod tests {
     }
 
     #[test]
-    fn absent_lists_mean_the_streams_namespace_and_no_managers() {
+    fn unset_lists_default_to_the_own_namespace() {
         let own = || vec!["spiffe://td/ns/shop/sa/*".to_owned()];
         let expected = StreamRights { appenders: own(), readers: own(), managers: Vec::new() };
         assert_eq!(rights(&stream("{}"), "td"), Ok(expected));
     }
 
     #[test]
-    fn an_empty_list_is_nobody() {
+    fn empty_list_grants_nothing() {
         let stream = stream("{appenders: [], subscribers: [], managers: []}");
         assert_eq!(rights(&stream, "td"), Ok(StreamRights::default()));
     }
 
     #[test]
-    fn entries_are_sorted_and_those_that_mean_the_same_are_one() {
+    fn entries_are_sorted_and_deduplicated() {
         let stream = stream(
             "{appenders: [{namespace: web, serviceAccount: '*'}, {namespace: shop, serviceAccount: b},
               {namespace: '', serviceAccount: b}, {serviceAccount: a}], subscribers: [],
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_would_reach_into_another_namespace_is_refused() {
+    fn name_that_escapes_its_namespace_is_rejected() {
         for (namespace, account) in
             [("", "x/../y"), ("", "a/*"), ("", "**"), ("a/sa/b", "c"), ("*", "*"), ("a/sa", "*")]
         {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn how_long_records_are_kept_is_told_in_the_units_of_the_writer() {
+    fn retention_is_converted_to_writer_units() {
         let retention = |spec: &str| {
             let stream = format!("metadata: {{name: orders}}\nspec: {{{spec}}}");
             let settings = settings(&serde_saphyr::from_str(&stream).unwrap());

@@ -72,10 +72,10 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     let pending = |step, text: &str| outcome(step, Unknown, reasons::PENDING, text.to_owned());
     let is_too_large = state.resolution.streams.len() > SUBSCRIPTION_STREAMS_MAX;
     if state.resolution.is_ambiguous() || is_too_large {
-        return pending(Step::Idle, "its Streams are not resolved");
+        return pending(Step::Idle, "The Streams could not be resolved");
     }
     if let Some(former) = state.former.first() {
-        let text = format!("it leaves Writer {}", former.name);
+        let text = format!("Removing the Subscription from Writer {}", former.name);
         return match state.lookup {
             Lookup::Failed(error) => {
                 let (status, reason, text) = failure(error);
@@ -86,14 +86,14 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     }
     let Some(name) = state.resolution.writer() else {
         return if state.resolution.streams.is_empty() {
-            pending(Step::Idle, "it has no Streams")
+            pending(Step::Idle, "The Subscription has no Streams")
         } else {
-            let text = "its Streams are not bound to a Writer yet";
+            let text = "The Streams are not bound to a Writer yet";
             outcome(Step::Idle, False, reasons::STREAM_NOT_READY, text.to_owned())
         };
     };
     let Some(bootstrapped) = state.writer else {
-        let text = format!("Writer {name} does not serve yet");
+        let text = format!("Writer {name} is not ready yet");
         return outcome(Step::Idle, False, reasons::STREAM_NOT_READY, text);
     };
     let put = match put(state, name) {
@@ -104,7 +104,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     };
     let known = match state.lookup {
         Lookup::Pending => {
-            let text = format!("Writer {name} is being asked");
+            let text = format!("Querying Writer {name}");
             return pending(Step::LookUp(bootstrapped.clone()), &text);
         }
         Lookup::Failed(error) => {
@@ -116,7 +116,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     let wanted = DesiredState::subscription(&put);
     if !known.declared.as_ref().is_some_and(|declared| declared.matches(&wanted)) {
         let is_drift = known.put.as_ref() == Some(&wanted);
-        let text = format!("it is being declared in Writer {name}");
+        let text = format!("Configuring Writer {name}");
         return pending(Step::Put { writer: bootstrapped.clone(), put, is_drift }, &text);
     }
     let waits = state.resolution.streams.iter().find(|(_, stream)| !stream.is_programmed);
@@ -124,7 +124,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
         let text = format!("Stream {namespace}/{name} is not programmed yet");
         return outcome(Step::Idle, False, reasons::STREAM_NOT_READY, text);
     }
-    let text = format!("Writer {name} knows it");
+    let text = format!("Configured in Writer {name}");
     outcome(Step::Idle, True, reasons::PROGRAMMED, text)
 }
 
@@ -136,9 +136,8 @@ fn put(state: &Observed<'_>, writer: &WriterName) -> Result<pb::PutSubscription,
     let any = [ANY_ACCOUNT.to_owned()];
     let mut service_accounts = Vec::new();
     for account in spec.service_accounts.as_deref().unwrap_or(&any) {
-        let identity = identity(state.trust_domain, &namespace, account).ok_or_else(|| {
-            format!("spec.serviceAccounts has {account:?}, which no service account is called")
-        })?;
+        let identity = identity(state.trust_domain, &namespace, account)
+            .ok_or_else(|| format!("spec.serviceAccounts has an invalid name {account:?}"))?;
         service_accounts.push(identity);
     }
     service_accounts.sort_unstable();
@@ -196,28 +195,30 @@ fn resolved_refs(resolution: &Resolution) -> DesiredCondition {
         no(reasons::INVALID_SPEC, format!("spec.selector: {text}"))
     } else if count > SUBSCRIPTION_STREAMS_MAX {
         let text = format!(
-            "it has {count} Streams, and {SUBSCRIPTION_STREAMS_MAX} is the most; make several Subscriptions"
+            "{count} Streams exceed the limit of {SUBSCRIPTION_STREAMS_MAX}; split them across \
+             several Subscriptions"
         );
         no(reasons::INVALID_SPEC, text)
     } else if !resolution.forbidden.is_empty() {
         let text = format!(
-            "not open to all service accounts of this Subscription: {}; add them to subscribers of the Stream",
+            "Not permitted to read {}; add all service accounts of this Subscription to \
+             spec.subscribers of the Stream",
             names(&resolution.forbidden)
         );
         no(reasons::REF_NOT_PERMITTED, text)
     } else if resolution.writers().len() > 1 {
         let writers = resolution.writers().into_iter().map(ToString::to_string);
         let text = format!(
-            "its Streams lie in several Writers, {}; make one Subscription for each",
+            "The Streams are bound to multiple Writers ({}); create one Subscription per Writer",
             writers.collect::<Vec<_>>().join(", ")
         );
         no(reasons::MULTIPLE_WRITERS, text)
     } else if !resolution.missing.is_empty() {
-        no(reasons::STREAM_NOT_FOUND, format!("not there: {}", names(&resolution.missing)))
+        no(reasons::STREAM_NOT_FOUND, format!("Streams not found: {}", names(&resolution.missing)))
     } else if count == 0 {
-        no(reasons::STREAM_NOT_FOUND, "no Stream has the labels of spec.selector".to_owned())
+        no(reasons::STREAM_NOT_FOUND, "No Stream matches spec.selector".to_owned())
     } else {
-        let text = format!("it has {count} Streams");
+        let text = format!("Resolved {count} Streams");
         DesiredCondition::new(types::RESOLVED_REFS, True, reasons::RESOLVED_REFS, text)
     }
 }
@@ -228,7 +229,7 @@ fn conditions(
     programmed: DesiredCondition,
 ) -> Vec<DesiredCondition> {
     let ready = if state.is_in_bootstrap {
-        let ready = DesiredCondition::new(types::READY, True, reasons::READY, "pushers can attach");
+        let ready = DesiredCondition::new(types::READY, True, reasons::READY, "Pushers can attach");
         halted(state.subscription).unwrap_or(ready)
     } else {
         no_entry(state.is_bootstrap_full)
@@ -366,7 +367,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn a_subscription_is_asked_for_declared_and_ready() {
+    fn new_subscription_is_declared_and_ready() {
         let resolved = ("ResolvedRefs", "True", "ResolvedRefs");
         let looking_up = Fixture::new(two(), Lookup::Pending).decide(&full());
         assert_eq!(looking_up.step, Step::LookUp(bootstrapped("w")));
@@ -383,9 +384,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         assert_eq!(
             done.verdicts,
             [
-                DesiredCondition::new("Ready", True, "Ready", "pushers can attach"),
-                DesiredCondition::new("ResolvedRefs", True, "ResolvedRefs", "it has 2 Streams"),
-                DesiredCondition::new("Programmed", True, "Programmed", "Writer a/w knows it"),
+                DesiredCondition::new("Ready", True, "Ready", "Pushers can attach"),
+                DesiredCondition::new("ResolvedRefs", True, "ResolvedRefs", "Resolved 2 Streams"),
+                DesiredCondition::new("Programmed", True, "Programmed", "Configured in Writer a/w"),
             ]
         );
         fixture.is_in_bootstrap = false;
@@ -397,7 +398,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn a_writer_that_is_down_makes_its_subscriptions_not_ready_and_leaves_them_programmed() {
+    fn writer_outage_affects_ready_but_not_programmed() {
         let mut fixture = Fixture::new(two(), declared());
         let mut ready_with = |availability: Availability| {
             fixture.availability = availability;
@@ -405,13 +406,13 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             assert_eq!(verdicts[2].status, True);
             verdicts.swap_remove(0)
         };
-        let text = "Writer a/w is away";
+        let text = "Writer a/w is down";
         assert_eq!(
             ready_with(Availability::Down(text.to_owned())),
             DesiredCondition::new("Ready", False, "WriterNotReady", text)
         );
         let failing = ready_with(Availability::Restarting(std::time::Duration::from_secs(1)));
-        assert_eq!(failing, DesiredCondition::new("Ready", True, "Ready", "pushers can attach"));
+        assert_eq!(failing, DesiredCondition::new("Ready", True, "Ready", "Pushers can attach"));
         let resolved = subscription("{streams: [{name: orders}, {name: none}]}");
         fixture.availability = Availability::Down(text.to_owned());
         assert_eq!(summary(&fixture.decide(&resolved))[0], ("Ready", "False", "StreamNotFound"));
@@ -419,7 +420,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
 
     /// Deployment tools wait for the Subscription to be ready before any pusher exists.
     #[test]
-    fn a_halt_is_in_the_way_of_ready_and_nothing_else_of_delivering_is() {
+    fn only_halts_block_readiness() {
         let ready_with = |reason: &str| {
             let mut subscription = full();
             let status = format!(
@@ -433,13 +434,13 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "look"));
         }
         for other in ["NoConsumers", "ConsumerUnreachable", "Paused", "Pending"] {
-            let ready = DesiredCondition::new("Ready", True, "Ready", "pushers can attach");
+            let ready = DesiredCondition::new("Ready", True, "Ready", "Pushers can attach");
             assert_eq!(ready_with(other), ready, "{other}");
         }
     }
 
     #[test]
-    fn absent_service_accounts_are_those_of_the_namespace() {
+    fn service_accounts_default_to_the_namespace() {
         let bare = subscription("{streams: [{name: orders}]}");
         let step = Fixture::new(two(), nothing()).decide(&bare).step;
         let Step::Put { put, .. } = step else { panic!("{step:?}") };
@@ -457,7 +458,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn what_is_wrong_with_the_streams_is_told_and_the_good_ones_are_declared() {
+    fn valid_streams_are_declared_despite_bad_refs() {
         let both = subscription("{streams: [{name: orders}, {name: none}]}");
         let missing = Fixture::new(two(), nothing()).decide(&both);
         assert!(matches!(missing.step, Step::Put { .. }));
@@ -479,7 +480,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn it_waits_for_streams_that_are_not_ready() {
+    fn waits_for_unprogrammed_streams() {
         let unbound = vec![programmed("orders", BOUND), stream("shop", "bills", "{}")];
         let waiting = Fixture::new(unbound, nothing()).decide(&full());
         let Step::Put { put, .. } = &waiting.step else { panic!("{waiting:?}") };
@@ -494,7 +495,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn a_writer_that_has_none_of_its_streams_any_more_forgets_it_first() {
+    fn subscription_leaves_former_writers_first() {
         let mut fixture = Fixture::new(two(), nothing());
         fixture.former = vec![bootstrapped("v")];
         assert_eq!(fixture.decide(&full()).step, Step::Remove(bootstrapped("v")));
@@ -510,9 +511,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn another_content_of_the_same_generation_has_drifted_if_we_put_it() {
+    fn changed_content_is_drift_only_after_a_put() {
         let put = Some(DesiredState::subscription(&declaration()));
-        let Lookup::Done(known) = declared() else { panic!("known") };
+        let Lookup::Done(known) = declared() else { panic!("expected a completed lookup") };
         let other = known.declared.map(|declared| Declaration {
             content_sha256: Bytes::from_static(b"other"),
             ..declared
@@ -525,7 +526,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     #[test]
-    fn a_subscription_has_at_most_1024_streams() {
+    fn subscription_has_at_most_1024_streams() {
         let count = |count: usize| {
             let streams = (0..count).map(|n| programmed(&format!("s{n}"), BOUND)).collect();
             let decision = Fixture::new(streams, nothing())

@@ -104,7 +104,7 @@ impl Executor<'_> {
         let params = PatchParams::apply(MANAGER).force();
         let api = self.api::<K>();
         let applied = api.patch(&object.name_any(), &params, &Patch::Apply(object)).await;
-        let applied = applied.map_err(Error::kube("apply a child"))?;
+        let applied = applied.map_err(Error::kube("apply child object"))?;
         self.applied.record(object, &applied);
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Executor<'_> {
         let api = self.api::<Writer>();
         let params = PatchParams::default();
         let patched = api.patch(self.parent.name, &params, &Patch::Merge(patch)).await;
-        patched.map_err(Error::kube("change the metadata of the Writer"))?;
+        patched.map_err(Error::kube("patch Writer metadata"))?;
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl Executor<'_> {
             ..self.status()
         };
         write_status(self.context, self.parent, &status).await?;
-        let note = "goes on with the volume that an earlier Writer of this name has left";
+        let note = "Adopting the volume of a previous Writer with the same name";
         self.publish_event(EventType::Normal, "AdoptingVolumes", note).await;
         Ok(())
     }
@@ -168,7 +168,7 @@ impl Executor<'_> {
         let status = WriterStatus { members, ..before };
         write_status(self.context, self.parent, &status).await?;
         if is_new {
-            let note = "the first replica has founded the cluster";
+            let note = "Bootstrapped the cluster on the first replica";
             self.publish_event(EventType::Normal, "Bootstrapped", note).await;
         }
         Ok(())
@@ -194,7 +194,7 @@ impl Executor<'_> {
         let api = self.api::<Secret>();
         match api.create(&PostParams::default(), &secret).await {
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            created => created.map(drop).map_err(Error::kube("create the key's Secret")),
+            created => created.map(drop).map_err(Error::kube("create the KEK Secret")),
         }
     }
 
@@ -246,7 +246,7 @@ impl Executor<'_> {
         let Parent { namespace, name, .. } = self.parent;
         let replica = self.context.writers.replica(namespace, name, 0)?;
         replica.recover(cluster_id.0, !is_in_place).await?;
-        let note = format!("gets the data of cluster {cluster_id} from the bucket");
+        let note = format!("Recovering cluster {cluster_id} from the bucket");
         self.publish_event(EventType::Normal, "Recovering", &note).await;
         Ok(())
     }
@@ -260,7 +260,7 @@ impl Executor<'_> {
         let api = self.api::<PersistentVolumeClaim>();
         let claim = self.parent.names().claim();
         let patched = api.patch(&claim, &PatchParams::default(), &Patch::Merge(patch)).await;
-        patched.map_err(Error::kube("change the volume claim"))?;
+        patched.map_err(Error::kube("patch the PersistentVolumeClaim"))?;
         Ok(())
     }
 
@@ -276,7 +276,7 @@ impl Executor<'_> {
             "spec": {"resources": {"requests": {"storage": size}}},
         });
         self.patch_claim(uid, patch).await?;
-        self.publish_event(EventType::Normal, "VolumeExpanding", "the volume grows").await;
+        self.publish_event(EventType::Normal, "VolumeExpanding", "Expanding the volume").await;
         Ok(())
     }
 
@@ -294,7 +294,7 @@ impl Executor<'_> {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
             evicted => {
                 evicted.map_err(Error::kube("evict the Pod"))?;
-                let note = "replaced by one of the newest template";
+                let note = "Evicted the Pod to replace it with the latest template";
                 self.publish_event(EventType::Normal, "PodEvicted", note).await;
                 Ok(())
             }
@@ -310,7 +310,7 @@ impl Executor<'_> {
     {
         match self.api::<K>().delete(name, &delete_params(uid)).await {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            deleted => deleted.map(drop).map_err(Error::kube("delete a child")),
+            deleted => deleted.map(drop).map_err(Error::kube("delete child object")),
         }
     }
 
@@ -353,7 +353,7 @@ pub(crate) async fn report_invalid(
     conditions: &[Condition],
 ) -> Result<(), Error> {
     let current = status::read::<Writer>(&context.client, namespace, name).await;
-    let (current, reported) = current.map_err(Error::kube("read the status of the Writer"))?;
+    let (current, reported) = current.map_err(Error::kube("read Writer status"))?;
     if current.get("observedGeneration") == Some(&json!(metadata.generation))
         && reported == conditions
     {
@@ -386,7 +386,7 @@ async fn apply_status(
     let api = Api::<PartialObjectMeta<Writer>>::namespaced(context.client.clone(), namespace);
     let params = PatchParams::apply(MANAGER).force();
     let written = api.patch_status(name, &params, &Patch::Apply(patch)).await;
-    written.map_err(Error::kube("write the status of the Writer"))?;
+    written.map_err(Error::kube("update Writer status"))?;
     Ok(())
 }
 
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_is_as_it_was_applied_is_left_alone() {
+    fn unchanged_child_is_current() {
         assert!(is_current(&wanted(), Some(&current())));
         assert!(is_current(&with(wanted(), "/metadata/uid", json!("u")), Some(&current())));
         let touched = with(current(), "/metadata/resourceVersion", json!("8"));
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_somebody_changed_removed_or_made_anew_is_applied() {
+    fn modified_or_recreated_child_is_not_current() {
         for (place, new) in [
             ("/spec/ports", json!([])),
             ("/metadata/labels", json!({"a": "b"})),
@@ -511,13 +511,13 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_is_to_be_different_is_applied() {
+    fn changed_desired_child_is_not_current() {
         assert!(!is_current(&with(wanted(), "/spec/ports", json!([])), Some(&current())));
         assert!(!is_current(&with(wanted(), "/metadata/name", json!("x")), Some(&current())));
     }
 
     #[test]
-    fn what_was_never_applied_is() {
+    fn unapplied_child_is_not_current() {
         let applied = AppliedChildren::default();
         assert!(!applied.is_current(&service(&wanted()), Some(&service(&current()))));
         assert!(!applied.is_current(&service(&wanted()), None));

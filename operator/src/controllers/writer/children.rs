@@ -548,13 +548,13 @@ mod tests {
     }
 
     #[test]
-    fn the_stateful_set_of_a_plain_writer() {
+    fn minimal_stateful_set_matches_golden_file() {
         let expected = golden(include_str!("../../../tests/golden/writer_plain.yaml"));
         assert_eq!(build(&writer(), &settings()), expected);
     }
 
     #[test]
-    fn the_stateful_set_of_a_writer_with_everything() {
+    fn full_stateful_set_matches_golden_file() {
         let mut writer = writer();
         let reference = |name: &str| LocalRef { name: name.to_owned() };
         let spec = &mut writer.spec;
@@ -584,7 +584,7 @@ mod tests {
 
     /// `OpenShift` rejects Pods that set `fsGroup`.
     #[test]
-    fn a_pod_names_no_group_if_the_settings_have_none() {
+    fn fs_group_is_omitted_if_not_configured() {
         let mut settings = settings();
         settings.writer_security_context.fs_group = None;
         settings.writer_security_context.fs_group_change_policy = None;
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_children() {
+    fn other_children_match_golden_file() {
         let writer = writer();
         let parent = parent(&writer);
         let children = json!([
@@ -608,7 +608,7 @@ mod tests {
 
     /// Only the spec may affect the result, regardless of the object's age and status.
     #[test]
-    fn what_is_applied_has_no_time_and_no_history_in_it() {
+    fn stateful_set_depends_only_on_the_spec() {
         let young = writer();
         let mut old = writer();
         old.metadata.generation = Some(99);
@@ -624,13 +624,13 @@ mod tests {
 
     /// A Writer with a pinned image keeps it when the operator is upgraded.
     #[test]
-    fn an_earlier_image_is_given_no_flag_that_it_could_refuse() {
+    fn container_has_no_arguments() {
         let set = build(&writer(), &settings());
         assert_eq!(set["spec"]["template"]["spec"]["containers"][0]["args"], Value::Null);
     }
 
     #[test]
-    fn the_log_takes_sixty_hundredths_of_the_volume_and_at_most_32_gib() {
+    fn wal_uses_60_percent_up_to_32_gib() {
         let wal = |bytes: u64| {
             let writer = writer();
             let volume = Volume { claim_size: "10Gi", bytes };
@@ -649,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_has_no_owner_and_the_certificate_has() {
+    fn tls_secret_has_an_owner_but_kek_does_not() {
         let writer = writer();
         let kek = kek_secret(parent(&writer), [7; KEK_BYTES]);
         assert_eq!(kek.metadata.owner_references, None);
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_the_longest_writer_are_short_enough() {
+    fn longest_writer_name_yields_valid_labels() {
         let longest = "w".repeat(pyramid_crds::writer::NAME_LEN_MAX);
         let names = Names::of(&longest);
         // A Pod's revision label is the name of the StatefulSet plus a ten-character hash.

@@ -107,7 +107,7 @@ pub(crate) fn claim() -> PersistentVolumeClaim {
 }
 
 pub(crate) fn from<T: serde::de::DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).expect("the fixture has the form of its kind")
+    serde_json::from_value(value).expect("the fixture is valid")
 }
 
 pub(crate) fn info(shipping_error: &str) -> pb::GetInfoResponse {

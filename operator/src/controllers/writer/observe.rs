@@ -180,7 +180,7 @@ impl Reader<'_> {
             + DeserializeOwned,
     {
         let api = Api::<K>::namespaced(self.context.client.clone(), self.namespace);
-        api.get_opt(name).await.map_err(Error::kube("read a child"))
+        api.get_opt(name).await.map_err(Error::kube("read child object"))
     }
 
     async fn is_namespace_terminating(&self) -> Result<bool, Error> {
@@ -475,7 +475,7 @@ fn foreign_child(kind: &str, metadata: &ObjectMeta, parent: Parent<'_>) -> Optio
             labels.and_then(|labels| labels.get(key)).is_some_and(|found| found == value)
         };
         let is_owned = is(label::MANAGED_BY, label::OPERATOR) && is(label::INSTANCE, parent.name);
-        let owner = "nobody".to_owned();
+        let owner = "an unknown owner".to_owned();
         return (!is_owned).then_some(ForeignChild {
             child,
             owner,
@@ -550,19 +550,19 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_runs_is_seen_whole() {
+    fn running_writer_is_fully_observed() {
         assert_eq!(observed(&live()), fixture::observed());
     }
 
     #[test]
-    fn the_revision_counts_only_when_the_newest_template_was_seen() {
+    fn stale_update_revision_is_ignored() {
         let mut live = live();
         live.set.as_mut().unwrap().metadata.generation = Some(3);
         assert_eq!(observed(&live).set.unwrap().update_revision, None);
     }
 
     #[test]
-    fn a_child_of_another_owner_is_named() {
+    fn foreign_child_is_reported_with_its_owner() {
         let mut live = live();
         let of = |owner: Option<serde_json::Value>, labels: serde_json::Value| {
             from::<Service>(json!({
@@ -590,7 +590,7 @@ mod tests {
             (of(Some(fixture::owner("w1")), json!({})), None),
             (of(Some(fixture::owner("w0")), ours.clone()), foreign("Writer billing", true)),
             (of(Some(deployment), ours.clone()), foreign("Deployment web", false)),
-            (of(None, json!({})), foreign("nobody", false)),
+            (of(None, json!({})), foreign("an unknown owner", false)),
             (of(None, ours), None),
         ] {
             live.client_service = Some(service);
@@ -599,14 +599,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_of_an_earlier_set_is_not_of_this_one() {
+    fn pod_of_previous_set_is_not_owned() {
         let mut live = live();
         live.set.as_mut().unwrap().metadata.uid = Some("s2".to_owned());
         assert!(!observed(&live).pod.unwrap().is_owned_by_set);
     }
 
     #[test]
-    fn sizes_are_compared_with_what_is_asked_for() {
+    fn claim_size_is_compared_with_the_spec() {
         let mut live = live();
         let mut writer = writer();
         let mut size = |wanted: &str, requested: &str, capacity: &str, is_expandable| {
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_grows_only_at_a_start_gets_one() {
+    fn offline_expansion_needs_one_restart() {
         let size = |started: &str, now: &str| {
             let mut live = LiveObjects { read_at: now.parse().unwrap(), ..live() };
             live.pod.as_mut().unwrap().metadata.creation_timestamp = Some(from(json!(started)));
@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_the_user_that_is_gone_is_seen() {
+    fn missing_user_key_is_detected() {
         let mut writer = writer();
         writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "acme-key"}})));
         let kek = |live: &LiveObjects| {
@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_cannot_be_read_makes_no_volume() {
+    fn unparsable_size_yields_no_volume() {
         let mut writer = writer();
         let mut readable = |size: &str| {
             writer.spec.storage.size = size.to_owned();
@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_says_no_capacity_leaves_the_size_as_it_was_asked_for() {
+    fn zero_capacity_falls_back_to_requested_size() {
         let mut live = live();
         let mut bytes = |capacity: &str| {
             let capacity = [("storage".to_owned(), from(json!(capacity)))].into();
@@ -691,7 +691,7 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_template_of_a_set_that_exists_stays() {
+    fn existing_claim_template_is_preserved() {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
         assert_eq!(live().volume(&writer).unwrap().claim_size, "10Gi");
@@ -701,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_about_data_are_taken_as_they_are_meant() {
+    fn replica_info_maps_to_data_status() {
         let mut live = live();
         let mut data = |response: Result<pb::GetInfoResponse, AdminError>| {
             live.response = Some(response);
@@ -727,7 +727,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert_eq!(data(recovery("reads", "no answer")), DataStatus::Recovering);
+        assert_eq!(data(recovery("reads", "no response")), DataStatus::Recovering);
         assert_eq!(data(recovery("", "another key")), DataStatus::RecoveryFailed);
         assert_eq!(data(info(DataState::ForeignData, &[])), DataStatus::Foreign);
         assert_eq!(data(info(DataState::DamagedData, &[])), DataStatus::Damaged);
@@ -742,7 +742,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_is_approved_by_the_id_of_the_cluster() {
+    fn recovery_approval_must_match_the_cluster_id() {
         let mut writer = writer();
         let mut is_approved = |value: &str| {
             let annotation = ("pyramid.dev/recover".to_owned(), value.to_owned());
@@ -760,7 +760,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_seen_with_what_is_bound_and_asked_for() {
+    fn deletion_includes_stream_count_and_force() {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!("2026-01-01T00:00:00Z")));
         writer.metadata.finalizers = Some(vec!["pyramid.dev/protect-volumes".to_owned()]);
@@ -775,7 +775,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_the_writer_never_took_does_not_keep_its_volume() {
+    fn disallowed_stream_does_not_block_deletion() {
         let mut writer = writer();
         let stream = |namespace: &str, named: Option<&str>, stream_id: Option<&str>| {
             from::<DeserializeGuard<Stream>>(json!({
@@ -800,7 +800,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_id_that_somebody_wrote_by_hand_is_an_error() {
+    fn malformed_cluster_id_is_an_error() {
         let mut writer = writer();
         writer.status.as_mut().unwrap().cluster_id = Some("mine".to_owned());
         let error = live().observed(parent(&writer), PassProgress::default()).unwrap_err();
@@ -808,7 +808,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pod_that_runs_and_has_an_address_is_asked() {
+    fn only_running_pod_with_an_ip_is_queried() {
         let pod = |ip: Option<&str>, state: &str| {
             from::<Pod>(json!({
                 "metadata": {},
@@ -828,7 +828,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_the_user_are_numbers() {
+    fn user_keys_must_be_numbered() {
         let secret = |key: &str| from::<Secret>(json!({"data": {key: ""}}));
         assert!(has_kek(&secret("1")) && has_kek(&secret("17")));
         assert!(!has_kek(&secret("key")) && !has_kek(&Secret::default()));

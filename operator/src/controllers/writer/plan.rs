@@ -346,9 +346,9 @@ fn plan_identity(state: &Observed) -> Step {
     };
     match stamp.parse() {
         Ok(cluster_id) => Step::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() },
-        Err(error) => {
-            Step::Stall(StallReason::ForeignVolume(format!("its mark is {stamp:?}: {error}")))
-        }
+        Err(error) => Step::Stall(StallReason::ForeignVolume(format!(
+            "its cluster id annotation {stamp:?} is invalid: {error}"
+        ))),
     }
 }
 
@@ -358,7 +358,7 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
     if let Some(stamp) = stamp
         && !is_stamped
     {
-        let detail = format!("it is marked as that of cluster {stamp}");
+        let detail = format!("it is annotated with cluster id {stamp}");
         return renew_certificate_then(state, Step::Stall(StallReason::ForeignVolume(detail)));
     }
     let is_bootstrapped = state.member.is_some() || is_stamped;
@@ -426,10 +426,10 @@ fn check_data(data: DataStatus, cluster_id: ClusterId, is_lost: bool) -> Option<
         DataStatus::Empty if is_lost => Some(StallReason::VolumeLost),
         DataStatus::RecoveryFailed => Some(StallReason::RecoveryFailed),
         DataStatus::Member { cluster_id: found, .. } if found != cluster_id => {
-            foreign(format!("it holds data of cluster {found}"))
+            foreign(format!("it holds the data of cluster {found}"))
         }
-        DataStatus::Foreign => foreign("it holds data that this replica does not take".to_owned()),
-        DataStatus::Damaged => foreign("its data cannot be read".to_owned()),
+        DataStatus::Foreign => foreign("its data is incompatible with this replica".to_owned()),
+        DataStatus::Damaged => foreign("its data is unreadable".to_owned()),
         DataStatus::Unknown
         | DataStatus::Empty
         | DataStatus::Recovering
@@ -562,7 +562,7 @@ fn plan_deletion(state: &Observed, deletion: Deletion) -> Step {
 pub(crate) struct ClusterId(pub(crate) [u8; 16]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a cluster id is 32 hexadecimal digits in lower case")]
+#[error("expected 32 lowercase hexadecimal digits")]
 pub(crate) struct ParseClusterIdError;
 
 impl FromStr for ClusterId {
@@ -633,12 +633,12 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_at_rest_is_stable() {
+    fn converged_writer_is_stable() {
         assert_eq!(with(|_| {}), Step::Stable);
     }
 
     #[test]
-    fn cluster_ids_have_one_text() {
+    fn cluster_id_has_one_canonical_form() {
         let text = "00112233445566778899aabbccddeeff";
         assert_eq!(text.parse::<ClusterId>().unwrap().to_string(), text);
         assert_eq!(ClusterId([0; 16]).to_string(), "0".repeat(32));
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_replica_is_founded_only_if_nothing_says_that_it_was() {
+    fn empty_replica_is_bootstrapped_only_once() {
         assert_eq!(unbootstrapped(|_| {}), Step::Bootstrap { cluster_id: CLUSTER });
         let lost = Step::Stall(StallReason::VolumeLost);
         let member = ObservedMember { node_id: 1, volume_uid: None };
@@ -684,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn a_founded_volume_is_marked_and_then_recorded() {
+    fn claim_is_annotated_before_member_is_recorded() {
         let stamp = Step::StampClaim { uid: "c1".to_owned(), cluster_id: CLUSTER };
         assert_eq!(unbootstrapped(|state| state.data = member_of(CLUSTER)), stamp);
         assert_eq!(with(|state| claim(state).stamp = None), stamp);
@@ -697,7 +697,7 @@ mod tests {
     }
 
     #[test]
-    fn data_of_another_cluster_stops_a_writer_that_was_founded() {
+    fn foreign_data_stalls_a_bootstrapped_writer() {
         let stops = |step: Step| matches!(step, Step::Stall(StallReason::ForeignVolume(_)));
         assert!(stops(with(|state| state.data = member_of(OTHER))));
         assert!(stops(with(|state| state.data = DataStatus::Foreign)));
@@ -709,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_writer_takes_the_cluster_of_a_kept_volume() {
+    fn new_writer_adopts_a_retained_volume() {
         let new = |change: fn(&mut Observed)| {
             with(|state| {
                 state.cluster_id = None;
@@ -731,7 +731,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_recovers_gets_the_id_and_the_data_of_the_lost_one() {
+    fn recover_from_restores_cluster_id_and_data() {
         let new = |change: fn(&mut Observed)| {
             unbootstrapped(|state| {
                 state.recover_from = Some(CLUSTER);
@@ -757,11 +757,15 @@ mod tests {
             let step = new(other);
             assert!(matches!(step, Step::Stall(StallReason::ForeignVolume(_))), "{step:?}");
         }
-        assert_eq!(with(|state| state.recover_from = Some(OTHER)), Step::Stable, "it is founded");
+        assert_eq!(
+            with(|state| state.recover_from = Some(OTHER)),
+            Step::Stable,
+            "recoverFrom is ignored after bootstrap"
+        );
     }
 
     #[test]
-    fn a_lost_volume_gets_its_data_back_only_with_approval_for_this_loss() {
+    fn lost_volume_is_recovered_only_with_approval() {
         let lost = |is_approved| {
             with(|state| {
                 (state.data, state.is_recovery_approved) = (DataStatus::Empty, is_approved)
@@ -773,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_made_once_and_never_for_data_that_is_there() {
+    fn key_is_never_created_for_existing_data() {
         assert_eq!(unbootstrapped(|state| state.kek = KekState::Absent), Step::CreateKek);
         assert_eq!(with(|state| state.kek = KekState::Absent), Step::Stall(StallReason::KekLost));
         assert_eq!(with(|state| state.kek = KekState::UserProvided), Step::Stable);
@@ -786,7 +790,7 @@ mod tests {
     }
 
     #[test]
-    fn three_replicas_change_nothing_but_keep_the_certificate() {
+    fn three_replicas_stall_but_renew_the_certificate() {
         let stop = Step::Stall(StallReason::ReplicasNotSupported);
         assert_eq!(with(|state| state.replicas = 3), stop);
         let old = |state: &mut Observed| (state.replicas, state.is_tls_applied) = (3, false);
@@ -799,7 +803,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_cannot_be_read_changes_nothing_but_keeps_the_certificate() {
+    fn invalid_size_stalls_but_renews_the_certificate() {
         let stop = Step::Stall(StallReason::SizeUnreadable);
         assert_eq!(with(|state| state.is_size_readable = false), stop);
         let old = |state: &mut Observed| {
@@ -814,10 +818,10 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_child_is_never_taken_over() {
+    fn foreign_child_is_never_adopted() {
         let foreign = ForeignChild {
             child: "Service billing-writer".to_owned(),
-            owner: "nobody".to_owned(),
+            owner: "an unknown owner".to_owned(),
             is_from_previous_writer: false,
         };
         let stop = Step::Stall(StallReason::ForeignChild(foreign.clone()));
@@ -830,7 +834,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_is_not_enabled_stops_everything() {
+    fn disabled_namespace_stalls() {
         assert_eq!(
             with(|state| state.is_enabled = false),
             Step::Stall(StallReason::NamespaceNotEnabled)
@@ -838,7 +842,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_set_waits_for_what_the_spec_names_and_one_that_is_there_does_not() {
+    fn missing_input_blocks_only_a_new_stateful_set() {
         let missing = || vec!["Secret shop/acme-s3".to_owned()];
         assert_eq!(with(|state| state.missing = missing()), Step::Stable);
         let new = with(|state| (state.missing, state.set) = (missing(), None));
@@ -846,7 +850,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_serves_stays_until_the_next_one_has_all_that_it_needs() {
+    fn missing_input_blocks_eviction_of_a_ready_pod() {
         let old = |state: &mut Observed| {
             state.missing = vec!["Secret shop/acme-s3".to_owned()];
             pod(state).revision = Some("r0".to_owned());
@@ -860,7 +864,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outdated_pod_is_evicted_whether_it_is_ready_or_not() {
+    fn outdated_pod_is_evicted_even_if_unready() {
         let evict = Step::EvictPod { uid: "p1".to_owned() };
         let old = |state: &mut Observed| pod(state).revision = Some("r0".to_owned());
         assert_eq!(with(old), evict);
@@ -880,7 +884,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_grows_if_it_can() {
+    fn volume_is_expanded_if_possible() {
         let size = |size| with(|state| claim(state).size = size);
         assert_eq!(size(SizeState::Expandable), Step::GrowClaim { uid: "c1".to_owned() });
         assert_eq!(size(SizeState::Growing), Step::Wait(WaitFor::Expansion));
@@ -889,20 +893,20 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_does_not_lead_or_is_not_ready_is_waited_for() {
+    fn waits_for_a_ready_leader() {
         let follows = DataStatus::Member { cluster_id: CLUSTER, node_id: 1, leads: false };
         assert_eq!(with(|state| state.data = follows), Step::Wait(WaitFor::Leader));
         assert_eq!(with(|state| pod(state).is_ready = false), Step::Wait(WaitFor::Leader));
     }
 
     #[test]
-    fn the_finalizer_is_there_exactly_if_volumes_go_with_the_writer() {
+    fn finalizer_follows_when_deleted() {
         assert_eq!(with(|state| state.when_deleted = DeletionPolicy::Delete), Step::AddFinalizer);
         assert_eq!(with(|state| state.has_finalizer = true), Step::RemoveFinalizer);
     }
 
     #[test]
-    fn volumes_go_after_streams_set_and_pod_and_only_under_the_finalizer() {
+    fn claim_is_deleted_after_streams_set_and_pod() {
         let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 0 };
         let deleting = |deletion: Deletion, change: fn(&mut Observed)| {
             with(|state| {

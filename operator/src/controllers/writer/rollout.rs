@@ -120,7 +120,7 @@ mod tests {
     const NEXT_DAY: &str = "2030-01-02T00:00:00Z";
 
     #[test]
-    fn a_bad_image_stops_at_the_first_writer() {
+    fn bad_image_stops_at_the_first_writer() {
         let first = writer("first", NEW, "False", "RollingUpdate");
         let others = [first, writer("other", OLD, "True", "Stable")];
         for time in [ONE_SECOND_LATER, NEXT_DAY] {
@@ -131,14 +131,14 @@ mod tests {
 
     /// An example is a template with a security context that the cluster rejects.
     #[test]
-    fn a_bad_template_with_the_old_image_stops_at_the_first_writer() {
+    fn bad_template_stops_at_the_first_writer() {
         let first = writer("first", NEW, "False", "RollingUpdate");
         let others = [first, writer("other", NEW, "True", "RolloutBlocked")];
         assert_eq!(at(NEXT_DAY, &others).as_deref(), Some("shop/first"));
     }
 
     #[test]
-    fn writers_are_replaced_one_after_the_other() {
+    fn writers_are_updated_one_at_a_time() {
         // The Pod was just evicted, and the status does not reflect that yet.
         let evicted = [writer("a", OLD, "True", "RollingUpdate")];
         assert_eq!(at(ONE_SECOND_LATER, &evicted).as_deref(), Some("shop/a"));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_is_broken_for_another_reason_does_not_stop_all_updates() {
+    fn unrelated_failure_does_not_block_all_updates() {
         assert_eq!(at(ONE_SECOND_LATER, &[writer("a", NEW, "False", "Starting")]), None);
         let broken = writer("a", NEW, "False", "RollingUpdate");
         let works = writer("b", NEW, "True", "Stable");

@@ -102,8 +102,8 @@ impl StatusInputs<'_> {
     fn recovery_progress(&self) -> String {
         let recovery = self.recovery().cloned().unwrap_or_default();
         let pb::Recovery { step, error, .. } = recovery;
-        let failed = if error.is_empty() { error } else { format!("; it failed before: {error}") };
-        format!("gets its data from the bucket: {step}{}", truncated(&failed))
+        let failed = if error.is_empty() { error } else { format!("; last error: {error}") };
+        format!("Recovering from the bucket: {step}{}", truncated(&failed))
     }
 
     /// Returns whether a serving Pod is being replaced. The rollout lasts until the Writer is
@@ -145,32 +145,34 @@ impl StatusInputs<'_> {
         if self.step == &Step::Wait(WaitFor::PreviousWriter)
             || self.step == &Step::Wait(WaitFor::PreviousClaim)
         {
-            let message = "waits until what an earlier Writer of this name has left is gone";
+            let message =
+                "Waiting for the objects of a previous Writer with the same name to be deleted";
             return (False, reasons::PENDING, message.to_owned());
         }
         if self.step == &Step::Wait(WaitFor::MissingInput) && !self.observed.is_serving() {
-            return (False, reasons::INPUT_MISSING, format!("make {}", self.missing()));
+            return (False, reasons::INPUT_MISSING, format!("Missing {}", self.missing()));
         }
         let Some(member) = &self.observed.member else {
-            let message = format!("waits for the first replica{}", self.pod_problem());
+            let message = format!("Waiting for the first replica{}", self.pod_problem());
             return (False, reasons::BOOTSTRAPPING, message);
         };
         if self.observed.is_serving() {
-            return (True, reasons::READY, "takes appends".to_owned());
+            return (True, reasons::READY, "The Writer accepts appends".to_owned());
         }
         if member.node_id == UNKNOWN_NODE {
             let message = format!(
-                "goes on with the volume of an earlier Writer; waits for the replica{}",
+                "Adopted the volume of a previous Writer; waiting for the replica{}",
                 self.pod_problem()
             );
             return (False, reasons::ADOPTING_VOLUMES, message);
         }
         let is_pod_ready = self.observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
         if let (true, Some(Err(error))) = (is_pod_ready, &self.live.response) {
-            let message = format!("the replica is ready, but the operator cannot ask it: {error}");
+            let message =
+                format!("The replica is ready, but the operator cannot reach it: {error}");
             return (Unknown, reasons::ADMIN_UNREACHABLE, message);
         }
-        let message = format!("no replica leads{}", self.pod_problem());
+        let message = format!("No replica is the leader{}", self.pod_problem());
         (False, reasons::NO_LEADER, message)
     }
 
@@ -179,31 +181,35 @@ impl StatusInputs<'_> {
         match self.step {
             // This reason prevents other Writers from being updated to the same template.
             Step::Stall(_) if self.is_rolling() => {
-                let message = "the replica does not serve with the newest template; see Stalled";
+                let message = "The replica is not serving with the latest template; see the Stalled \
+                     condition";
                 (False, reasons::ROLLING_UPDATE, message.to_owned())
             }
             Step::Wait(WaitFor::Rollout { writer }) => {
                 let message = format!(
-                    "the Pod is replaced once Writer {writer} is ready, whose Pod was replaced first; \
-                     if that takes minutes, see the conditions of that Writer"
+                    "The Pod will be replaced once Writer {writer} is ready, which is being \
+                     updated first; if this takes minutes, check the conditions of that Writer"
                 );
                 (False, reasons::ROLLOUT_BLOCKED, message)
             }
-            Step::Stall(_) => {
-                (False, reasons::STALLED, "stands still until somebody acts".to_owned())
-            }
+            Step::Stall(_) => (
+                False,
+                reasons::STALLED,
+                "User action is required; see the Stalled condition".to_owned(),
+            ),
             Step::Stable | Step::Deleted => (False, reasons::STABLE, String::new()),
             Step::Wait(WaitFor::Expansion) | Step::GrowClaim { .. } => {
-                yes(reasons::EXPANDING_VOLUMES, "the volume grows")
+                yes(reasons::EXPANDING_VOLUMES, "Expanding the volume")
             }
             Step::Wait(WaitFor::Streams | WaitFor::Deletion)
             | Step::DeleteSet { .. }
-            | Step::DeleteClaim { .. } => yes(reasons::DELETING, "the Writer is being deleted"),
+            | Step::DeleteClaim { .. } => yes(reasons::DELETING, "The Writer is being deleted"),
             Step::Wait(WaitFor::Recovery) if !self.is_rolling() => {
-                yes(reasons::RECOVERING, "the replica gets its data from the bucket")
+                yes(reasons::RECOVERING, "The replica is recovering from the bucket")
             }
             Step::Wait(WaitFor::MissingInput) if self.observed.is_serving() => {
-                let message = format!("make {}; then the Pod is replaced", self.missing());
+                let message =
+                    format!("Missing {}; the Pod will be replaced once it exists", self.missing());
                 (True, reasons::INPUT_MISSING, message)
             }
             Step::Wait(_)
@@ -220,15 +226,14 @@ impl StatusInputs<'_> {
             | Step::RecordMember { .. }
             | Step::StampClaim { .. }
             | Step::EvictPod { .. } => match &self.observed.member {
-                _ if self.is_rolling() => yes(
-                    reasons::ROLLING_UPDATE,
-                    "the Pod is replaced by one of the newest template",
-                ),
-                None => yes(reasons::BOOTSTRAPPING, "the first replica comes up"),
-                Some(member) if member.node_id == UNKNOWN_NODE => {
-                    yes(reasons::ADOPTING_VOLUMES, "the replica comes up on a kept volume")
+                _ if self.is_rolling() => {
+                    yes(reasons::ROLLING_UPDATE, "Replacing the Pod with the latest template")
                 }
-                Some(_) => yes(reasons::STARTING, "the replica starts"),
+                None => yes(reasons::BOOTSTRAPPING, "The first replica is starting"),
+                Some(member) if member.node_id == UNKNOWN_NODE => {
+                    yes(reasons::ADOPTING_VOLUMES, "The replica is starting on a retained volume")
+                }
+                Some(_) => yes(reasons::STARTING, "The replica is starting"),
             },
         }
     }
@@ -251,7 +256,8 @@ impl StatusInputs<'_> {
             SizeState::NotExpandable => {
                 let message = format!(
                     "PersistentVolumeClaim {name} is smaller than storage.size {size}, and its \
-                     StorageClass does not let volumes grow; the Writer goes on with what it has"
+                     StorageClass does not allow expansion; the Writer keeps running with the \
+                     current size"
                 );
                 (False, reasons::EXPANSION_UNSUPPORTED, message)
             }
@@ -270,18 +276,18 @@ impl StatusInputs<'_> {
                 InputKind::Credentials => reasons::CREDENTIALS_MISSING,
                 InputKind::Key | InputKind::CaBundle => reasons::INPUT_MISSING,
             };
-            return (False, reason, format!("make {}", missing.text));
+            return (False, reason, format!("Missing {}", missing.text));
         }
         match &self.live.response {
             Some(Ok(info)) if !info.shipping_error.is_empty() => {
                 let message = format!(
-                    "chunks wait in the Writer and are shipped later: {}",
+                    "Chunk uploads are failing and will be retried: {}",
                     truncated(&info.shipping_error)
                 );
                 (False, reasons::UNREACHABLE, message)
             }
             Some(Ok(_)) if self.leads() => (True, reasons::REACHABLE, String::new()),
-            Some(_) | None => (Unknown, reasons::PENDING, "no replica leads".to_owned()),
+            Some(_) | None => (Unknown, reasons::PENDING, "No replica is the leader".to_owned()),
         }
     }
 
@@ -302,7 +308,7 @@ impl StatusInputs<'_> {
             );
             return Some((False, reasons::STREAMS_BOUND, message));
         }
-        Some((True, reasons::DELETING, "replicas and volumes go".to_owned()))
+        Some((True, reasons::DELETING, "Deleting replicas and volumes".to_owned()))
     }
 
     /// Returns the condition reason and a message with the required action.
@@ -313,47 +319,47 @@ impl StatusInputs<'_> {
             StallReason::NamespaceNotEnabled => (
                 reasons::NAMESPACE_NOT_ENABLED,
                 format!(
-                    "the operator may not run Writers in namespace {namespace}; add it to the \
-                     chart's writerNamespaces"
+                    "The operator is not allowed to run Writers in namespace {namespace}; add it \
+                     to the chart value writerNamespaces"
                 ),
             ),
             StallReason::ReplicasNotSupported => (
                 reasons::REPLICAS_NOT_SUPPORTED,
                 format!(
-                    "this version runs Writers of one replica; nothing was changed for {} replicas, \
-                     set spec.replicas to 1",
+                    "This version supports only one replica, so the request for {} replicas was \
+                     not applied; set spec.replicas to 1",
                     self.observed.replicas
                 ),
             ),
             StallReason::SizeUnreadable => (
                 reasons::INVALID_SPEC,
                 format!(
-                    "storage.size {} is no size that the operator can reckon with; nothing was \
-                     changed, write it in whole bytes with a suffix such as Gi",
+                    "storage.size {} is not supported and was not applied; use a whole number of \
+                     bytes with a suffix such as Gi",
                     self.parent.writer.spec.storage.size
                 ),
             ),
             StallReason::Refused(detail) => (
                 reasons::REFUSED_BY_SERVER,
                 format!(
-                    "the API server refuses a step towards the spec, which is tried again; mend the \
-                     spec, or what forbids it: {}",
+                    "The API server rejected a change, which will be retried; fix the spec or the \
+                     policy that forbids it: {}",
                     truncated(detail)
                 ),
             ),
             StallReason::ForeignChild(foreign) => (
                 reasons::FOREIGN_CHILD,
                 format!(
-                    "{} belongs to {} and is left alone; remove it, or give the Writer another name",
+                    "{} belongs to {} and was not modified; delete it, or rename the Writer",
                     foreign.child, foreign.owner
                 ),
             ),
             StallReason::KekLost => (
                 reasons::KEY_LOST,
                 format!(
-                    "Secret {namespace}/{} with the key of all data in the bucket is missing; restore \
-                     it from your copy, and do not restart the Pod meanwhile: it still works with \
-                     the key, and a new one cannot open what the old one has closed",
+                    "Secret {namespace}/{} with the encryption key for the bucket is missing; \
+                     restore it from your backup, and do not restart the Pod until then: it still \
+                     has the key in use, and a new key cannot decrypt the existing data",
                     self.kek()
                 ),
             ),
@@ -362,8 +368,8 @@ impl StatusInputs<'_> {
             StallReason::ForeignVolume(detail) => (
                 reasons::FOREIGN_VOLUME,
                 format!(
-                    "PersistentVolumeClaim {namespace}/{} is not this Writer's: {detail}; bring the \
-                     right volume back, or give the Writer another name",
+                    "PersistentVolumeClaim {namespace}/{} does not belong to this Writer: \
+                     {detail}; restore the correct volume, or rename the Writer",
                     names.claim()
                 ),
             ),
@@ -377,9 +383,9 @@ impl StatusInputs<'_> {
     fn volume_loss(&self) -> String {
         let Parent { name, namespace, .. } = self.parent;
         format!(
-            "PersistentVolumeClaim {namespace}/{} is empty, but it held the log of this Writer; bring the \
-             volume back, or give up what was not shipped and get the rest from the bucket: kubectl \
-             annotate writers.pyramid.dev {name} -n {namespace} --overwrite {}={}",
+            "PersistentVolumeClaim {namespace}/{} is empty, but it held the log of this Writer; \
+             restore the volume, or abandon the unshipped records and recover the rest from the \
+             bucket: kubectl annotate writers.pyramid.dev {name} -n {namespace} --overwrite {}={}",
             self.parent.names().claim(),
             annotation::RECOVER,
             self.cluster_id()
@@ -389,8 +395,8 @@ impl StatusInputs<'_> {
     fn recovery_failure(&self) -> String {
         let error = self.recovery().map(|recovery| &*recovery.error).unwrap_or_default();
         format!(
-            "the data of cluster {} did not come back from the bucket: {}; remove the cause, then delete \
-             the Pod {} to try again",
+            "Failed to recover cluster {} from the bucket: {}; fix the cause, then delete the Pod \
+             {} to try again",
             self.cluster_id(),
             truncated(error),
             self.parent.names().pod()
@@ -411,7 +417,7 @@ impl StatusInputs<'_> {
     /// unknown.
     fn pod_problem(&self) -> String {
         if !self.observed.missing.is_empty() {
-            return format!(": make {}", self.missing());
+            return format!(": missing {}", self.missing());
         }
         let pod_problem = self.live.pod.as_ref().and_then(pod_problem);
         pod_problem.map_or_else(String::new, |pod_problem| format!(": {}", truncated(&pod_problem)))
@@ -437,7 +443,7 @@ fn pod_problem(pod: &Pod) -> Option<String> {
     // The last log line is more useful than `CrashLoopBackOff`.
     if let Some(finished) = finished.filter(|finished| finished.exit_code != 0) {
         let text = last_log_message(finished.message.as_deref().unwrap_or_default());
-        return Some(format!("it ended with code {}: {text}", finished.exit_code));
+        return Some(format!("the container exited with code {}: {text}", finished.exit_code));
     }
     let ContainerState { waiting, .. } = container.state.as_ref()?;
     let waiting = waiting.as_ref()?;
@@ -494,8 +500,8 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
             type_: if losses == 0 { EventType::Normal } else { EventType::Warning },
             reason: "Recovered".to_owned(),
             note: format!(
-                "{stream_count} streams came back from the bucket, {losses} of them with a known loss; \
-                 status.recovery has their ranges"
+                "Recovered {stream_count} streams from the bucket, {losses} of them with known \
+                 data loss; see status.recovery for their ranges"
             ),
         }
     });
@@ -536,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_serves_is_told_whole() {
+    fn serving_writer_has_a_complete_status() {
         let status = status_of(&writer(), &live(), &Step::Stable);
         let condition = |r#type: &str, status: &str, reason: &str, message: &str| {
             json!({
@@ -555,7 +561,7 @@ mod tests {
             "image": "running:1",
             "members": [{"name": "billing-writer-0", "id": "1", "volumeUid": "c1"}],
             "conditions": [
-                condition("Ready", "True", "Ready", "takes appends"),
+                condition("Ready", "True", "Ready", "The Writer accepts appends"),
                 condition("Progressing", "False", "Stable", ""),
                 condition("StorageReady", "True", "VolumesBound", ""),
                 condition("ObjectStorageReady", "True", "Reachable", ""),
@@ -575,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_writer_says_what_it_waits_for() {
+    fn new_writer_reports_why_it_is_waiting() {
         let mut writer = writer();
         writer.status = None;
         let mut live = LiveObjects { claim: None, response: None, ..live() };
@@ -600,12 +606,12 @@ mod tests {
         );
         assert_eq!(
             message(&status, "Ready"),
-            "waits for the first replica: ImagePullBackOff: no such image"
+            "Waiting for the first replica: ImagePullBackOff: no such image"
         );
     }
 
     #[test]
-    fn a_lost_volume_stalls_and_is_news_once() {
+    fn lost_volume_stalls_and_emits_one_event() {
         let step = Step::Stall(StallReason::VolumeLost);
         let mut writer = writer();
         let status = status_of(&writer, &live(), &step);
@@ -631,25 +637,25 @@ mod tests {
     }
 
     #[test]
-    fn each_stop_says_what_to_do() {
+    fn every_stall_message_has_advice() {
         let foreign = ForeignChild {
             child: "Service billing-writer".to_owned(),
-            owner: "nobody".to_owned(),
+            owner: "an unknown owner".to_owned(),
             is_from_previous_writer: false,
         };
         for (stop, reason, advice) in [
             (StallReason::NamespaceNotEnabled, "NamespaceNotEnabled", "writerNamespaces"),
             (StallReason::ReplicasNotSupported, "ReplicasNotSupported", "set spec.replicas to 1"),
-            (StallReason::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is no size"),
+            (StallReason::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is not supported"),
             (
                 StallReason::ForeignChild(foreign),
                 "ForeignChild",
-                "Service billing-writer belongs to nobody",
+                "Service billing-writer belongs to an unknown owner",
             ),
             (
                 StallReason::KekLost,
                 "KeyLost",
-                "restore it from your copy, and do not restart the Pod meanwhile",
+                "restore it from your backup, and do not restart the Pod until then",
             ),
             (
                 StallReason::VolumeLost,
@@ -664,7 +670,7 @@ mod tests {
             (
                 StallReason::ForeignVolume("odd".to_owned()),
                 "ForeignVolume",
-                "is not this Writer's: odd",
+                "does not belong to this Writer: odd",
             ),
         ] {
             let silent = LiveObjects { response: None, ..live() };
@@ -690,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_refuses_stalls_and_leaves_a_replica_that_serves_ready() {
+    fn rejection_stalls_but_serving_replica_stays_ready() {
         let reported = |ready: &str, objects: &str| {
             [
                 ("Ready", ready),
@@ -720,7 +726,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_shows_its_steps_and_then_what_came_back() {
+    fn recovery_reports_progress_and_result() {
         let mut writer = writer();
         let response = |data: DataState, recovery: pb::Recovery| {
             let info = pb::GetInfoResponse {
@@ -732,7 +738,7 @@ mod tests {
         };
         let running = pb::Recovery {
             step: "lists the objects".to_owned(),
-            error: "no answer".to_owned(),
+            error: "no response".to_owned(),
             ..pb::Recovery::default()
         };
         let running = response(DataState::Empty, running);
@@ -741,8 +747,7 @@ mod tests {
             verdicts(&status)[..2],
             [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
         );
-        let detail =
-            "gets its data from the bucket: lists the objects; it failed before: no answer";
+        let detail = "Recovering from the bucket: lists the objects; last error: no response";
         assert_eq!(message(&status, "Ready"), detail);
         assert_eq!(status.recovery, None);
 
@@ -774,7 +779,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_with_the_bucket_is_told_and_leaves_the_writer_ready() {
+    fn bucket_errors_do_not_affect_readiness() {
         let live = LiveObjects { response: Some(Ok(info("connection refused"))), ..live() };
         let status = status_of(&writer(), &live, &Step::Stable);
         assert_eq!(
@@ -790,7 +795,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_credentials_are_named() {
+    fn missing_credentials_are_reported() {
         let missing =
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
         let live =
@@ -799,11 +804,11 @@ mod tests {
         let [ready, _, _, objects] = verdicts(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "False", "InputMissing"));
         assert_eq!(objects, ("ObjectStorageReady", "False", "CredentialsMissing"));
-        assert_eq!(message(&status, "Ready"), "make Secret shop/acme-s3");
+        assert_eq!(message(&status, "Ready"), "Missing Secret shop/acme-s3");
     }
 
     #[test]
-    fn a_replica_that_serves_is_ready_though_its_successor_would_miss_something() {
+    fn missing_input_leaves_serving_replica_ready() {
         let missing =
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
         let live = LiveObjects { missing: vec![missing], ..live() };
@@ -815,7 +820,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_ready_but_not_to_be_asked_is_unknown() {
+    fn unreachable_ready_replica_is_unknown() {
         let message = "timed out".to_owned();
         let address = "a:1".to_owned();
         let response = Some(Err(AdminError::Unreachable { address, message }));
@@ -829,7 +834,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_served_is_being_replaced_until_the_writer_is_stable() {
+    fn rolling_update_lasts_until_stable() {
         let mut writer = writer();
         let mut progressing = |live: &LiveObjects, step: &Step| {
             let status = status_of(&writer, live, step);
@@ -857,7 +862,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_waits_for_the_rollout_of_another_one_names_it_and_is_ready() {
+    fn blocked_rollout_names_the_blocking_writer() {
         let first = WriterName { namespace: "bank".to_owned(), name: "main".to_owned() };
         let status = status_of(&writer(), &live(), &Step::Wait(WaitFor::Rollout { writer: first }));
         assert_eq!(
@@ -869,7 +874,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_volume_is_taken_over_until_its_replica_serves() {
+    fn adoption_lasts_until_the_replica_serves() {
         let mut writer = writer();
         writer.status.as_mut().unwrap().members[0].id = UNKNOWN_NODE.to_string();
         let live = LiveObjects { response: None, ..live() };
@@ -881,7 +886,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_cannot_grow_is_told_and_leaves_the_writer_ready() {
+    fn unsupported_expansion_does_not_affect_readiness() {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
         let status = status_of(&writer, &live(), &Step::Stable);
@@ -890,7 +895,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_tells_what_holds_it_up() {
+    fn deletion_reports_bound_streams() {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!(NOW)));
         let mut live = live();
@@ -903,7 +908,7 @@ mod tests {
     }
 
     #[test]
-    fn why_a_pod_is_not_ready_is_told_in_the_words_of_the_cluster() {
+    fn pod_problem_quotes_the_kubernetes_status() {
         let pod = |status: serde_json::Value| {
             pod_problem(&from(json!({"metadata": {}, "status": status})))
         };
@@ -918,14 +923,17 @@ mod tests {
                 "lastState": {"terminated": {"exitCode": 78, "message": "no such bucket\n"}},
             }],
         });
-        assert_eq!(pod(crashed).as_deref(), Some("it ended with code 78: no such bucket"));
+        assert_eq!(
+            pod(crashed).as_deref(),
+            Some("the container exited with code 78: no such bucket")
+        );
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         assert_eq!(pod(ready), None);
         assert_eq!(pod(json!({})), None);
     }
 
     #[test]
-    fn of_a_log_the_last_line_is_told_and_of_json_its_message_and_error() {
+    fn last_log_message_handles_text_and_json() {
         let warn = r#"{"timestamp":"t","level":"WARN","message":"slow","error":"e"}"#;
         for (log, expected) in [
             (

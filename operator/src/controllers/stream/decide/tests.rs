@@ -123,7 +123,7 @@ fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str
 }
 
 #[test]
-fn a_bare_stream_is_bound_asked_for_declared_and_ready() {
+fn new_stream_is_bound_declared_and_ready() {
     let mut fixture = Fixture::new(Lookup::Pending);
     let default = WRITER.replace(
         "pyramid-system}\nspec",
@@ -147,13 +147,18 @@ fn a_bare_stream_is_bound_asked_for_declared_and_ready() {
     assert_eq!(absent.step, Step::Put { writer: bootstrapped(), put, is_drift: false });
 
     let done = Fixture::new(declared("mine", 2, false)).decide(&bound);
-    let text = "it is stream 7 of Writer pyramid-system/w";
+    let text = "Stored as stream 7 in Writer pyramid-system/w";
     let expected = Decision {
         step: Step::Idle,
         stream_id: Some(7),
         verdicts: vec![
-            DesiredCondition::new("Ready", True, "Ready", "it takes appends"),
-            DesiredCondition::new("Accepted", True, "Accepted", "Writer pyramid-system/w keeps it"),
+            DesiredCondition::new("Ready", True, "Ready", "The Stream accepts appends"),
+            DesiredCondition::new(
+                "Accepted",
+                True,
+                "Accepted",
+                "Accepted by Writer pyramid-system/w",
+            ),
             DesiredCondition::new("Programmed", True, "Programmed", text),
         ],
     };
@@ -161,7 +166,7 @@ fn a_bare_stream_is_bound_asked_for_declared_and_ready() {
 }
 
 #[test]
-fn it_is_ready_only_after_its_namespace_was_told() {
+fn ready_requires_a_bootstrap_entry() {
     let mut fixture = Fixture::new(declared("mine", 2, false));
     fixture.is_in_bootstrap = false;
     let decision = fixture.decide(&stream("", BOUND, ""));
@@ -180,7 +185,7 @@ fn it_is_ready_only_after_its_namespace_was_told() {
 }
 
 #[test]
-fn a_writer_that_is_down_makes_its_streams_not_ready_and_leaves_them_programmed() {
+fn writer_outage_affects_ready_but_not_programmed() {
     let bound = stream("", BOUND, "");
     let ready_of = |availability: Availability, lookup: Lookup| {
         let mut fixture = Fixture::new(lookup);
@@ -193,14 +198,14 @@ fn a_writer_that_is_down_makes_its_streams_not_ready_and_leaves_them_programmed(
             .collect();
         (decision.verdicts[0].message.clone(), summary)
     };
-    let down = || Availability::Down("Writer a/w is away".to_owned());
+    let down = || Availability::Down("Writer a/w is down".to_owned());
     let accepted = (True, "Accepted");
     let programmed = (True, "Programmed");
     let not_ready = (False, "WriterNotReady");
     let declared = || declared("mine", 2, false);
     assert_eq!(
         ready_of(down(), declared()),
-        ("Writer a/w is away".to_owned(), vec![not_ready, accepted, programmed])
+        ("Writer a/w is down".to_owned(), vec![not_ready, accepted, programmed])
     );
     let restarting = ready_of(Availability::Restarting(Duration::from_secs(1)), declared());
     assert_eq!(restarting.1, [(True, "Ready"), accepted, programmed]);
@@ -211,12 +216,12 @@ fn a_writer_that_is_down_makes_its_streams_not_ready_and_leaves_them_programmed(
 }
 
 #[test]
-fn what_is_declared_otherwise_is_declared_again_and_what_we_put_has_drifted() {
+fn mismatch_is_redeclared_and_drift_is_detected() {
     let bound = stream("", BOUND, "");
     for lookup in [declared("mine", 1, false), declared("other", 2, false), nothing()] {
         let step = Fixture::new(lookup.clone()).decide(&bound).step;
         assert!(matches!(step, Step::Put { is_drift: false, .. }), "{step:?}");
-        let Lookup::Done(known) = lookup else { panic!("known") };
+        let Lookup::Done(known) = lookup else { panic!("expected a completed lookup") };
         let put = Some(DesiredState::stream(&declaration()));
         let step =
             Fixture::new(Lookup::Done(DeclarationState { put, ..known })).decide(&bound).step;
@@ -225,7 +230,7 @@ fn what_is_declared_otherwise_is_declared_again_and_what_we_put_has_drifted() {
 }
 
 #[test]
-fn a_stream_that_comes_back_is_opened_and_says_so_from_then_on() {
+fn recreated_stream_is_reopened_and_reattached() {
     let bound = stream("", BOUND, "");
     let closed = Fixture::new(declared("mine", 2, true)).decide(&bound);
     assert_eq!(closed.step, Step::Open { writer: bootstrapped(), stream_id: 7 });
@@ -244,7 +249,7 @@ fn a_stream_that_comes_back_is_opened_and_says_so_from_then_on() {
 }
 
 #[test]
-fn a_writer_that_is_absent_elsewhere_or_not_founded_is_told_apart() {
+fn unusable_writers_have_distinct_reasons() {
     let bound = stream("", BOUND, "");
     let with = |writers: Vec<Arc<Writer>>| {
         let mut fixture = Fixture::new(Lookup::Pending);
@@ -273,7 +278,7 @@ fn a_writer_that_is_absent_elsewhere_or_not_founded_is_told_apart() {
 }
 
 #[test]
-fn a_stream_that_its_writer_no_longer_allows_is_closed() {
+fn disallowed_stream_is_closed() {
     let bound = stream("", BOUND, "");
     let step = |lookup: Lookup| {
         let mut fixture = Fixture::new(lookup);
@@ -292,7 +297,7 @@ fn a_stream_that_its_writer_no_longer_allows_is_closed() {
 }
 
 #[test]
-fn a_default_writer_that_is_gone_is_told_how_to_be_made_again() {
+fn missing_default_writer_message_has_advice() {
     let text = |writer: &str, create: bool| {
         let mut fixture = Fixture::new(Lookup::Pending);
         fixture.writers = Vec::new();
@@ -307,18 +312,18 @@ fn a_default_writer_that_is_gone_is_told_how_to_be_made_again() {
     let default = "name: default, namespace: pyramid-system";
     assert_eq!(
         text(default, true),
-        "there is no Writer pyramid-system/default; create it, or a Stream without spec.writerRef in \
-         namespace shop, for which the operator makes it"
+        "Writer pyramid-system/default not found; create it, or create a Stream without \
+         spec.writerRef in namespace shop so that the operator recreates it"
     );
-    let create = "there is no Writer pyramid-system/default; create it";
+    let create = "Writer pyramid-system/default not found; create it";
     assert_eq!(text(default, false), create);
-    let other = "there is no Writer pyramid-system/other; create it";
+    let other = "Writer pyramid-system/other not found; create it";
     assert_eq!(text("name: other, namespace: pyramid-system", true), other);
-    assert_eq!(text("name: default", true), "there is no Writer shop/default; create it");
+    assert_eq!(text("name: default", true), "Writer shop/default not found; create it");
 }
 
 #[test]
-fn a_writer_that_refuses_stalls_and_one_that_is_silent_is_unknown() {
+fn rejection_stalls_and_timeout_is_unknown() {
     let bound = stream("", BOUND, "");
     let no_response = Fixture::new(unreachable()).decide(&bound);
     assert_eq!(no_response.step, Step::Retry);
@@ -345,7 +350,7 @@ fn a_writer_that_refuses_stalls_and_one_that_is_silent_is_unknown() {
 }
 
 #[test]
-fn without_a_bucket_it_is_stalled_with_the_command_that_mends_it() {
+fn missing_bucket_stalls_with_a_helm_command() {
     let mut fixture = Fixture::new(Lookup::Pending);
     fixture.writers = Vec::new();
     fixture.settings = DefaultWriter { create: true, spec: None };
@@ -368,7 +373,7 @@ fn without_a_bucket_it_is_stalled_with_the_command_that_mends_it() {
 }
 
 #[test]
-fn the_finalizer_is_there_exactly_while_the_policy_is_delete() {
+fn finalizer_follows_the_deletion_policy() {
     let fixture = Fixture::new(nothing());
     let finalizer = ", finalizers: [pyramid.dev/purge-stream]";
     let delete = "deletionPolicy: Delete";
@@ -389,7 +394,7 @@ fn deleting(more: &str, status: &str) -> Stream {
 }
 
 #[test]
-fn a_stream_that_goes_is_purged_until_no_object_is_left() {
+fn deleted_stream_is_purged_until_empty() {
     let mut fixture = Fixture::new(Lookup::Pending);
     let stream = deleting("", "streamID: '7'");
     assert_eq!(fixture.decide(&stream).step, Step::LookUp(bootstrapped()));
@@ -411,7 +416,7 @@ fn a_stream_that_goes_is_purged_until_no_object_is_left() {
 }
 
 #[test]
-fn a_stream_that_goes_waits_for_nothing_that_cannot_come() {
+fn deletion_skips_an_impossible_or_forced_purge() {
     let known = || declared("mine", 2, false);
     let step = |change: &dyn Fn(&mut Fixture), stream: &Stream| {
         let mut fixture = Fixture::new(known());
@@ -434,7 +439,7 @@ fn a_stream_that_goes_waits_for_nothing_that_cannot_come() {
 }
 
 #[test]
-fn a_namespace_that_goes_waits_only_until_the_writer_has_taken_the_purge() {
+fn terminating_namespace_waits_only_for_the_call() {
     let stream = deleting("", "streamID: '7'");
     let mut fixture = Fixture::new(declared("mine", 2, false));
     fixture.is_terminating = true;
@@ -447,7 +452,7 @@ fn a_namespace_that_goes_waits_only_until_the_writer_has_taken_the_purge() {
 }
 
 #[test]
-fn records_of_a_deleted_namespace_need_the_approval_of_the_writers_owner() {
+fn adoption_across_namespaces_needs_approval() {
     let bound = stream("", BOUND, "");
     let mut fixture = Fixture::new(declared("other", 2, false));
     fixture.namespace_uid = None;
@@ -468,16 +473,16 @@ fn records_of_a_deleted_namespace_need_the_approval_of_the_writers_owner() {
         "pyramid-system, annotations: {pyramid.dev/approved-namespaces: 'old new'}}\nspec",
     );
     fixture.writers = vec![writer(&approving)];
-    let Step::Put { put, .. } = fixture.decide(&bound).step else { panic!("it is not declared") };
+    let Step::Put { put, .. } = fixture.decide(&bound).step else { panic!("expected Step::Put") };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
 }
 
 #[test]
-fn recovered_records_go_to_the_namespace_that_has_the_name_now() {
+fn recovered_records_are_adopted_without_approval() {
     let mut fixture = Fixture::new(declared(RECOVERED_UID, 0, true));
     fixture.namespace_uid = Some("new");
     let Step::Put { put, .. } = fixture.decide(&stream("", BOUND, "")).step else {
-        panic!("it is not declared")
+        panic!("expected Step::Put")
     };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
 }
@@ -528,7 +533,7 @@ mod any_state {
         /// that belong to this object. `Ready` requires a current, open declaration and a bootstrap
         /// entry.
         #[test]
-        fn nothing_is_purged_or_ready_without_cause(
+        fn purge_and_ready_require_their_preconditions(
             lookup in lookup(),
             is_deleting in any::<bool>(),
             has_finalizer in any::<bool>(),

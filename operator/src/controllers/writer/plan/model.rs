@@ -43,7 +43,7 @@ fn settle_user(world: &mut World) {
     if world.writer.as_ref().is_some_and(|writer| writer.is_deleting) {
         world.streams = 0;
         world.run_until_idle();
-        assert!(world.writer.is_none(), "it cannot be deleted: {:?}", world.done);
+        assert!(world.writer.is_none(), "the Writer was not deleted: {:?}", world.done);
     }
     world.apply_event(Event::CreateWriter);
 }
@@ -56,7 +56,7 @@ proptest! {
     })]
 
     #[test]
-    fn whatever_is_lost_nothing_is_founded_or_destroyed_twice(
+    fn losses_never_cause_a_second_bootstrap(
         events in proptest::collection::vec(
             event_pair([&HARMLESS[..], &LOSSES[..]].concat()), 0..120,
         )
@@ -69,7 +69,7 @@ proptest! {
     }
 
     #[test]
-    fn with_a_healthy_volume_every_writer_becomes_stable(
+    fn writer_with_healthy_volume_becomes_stable(
         events in proptest::collection::vec(event_pair(HARMLESS.to_vec()), 0..120)
     ) {
         let mut world = run_events(&events);
@@ -84,14 +84,14 @@ proptest! {
 }
 
 #[test]
-fn a_new_writer_comes_up_in_this_order() {
+fn new_writer_takes_steps_in_order() {
     let mut world = World::default();
     world.apply_event(Event::CreateWriter);
     assert_eq!(world.run_until_idle(), Some(Step::Stable));
     let mut acts = world.done;
     acts.retain(|step| !matches!(step, Step::Wait(_) | Step::Stable | Step::ApplyChildren));
     let names: Vec<_> = acts.iter().map(|step| format!("{step:?}")).collect();
-    let prefixes = ["NameCluster", "CreateKek", "Bootstrap", "StampClaim", "RecordMember"];
+    let prefixes = ["AssignClusterId", "CreateKek", "Bootstrap", "StampClaim", "RecordMember"];
     assert_eq!(names.len(), prefixes.len(), "{names:?}");
     for (name, prefix) in names.iter().zip(prefixes) {
         assert!(name.starts_with(prefix), "{names:?}");
@@ -116,7 +116,7 @@ fn world_after(steps: usize) -> Option<World> {
             Some(Step::Wait(_)) => world.apply_event(Event::Controllers),
             Some(Step::Stable) => return None,
             Some(_) => {}
-            None => unreachable!("nobody deletes it"),
+            None => unreachable!("the Writer is never deleted"),
         }
     }
     Some(world)
@@ -125,7 +125,7 @@ fn world_after(steps: usize) -> Option<World> {
 /// The operator crashes at every step. Its successor starts either immediately or after the
 /// Kubernetes controllers have made progress.
 #[test]
-fn wherever_the_operator_dies_one_cluster_is_founded() {
+fn crash_at_any_step_bootstraps_one_cluster() {
     let worlds = (0..).map_while(|steps| Some((steps, world_after(steps)?)));
     let mut crashed_at = Vec::new();
     for (steps, world) in worlds {
@@ -146,8 +146,8 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
             let named = world.observe().and_then(|state| state.cluster_id);
             let what = format!("{crash_point:?} step {steps}, late: {is_late}");
             assert_eq!(world.run_until_idle(), Some(Step::Stable), "{what}: {:?}", world.done);
-            let state = world.observe().expect("there is a Writer");
-            let cluster_id = state.cluster_id.expect("it has a name");
+            let state = world.observe().expect("the Writer exists");
+            let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
             assert_eq!(named.unwrap_or(cluster_id), cluster_id, "{what}: {:?}", world.done);
             assert_eq!(
                 world.bootstrapped,
@@ -155,7 +155,7 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
                 "{what}: {:?}",
                 world.done
             );
-            let claim = state.claim.expect("it has a volume");
+            let claim = state.claim.expect("the Writer has a claim");
             assert_eq!(claim.stamp, Some(cluster_id.to_string()), "{what}: {:?}", world.done);
             let member = ObservedMember { node_id: 1, volume_uid: Some(claim.uid) };
             assert_eq!(state.member, Some(member), "{what}: {:?}", world.done);
@@ -163,7 +163,7 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
     }
     let crashed_at: Vec<_> = crashed_at.iter().map(|step| format!("{step:?}")).collect();
     for step in
-        ["NameCluster", "CreateKek", "ApplyChildren", "Bootstrap", "StampClaim", "RecordMember"]
+        ["AssignClusterId", "CreateKek", "ApplyChildren", "Bootstrap", "StampClaim", "RecordMember"]
     {
         assert!(
             crashed_at.iter().any(|crashed| crashed.starts_with(step)),
@@ -174,7 +174,7 @@ fn wherever_the_operator_dies_one_cluster_is_founded() {
 
 /// The loss of the key is detected even if the Writer is deleted immediately after bootstrap.
 #[test]
-fn a_lost_key_of_a_kept_volume_is_never_replaced() {
+fn lost_key_of_retained_volume_is_not_replaced() {
     let mut world = World::default();
     world.apply_event(Event::CreateWriter);
     while !matches!(world.done.last(), Some(Step::RecordMember { .. })) {
@@ -190,7 +190,7 @@ fn a_lost_key_of_a_kept_volume_is_never_replaced() {
 
 /// No record has been encrypted with the lost key yet.
 #[test]
-fn a_key_that_is_lost_before_its_volume_is_in_use_is_made_anew() {
+fn key_lost_before_first_use_is_regenerated() {
     let mut world = World::default();
     for last in ["Bootstrap", "AdoptCluster"] {
         world.apply_event(Event::CreateWriter);
@@ -207,12 +207,12 @@ fn a_key_that_is_lost_before_its_volume_is_in_use_is_made_anew() {
 }
 
 #[test]
-fn the_model_notices_a_cluster_that_is_founded_twice() {
+fn model_detects_a_second_bootstrap() {
     let mut world = World::default();
     world.apply_event(Event::CreateWriter);
     assert_eq!(world.run_until_idle(), Some(Step::Stable));
-    let state = world.observe().expect("there is a Writer");
-    let cluster_id = state.cluster_id.expect("it has a name");
+    let state = world.observe().expect("the Writer exists");
+    let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
     let found =
         std::panic::AssertUnwindSafe(|| world.check(&state, &Step::Bootstrap { cluster_id }));
     assert!(std::panic::catch_unwind(found).is_err());
@@ -429,20 +429,20 @@ impl World {
         match step {
             Step::Bootstrap { cluster_id } => assert!(
                 !self.keys_by_cluster.contains_key(&cluster_id.to_string()),
-                "a cluster is founded twice: {done:?}"
+                "cluster bootstrapped twice: {done:?}"
             ),
             Step::Recover { is_in_place, .. } => {
                 assert!(
                     *is_in_place && state.is_recovery_approved,
-                    "it was not approved: {done:?}"
+                    "recovery without approval: {done:?}"
                 );
             }
             Step::CreateKek => {
                 let id = state.cluster_id.map(|id| id.to_string()).unwrap_or_default();
-                assert!(!self.keys_by_cluster.contains_key(&id), "a key is made twice: {done:?}");
+                assert!(!self.keys_by_cluster.contains_key(&id), "key created twice: {done:?}");
             }
             Step::DeleteClaim { .. } | Step::DeleteSet { .. } => {
-                let deletion = state.deletion.expect("only a Writer that is being deleted");
+                let deletion = state.deletion.expect("the Writer is being deleted");
                 assert_eq!((deletion.streams, deletion.is_forced), (0, false), "{done:?}");
                 assert!(
                     state.has_finalizer && state.when_deleted == DeletionPolicy::Delete,
@@ -453,15 +453,15 @@ impl World {
                 }
             }
             Step::Stable => {
-                let id = state.cluster_id.expect("a name").to_string();
+                let id = state.cluster_id.expect("the Writer has a cluster id").to_string();
                 assert_eq!(
                     self.keys_by_cluster.get(&id).copied(),
                     self.kek,
-                    "another key: {done:?}"
+                    "the key has changed: {done:?}"
                 );
                 let data = self.claim.as_ref().and_then(|claim| claim.data);
                 let data = data.map(|cluster_id| cluster_id.to_string());
-                assert_eq!(data, Some(id), "no data, or another cluster's: {done:?}");
+                assert_eq!(data, Some(id), "missing or foreign data: {done:?}");
             }
             Step::Stall(_)
             | Step::Wait(_)
@@ -527,7 +527,7 @@ impl World {
             }
             Step::RecordMember { node_id, volume_uid } => {
                 if let Some(writer) = writer {
-                    let id = writer.cluster_id.expect("a name").to_string();
+                    let id = writer.cluster_id.expect("the Writer has a cluster id").to_string();
                     let volume_uid = Some(volume_uid.clone());
                     writer.member = Some(ObservedMember { node_id: *node_id, volume_uid });
                     writer.version += 1;

@@ -1,4 +1,4 @@
-# rejected by a rule: set streams, selector or both
+# rejected by a rule: at least one of streams and selector must be set
 apiVersion: pyramid.dev/v1alpha1
 kind: Subscription
 metadata:

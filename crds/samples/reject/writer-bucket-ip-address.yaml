@@ -1,4 +1,4 @@
-# rejected by a rule: objectStorage.bucket must be a name without two dots together, and no address
+# rejected by a rule: objectStorage.bucket must not contain consecutive dots or be an IP address
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

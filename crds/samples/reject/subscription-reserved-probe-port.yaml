@@ -1,4 +1,4 @@
-# rejected by a rule: 7410 and 7411 are ports of the pusher; give the application another one
+# rejected by a rule: ports 7410 and 7411 are reserved for the pusher
 apiVersion: pyramid.dev/v1alpha1
 kind: Subscription
 metadata:

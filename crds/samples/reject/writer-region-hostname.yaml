@@ -1,4 +1,4 @@
-# rejected by a rule: objectStorage.region must be of lower case letters, digits and '-', such as eu-north-1
+# rejected by a rule: objectStorage.region must consist of lowercase letters, digits and '-', such as eu-north-1
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:
