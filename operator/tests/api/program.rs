@@ -134,7 +134,7 @@ async fn an_object_that_the_operator_cannot_read_says_so() {
                 let message = ready["message"].as_str().unwrap_or_default();
                 ready["status"] == "False"
                     && ready["reason"] == "InvalidSpec"
-                    && message.contains("cannot be read")
+                    && message.contains("Invalid spec")
                     && message.contains("Later")
             }))
         };

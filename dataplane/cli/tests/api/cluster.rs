@@ -157,7 +157,7 @@ async fn streams(cluster: &TestCluster) {
     let mut create = cluster.command(&create);
     let mut created = create.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let notices = Lines::new(created.stderr.take().unwrap());
-    let notice = "waiting for shop/orders to become ready: Pending: waiting for the operator";
+    let notice = "waiting for shop/orders to become ready: Pending: Waiting for the operator";
     assert_eq!(notices.next(), notice);
     cluster.set_ready("orders", "True", "Ready", "").await;
     let created = Outcome::from(created.wait_with_output().unwrap()).json();

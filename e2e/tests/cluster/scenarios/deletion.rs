@@ -62,10 +62,10 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     ensure!(objects.len() >= 3, "expected two chunks and a key: {objects:?}");
     let uid = shop.uid(object).await?;
     let delete = async || shop.kubectl(&["delete", object, "--wait=false"]).await.map(drop);
-    let left = "objects are left in the bucket";
+    let left = "objects remain in the bucket";
     shop.condition_after(delete, object, "Deleting", "True/PurgePending", left).await?;
     shop.wait(&["--for=delete", object]).await?;
-    shop.wait_event(&uid, "StreamPurged", "gone from the Writer and the bucket").await?;
+    shop.wait_event(&uid, "StreamPurged", "Purged the records from the Writer and the bucket").await?;
     let left = objects_of(cluster, id, "").await?;
     ensure!(left.is_empty(), "{left:?} remain of {objects:?}");
 
@@ -258,7 +258,7 @@ pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow
     patch(r#"[{"op": "remove", "path": "/spec/objectStorage/caConfigMapRef"}]"#).await?;
     system.wait_ready(&["writers.pyramid.dev/brief"]).await?;
     patch(r#"[{"op": "replace", "path": "/spec/storage/size", "value": "2Gi"}]"#).await?;
-    let refused = async || reports("StorageClass does not let volumes grow").await;
+    let refused = async || reports("StorageClass does not allow expansion").await;
     cluster.wait_for("the Writer reports that it cannot grow", DEADLINE, refused).await?;
     let volumes = async || system.kubectl(&["get", "pvc", "-o", "name"]).await;
     ensure!(volumes().await?.contains("data-brief-writer-0"), "the Writer has no volume");

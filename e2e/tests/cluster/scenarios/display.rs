@@ -92,15 +92,15 @@ pub(crate) async fn kubectl_explains_kinds_and_fields(cluster: &Cluster) -> anyh
     for (field, text) in [
         (
             "stream",
-            "A Stream is an ordered log of records with the offsets 0, 1, 2, ... without gaps",
+            "A Stream is an ordered log of records with consecutive offsets starting at 0",
         ),
-        ("stream.spec.deletionPolicy", "Delete erases them from the Writer and the bucket"),
+        ("stream.spec.deletionPolicy", "Delete purges them from the Writer and the bucket"),
         ("stream.spec.deletionPolicy", "ENUM: Retain Delete"),
-        ("stream.spec.appenders.serviceAccount", r#"or "*" for every service account"#),
-        ("subscription", "Name it in the annotation pyramid.dev/subscriptions"),
-        ("subscription.spec.delivery.mode", "Exclusive: one Pod at a time gets the records"),
+        ("stream.spec.appenders.serviceAccount", r#"or "*" for all service accounts"#),
+        ("subscription", "Add its name to the pyramid.dev/subscriptions annotation"),
+        ("subscription.spec.delivery.mode", "Exclusive delivers each Stream to one Pod"),
         ("subscription.status.lagRecords", "<integer>"),
-        ("writer.spec.storage.size", "It may grow later, if the StorageClass can, but not shrink"),
+        ("writer.spec.storage.size", "It can be increased if the StorageClass allows expansion"),
     ] {
         let printed = cluster.kubectl(&["explain", field]).await?;
         // Normalize whitespace, because kubectl wraps lines.

@@ -66,8 +66,8 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     home.patch(FAR, r#"{"spec": {"objectStorage": {"caConfigMapRef": null}}}"#).await?;
     home.wait_ready(&[FAR]).await?;
     let uid = home.uid(FAR).await?;
-    home.wait_event(&uid, "Bootstrapped", "has founded the cluster").await?;
-    home.wait_event(&uid, "Ready", "takes appends").await?;
+    home.wait_event(&uid, "Bootstrapped", "Bootstrapped the cluster").await?;
+    home.wait_event(&uid, "Ready", "accepts appends").await?;
     check_network_policy(cluster).await?;
     let bound = |more: &str| format!("spec: {{writerRef: {{name: far{more}}}}}\n");
     home.apply(&format!("{}{}", example("stream")?, bound(""))).await?;
@@ -89,7 +89,7 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     ensure!(subscription.contains(own), "the example has changed: {subscription}");
     let theirs = format!("{own}      namespace: {ELSEWHERE}\n");
     shop.apply(&subscription.replace(own, &theirs)).await?;
-    let add = "elsewhere/orders; add them to subscribers of the Stream";
+    let add = "elsewhere/orders; add all service accounts of this Subscription";
     shop.wait_condition(SUBSCRIPTION, "ResolvedRefs", "False/RefNotPermitted", add).await?;
     shop.wait_condition(SUBSCRIPTION, "Stalled", "True/RefNotPermitted", add).await?;
     let known = bootstrap(&shop).await?;
@@ -137,7 +137,7 @@ async fn replace_pod(home: &Shop<'_>) -> anyhow::Result<()> {
         Ok(pod["metadata"]["uid"] != before && cpu == "20m")
     };
     home.cluster.wait_for("the Writer's Pod is replaced", DEADLINE, replaced).await?;
-    home.wait_event(&home.uid(FAR).await?, "PodEvicted", "replaced by one of the newest template")
+    home.wait_event(&home.uid(FAR).await?, "PodEvicted", "replace it with the latest template")
         .await?;
     home.wait_condition(FAR, "Progressing", "False/Stable", "").await
 }
@@ -188,13 +188,13 @@ async fn force_delete(home: &Shop<'_>) -> anyhow::Result<()> {
     const GONE: &str = "writers.pyramid.dev/gone";
     home.wait(&["--for=jsonpath={.status.hard.pods}=0", "quota/no-pods"]).await?;
     home.kubectl(&["delete", "pod", "gone-writer-0", TIMEOUT]).await?;
-    home.wait_condition(GONE, "Ready", "False/NoLeader", "no replica leads").await?;
+    home.wait_condition(GONE, "Ready", "False/NoLeader", "No replica is the leader").await?;
     home.kubectl(&["delete", GONE, "--wait=false"]).await?;
     let bound = "1 Streams are bound to this Writer and would lose their records";
     home.wait_condition(GONE, "Deleting", "False/StreamsBound", bound).await?;
     home.wait_condition(HELD, "Programmed", "False/WriterNotReady", "is being deleted").await?;
     home.kubectl(&["delete", HELD, "--wait=false"]).await?;
-    home.wait_condition(HELD, "Deleting", "True/WriterUnreachable", "no answer from").await?;
+    home.wait_condition(HELD, "Deleting", "True/WriterUnreachable", "no response from").await?;
     let volumes = home.kubectl(&["get", "pvc", "-o", "name"]).await?;
     ensure!(volumes.contains("data-gone-writer-0"), "the volume was deleted: {volumes}");
 

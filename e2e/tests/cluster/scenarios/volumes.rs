@@ -59,15 +59,15 @@ pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> 
 
     system.patch(GROWING_WRITER, r#"{"spec": {"storage": {"size": "32Gi"}}}"#).await?;
     system
-        .wait_condition(GROWING_WRITER, "Progressing", "True/ExpandingVolumes", "the volume grows")
+        .wait_condition(GROWING_WRITER, "Progressing", "True/ExpandingVolumes", "Expanding the volume")
         .await?;
     system
-        .wait_event(&system.uid(GROWING_WRITER).await?, "VolumeExpanding", "the volume grows")
+        .wait_event(&system.uid(GROWING_WRITER).await?, "VolumeExpanding", "Expanding the volume")
         .await?;
     let sizes = "jsonpath={.spec.resources.requests.storage} {.status.capacity.storage}";
     let sizes = system.kubectl(&["get", "pvc", "data-growing-writer-0", "-o", sizes]).await?;
     ensure!(sizes == "32Gi 16Gi", "unexpected request and capacity: {sizes}");
-    system.wait_condition(GROWING_WRITER, "Ready", "True/Ready", "takes appends").await?;
+    system.wait_condition(GROWING_WRITER, "Ready", "True/Ready", "accepts appends").await?;
     ensure!(system.uid("pod/growing-writer-0").await? == pod, "the Pod was replaced");
 
     system

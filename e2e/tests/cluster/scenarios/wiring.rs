@@ -51,7 +51,7 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     // which must not block the bootstrap configuration of the namespace.
     let unseen = "    caConfigMapRef: {name: unseen}\n";
     shop.apply(&format!("{}{unseen}", own_writer("here"))).await?;
-    let add = "may not run Writers in namespace wiring; add it to the chart's writerNamespaces";
+    let add = "to run Writers in namespace wiring; add it to the chart value writerNamespaces";
     shop.wait_condition(HERE, "Ready", "False/NamespaceNotEnabled", add).await?;
     shop.wait_condition(HERE, "Stalled", "True/NamespaceNotEnabled", add).await?;
     shop.wait_event(&shop.uid(HERE).await?, "NamespaceNotEnabled", add).await?;
@@ -66,44 +66,44 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     ] {
         shop.apply(&stream(name, spec)).await?;
     }
-    let bound = "bound to Writer pyramid-system/default";
+    let bound = "Bound to Writer pyramid-system/default";
     shop.wait_ready(&[ORDERS]).await?;
     shop.wait_event(&shop.uid(ORDERS).await?, "StreamBound", bound).await?;
-    let unserved = "Writer wiring/here does not serve yet";
+    let unserved = "Writer wiring/here is not ready yet";
     shop.wait_condition("streams.pyramid.dev/unserved", "Ready", "False/WriterNotReady", unserved)
         .await?;
-    let create = "there is no Writer wiring/nobody; create it";
+    let create = "Writer wiring/nobody not found; create it";
     shop.wait_condition(STRAYED, "Accepted", "False/WriterNotFound", create).await?;
     shop.apply(&own_writer("nobody")).await?;
-    shop.wait_condition(STRAYED, "Accepted", "True/Accepted", "Writer wiring/nobody keeps it")
+    shop.wait_condition(STRAYED, "Accepted", "True/Accepted", "by Writer wiring/nobody")
         .await?;
 
     // Create Subscriptions whose Streams span two Writers or do not exist.
     shop.apply(&subscription("both", &["orders", "unserved"])).await?;
-    let several = "pyramid-system/default, wiring/here; make one Subscription for each";
+    let several = "pyramid-system/default, wiring/here); create one Subscription per Writer";
     shop.wait_condition(BOTH, "ResolvedRefs", "False/MultipleWriters", several).await?;
     shop.wait_condition(BOTH, "Stalled", "True/MultipleWriters", several).await?;
     shop.patch(BOTH, r#"{"spec": {"streams": [{"name": "orders"}]}}"#).await?;
     shop.wait_ready(&[BOTH]).await?;
     shop.apply(&subscription("refunded", &["refunds"])).await?;
-    let missing = "not there: wiring/refunds";
+    let missing = "Streams not found: wiring/refunds";
     shop.wait_condition(REFUNDED, "ResolvedRefs", "False/StreamNotFound", missing).await?;
     shop.apply(&stream("refunds", "")).await?;
     shop.wait_ready(&[REFUNDED]).await?;
 
     // A deleted Stream keeps its records, and its successor reports that it found them.
     let writer = system.uid(DEFAULT).await?;
-    shop.wait_condition(REFUNDS, "Programmed", "True/Programmed", "of Writer").await?;
+    shop.wait_condition(REFUNDS, "Programmed", "True/Programmed", "in Writer").await?;
     // The order matters: a Subscription is removed from the Writer once its last Stream is gone.
     shop.kubectl(&["delete", REFUNDED, REFUNDS]).await?;
-    let closed = "stream wiring/refunds was closed, its Stream is gone; records stay";
+    let closed = "Closed stream wiring/refunds because its Stream was deleted";
     system.wait_event(&writer, "StreamClosed", closed).await?;
-    let removed = "subscription wiring/refunded was removed, its object is gone";
+    let removed = "Removed subscription wiring/refunded because its Subscription was deleted";
     system.wait_event(&writer, "SubscriptionRemoved", removed).await?;
     shop.apply(&stream("refunds", "")).await?;
-    let kept = "the records of an earlier Stream of this name are in it";
+    let kept = "adopted the records of a previous Stream";
     shop.wait_condition(REFUNDS, "Programmed", "True/Reattached", kept).await?;
-    shop.wait_event(&shop.uid(REFUNDS).await?, "StreamReattached", "were found and are kept")
+    shop.wait_event(&shop.uid(REFUNDS).await?, "StreamReattached", "Adopted the records")
         .await?;
     shop.delete().await
 }
@@ -123,7 +123,7 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     shop.wait_ready(&[ORDERS, PROJECTOR]).await?;
     shop.wait_condition(PROJECTOR, "Delivering", "False/Paused", "spec.state is Paused").await?;
     shop.patch(PROJECTOR, r#"{"spec": {"state": "Active"}}"#).await?;
-    let annotation = "name it in the pods' annotation";
+    let annotation = "annotation of the Pods";
     shop.wait_condition(PROJECTOR, "Delivering", "False/NoConsumers", annotation).await?;
 
     run("deaf", "orders-projector").await?;
@@ -133,7 +133,7 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     shop.wait_event(&shop.uid("pod/mistaken").await?, "SubscriptionMissing", create).await?;
     shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"]).await?;
     shop.apply_examples(&["consumer"]).await?;
-    shop.wait_condition(PROJECTOR, "Delivering", "True/Idle", "all records are accepted").await?;
+    shop.wait_condition(PROJECTOR, "Delivering", "True/Idle", "All records have been accepted").await?;
     let reason = "--field-selector=reason=SubscriptionMissing";
     let column = "jsonpath={.items[*].involvedObject.name}";
     let pods = shop.kubectl(&["get", "events", reason, "-o", column]).await?;
@@ -199,7 +199,7 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     let named = async {
         system.kubectl(&["delete", DEFAULT, TIMEOUT]).await?;
         shop.apply_examples(&["stream"]).await?;
-        let needs = "the default Writer needs a bucket: helm upgrade pyramid <chart> ";
+        let needs = "The default Writer needs a bucket: helm upgrade pyramid <chart> ";
         shop.wait_condition(ORDERS, "Accepted", "False/NoObjectStorage", needs).await?;
         shop.wait_condition(ORDERS, "Stalled", "True/NoObjectStorage", needs).await?;
         let message = "jsonpath={.status.conditions[?(@.type=='Accepted')].message}";
@@ -226,7 +226,7 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     shop.wait_ready(&[ORDERS]).await?;
     let uid = system.uid(DEFAULT).await?;
     system
-        .wait_event(&uid, "AdoptingVolumes", "the volume that an earlier Writer of this name")
+        .wait_event(&uid, "AdoptingVolumes", "Adopting the volume of a previous Writer")
         .await?;
     let after = system.kubectl(&["get", DEFAULT, "-o", known]).await?;
     ensure!(after == before, "the cluster id changed from {before} to {after}");
