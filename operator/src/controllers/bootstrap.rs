@@ -38,7 +38,7 @@ use crate::controllers::status::DesiredCondition;
 use crate::metrics::Controller;
 use crate::settings::Settings;
 
-pub(crate) use render::place;
+pub(crate) use render::route;
 
 /// The number of ConfigMaps that are written concurrently.
 const CONCURRENCY: u16 = 2;

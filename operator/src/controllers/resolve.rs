@@ -118,12 +118,9 @@ fn permits(stream: &Stream, subscription: &Subscription) -> bool {
         .filter(|entry| entry.namespace_from(&own) == namespace)
         .map(|entry| entry.service_account.as_str())
         .collect();
-    accounts.contains(ANY_ACCOUNT)
-        || subscription
-            .spec
-            .service_accounts
-            .as_ref()
-            .is_some_and(|names| names.iter().all(|name| accounts.contains(name.as_str())))
+    let is_listed = |name: &String| accounts.contains(name.as_str());
+    let names = subscription.spec.service_accounts.as_ref();
+    accounts.contains(ANY_ACCOUNT) || names.is_some_and(|names| names.iter().all(is_listed))
 }
 
 impl Streams for Cache {

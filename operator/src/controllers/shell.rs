@@ -81,10 +81,11 @@ pub(super) async fn run<K>(
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
-fn error_policy<K>(object: Arc<K>, error: &Error, cache: Arc<Cache>) -> Action
-where
-    K: Resource<DynamicType = ()>,
-{
+fn error_policy<K: Resource<DynamicType = ()>>(
+    object: Arc<K>,
+    error: &Error,
+    cache: Arc<Cache>,
+) -> Action {
     let name = retry_key(&*object);
     let wait = cache.retries.failed(&name, error.failure());
     tracing::warn!(name, ?wait, error = error_chain(error), "reconciliation failed, retrying");
@@ -137,7 +138,7 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
 ) -> Result<Action, Error> {
     let text = format!("Invalid spec: {error}");
     let accepted = DesiredCondition::new(accepted_type, False, reasons::INVALID_SPEC, text);
-    let verdicts = [
+    let desired = [
         accepted.of(types::READY),
         DesiredCondition { status: True, ..accepted.of(types::STALLED) },
         DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, "The spec is invalid"),
@@ -147,10 +148,10 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
     let namespace = object.namespace().unwrap_or_default();
     let current = status::read::<K>(client, &namespace, &object.name_any()).await;
     let (status, conditions) = current.map_err(Error::kube("read status"))?;
-    let present = CurrentStatus { object, status, conditions: &conditions };
+    let current = CurrentStatus { object, status, conditions: &conditions };
     let fields = vec![("observedGeneration", json!(object.meta().generation))];
-    let update = StatusUpdate { manager: MANAGER, fields, types: owned, verdicts: &verdicts };
-    status::write(client, &present, &update).await.map_err(Error::kube("update status"))?;
+    let update = StatusUpdate { manager: MANAGER, fields, types: owned, desired: &desired };
+    status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
     Ok(Action::requeue(cache.context.settings.waits.resync()))
 }
 
@@ -171,12 +172,12 @@ pub(super) fn with_summary(
     programmed: DesiredCondition,
     ready: DesiredCondition,
 ) -> Vec<DesiredCondition> {
-    let failing = [&accepted, &programmed].into_iter().find(|condition| condition.status != True);
+    let failing = [&accepted, &programmed].into_iter().find(|c| c.status != True);
     let ready = availability.ready_blocker(&accepted, &programmed).unwrap_or(ready);
     let stalled = Some(failing.unwrap_or(&ready))
         .filter(|condition| {
             condition.status == False && STALLED_REASONS.contains(&condition.reason)
         })
-        .map(|condition| DesiredCondition { status: True, ..condition.of(types::STALLED) });
+        .map(|c| DesiredCondition { status: True, ..condition.of(types::STALLED) });
     [ready, accepted, programmed].into_iter().chain(stalled).collect()
 }

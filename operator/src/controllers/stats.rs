@@ -38,6 +38,7 @@ use crate::controllers::resolve::resolve;
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate, log_time};
 use crate::controllers::subscription::is_paused;
 use crate::metrics::Controller;
+use crate::writer_client::AdminError;
 
 /// The number of Writers that are cleaned up concurrently.
 const CONCURRENCY: usize = 8;
@@ -381,24 +382,22 @@ async fn write_stream(
 }
 
 /// Writes statistics to an object's status if they have changed and the throttle allows it.
-async fn write_stats<K>(
+async fn write_stats<K: Resource<DynamicType = ()>>(
     cache: &Cache,
     throttle: &mut WriteThrottle,
     object: &K,
     status: Value,
     fields: Vec<(&'static str, Value)>,
-) where
-    K: Resource<DynamicType = ()>,
-{
+) {
     let uid = object.uid().unwrap_or_default();
     if object.meta().deletion_timestamp.is_some() || !throttle.is_due(&uid) {
         return;
     }
-    let present = CurrentStatus { object, status, conditions: &[] };
-    let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &[], verdicts: &[] };
-    if status::differs(&present, &update) {
+    let current = CurrentStatus { object, status, conditions: &[] };
+    let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &[], desired: &[] };
+    if status::differs(&current, &update) {
         throttle.take(&uid).await;
-        let written = status::write(&cache.context.client, &present, &update).await;
+        let written = status::write(&cache.context.client, &current, &update).await;
         log_failure(written, &object.namespace().unwrap_or_default(), &object.name_any());
     }
 }
@@ -422,10 +421,10 @@ async fn write_subscription(
     let uid = subscription.uid().unwrap_or_default();
     let status = subscription.status.as_ref();
     let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-    let present = CurrentStatus { object: subscription, status: json!(status), conditions };
+    let current = CurrentStatus { object: subscription, status: json!(status), conditions };
     let full_name = format!("{own}/{}", subscription.name_any());
     let resolution = resolve(subscription, cache);
-    let (fields, verdict) = match resolution.writer().map(|writer| reports.get(writer)) {
+    let (fields, condition) = match resolution.writer().map(|writer| reports.get(writer)) {
         Some(Some(Some(pushers))) => {
             let delivery = delivery(&full_name, is_paused(subscription), pushers);
             (delivery_fields(&delivery), delivery.delivering)
@@ -434,28 +433,29 @@ async fn write_subscription(
         Some(Some(None)) => {
             let text = "The Writer is not responding";
             let reason = reasons::ADMIN_UNREACHABLE;
-            let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reason, text);
-            (previous_fields(&present.status), verdict)
+            let condition = DesiredCondition::new(types::DELIVERING, Unknown, reason, text);
+            (previous_fields(&current.status), condition)
         }
         Some(None) | None => {
             let text = "Waiting for pusher reports";
-            let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
-            (previous_fields(&Value::Null), verdict)
+            let condition =
+                DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
+            (previous_fields(&Value::Null), condition)
         }
     };
     let old = find(conditions, types::DELIVERING);
     let is_transition = old.is_none_or(|old| {
-        old.status != verdict.status.as_str()
-            || old.reason != verdict.reason
+        old.status != condition.status.as_str()
+            || old.reason != condition.reason
             || old.observed_generation != subscription.metadata.generation
     });
-    let verdicts = [verdict];
+    let desired = [condition];
     let types = &[types::DELIVERING];
-    let update = StatusUpdate { manager: STATS_MANAGER, fields, types, verdicts: &verdicts };
+    let update = StatusUpdate { manager: STATS_MANAGER, fields, types, desired: &desired };
     // Condition transitions are written immediately. Statistics wait for the throttle.
-    if (is_transition || throttle.is_due(&uid)) && status::differs(&present, &update) {
+    if (is_transition || throttle.is_due(&uid)) && status::differs(&current, &update) {
         throttle.take(&uid).await;
-        let written = status::write(&cache.context.client, &present, &update).await;
+        let written = status::write(&cache.context.client, &current, &update).await;
         log_failure(written, &own, &subscription.name_any());
     }
 }

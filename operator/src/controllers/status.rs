@@ -41,7 +41,7 @@ pub(crate) struct StatusUpdate<'a> {
     /// The condition types that the manager owns.
     pub(crate) types: &'a [&'static str],
     /// The desired conditions. Owned types that are not listed here are removed.
-    pub(crate) verdicts: &'a [DesiredCondition],
+    pub(crate) desired: &'a [DesiredCondition],
 }
 
 /// An object and its current status.
@@ -54,37 +54,31 @@ pub(crate) struct CurrentStatus<'a, K> {
 
 /// Applies `update` if it changes the status, and returns whether it did. It is not an error if the
 /// object has been deleted or replaced.
-pub(crate) async fn write<K>(
+pub(crate) async fn write<K: Resource<DynamicType = ()>>(
     client: &kube::Client,
-    present: &CurrentStatus<'_, K>,
+    current: &CurrentStatus<'_, K>,
     update: &StatusUpdate<'_>,
-) -> Result<bool, kube::Error>
-where
-    K: Resource<DynamicType = ()>,
-{
-    let Some(status) = changed(present, update, now()) else { return Ok(false) };
+) -> Result<bool, kube::Error> {
+    let Some(status) = changed(current, update, now()) else { return Ok(false) };
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
-        "metadata": { "name": present.object.name_any(), "uid": present.object.uid() },
+        "metadata": { "name": current.object.name_any(), "uid": current.object.uid() },
         "status": status,
     });
-    let api = api::<K>(client, &present.object.namespace().unwrap_or_default());
+    let api = api::<K>(client, &current.object.namespace().unwrap_or_default());
     let params = PatchParams::apply(update.manager).force();
-    let done = api.patch_status(&present.object.name_any(), &params, &Patch::Apply(&patch)).await;
+    let done = api.patch_status(&current.object.name_any(), &params, &Patch::Apply(&patch)).await;
     done.map(|_| true).or_else(ignore_gone)
 }
 
 /// Reads the status and conditions of an object without decoding its spec. Both are empty if the
 /// object does not exist.
-pub(crate) async fn read<K>(
+pub(crate) async fn read<K: Resource<DynamicType = ()>>(
     client: &kube::Client,
     namespace: &str,
     name: &str,
-) -> Result<(Value, Vec<Condition>), kube::Error>
-where
-    K: Resource<DynamicType = ()>,
-{
+) -> Result<(Value, Vec<Condition>), kube::Error> {
     let found = api::<K>(client, namespace).get_opt(name).await?;
     Ok(found.map(split_status).unwrap_or_default())
 }
@@ -96,11 +90,11 @@ fn split_status(mut found: DynamicObject) -> (Value, Vec<Condition>) {
 }
 
 /// Returns whether applying `update` would change the status.
-pub(crate) fn differs<K>(present: &CurrentStatus<'_, K>, update: &StatusUpdate<'_>) -> bool
-where
-    K: Resource<DynamicType = ()>,
-{
-    changed(present, update, now()).is_some()
+pub(crate) fn differs<K: Resource<DynamicType = ()>>(
+    current: &CurrentStatus<'_, K>,
+    update: &StatusUpdate<'_>,
+) -> bool {
+    changed(current, update, now()).is_some()
 }
 
 fn now() -> Time {
@@ -115,14 +109,15 @@ pub(crate) fn log_time(ms: u64) -> Option<Time> {
 }
 
 /// Returns the status to apply, or `None` if nothing would change.
-fn changed<K>(present: &CurrentStatus<'_, K>, update: &StatusUpdate<'_>, now: Time) -> Option<Value>
-where
-    K: Resource<DynamicType = ()>,
-{
-    let generation = present.object.meta().generation.unwrap_or_default();
-    let observation = Observation { previous: present.conditions, generation, now };
+fn changed<K: Resource<DynamicType = ()>>(
+    current: &CurrentStatus<'_, K>,
+    update: &StatusUpdate<'_>,
+    now: Time,
+) -> Option<Value> {
+    let generation = current.object.meta().generation.unwrap_or_default();
+    let observation = Observation { previous: current.conditions, generation, now };
     let conditions: Vec<Condition> = update
-        .verdicts
+        .desired
         .iter()
         .map(|condition| {
             observation.condition(
@@ -136,21 +131,18 @@ where
     let same_conditions = update
         .types
         .iter()
-        .all(|r#type| find(present.conditions, r#type) == find(&conditions, r#type));
+        .all(|r#type| find(current.conditions, r#type) == find(&conditions, r#type));
     let same_fields = update
         .fields
         .iter()
-        .all(|(name, value)| present.status.get(name).unwrap_or(&Value::Null) == value);
+        .all(|(name, value)| current.status.get(name).unwrap_or(&Value::Null) == value);
     if same_conditions && same_fields {
         return None;
     }
     // Omitting a field removes it, whereas a null would be stored and owned by this manager.
-    let mut status: Map<String, Value> = update
-        .fields
-        .iter()
-        .filter(|(_, value)| !value.is_null())
-        .map(|(name, value)| ((*name).to_owned(), value.clone()))
-        .collect();
+    let fields = update.fields.iter().filter(|(_, value)| !value.is_null());
+    let mut status: Map<_, _> =
+        fields.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     if !conditions.is_empty() {
         status.insert("conditions".to_owned(), json!(conditions));
     }
@@ -158,10 +150,10 @@ where
 }
 
 /// Returns an untyped API for `K`, which also works for objects that cannot be decoded.
-pub(crate) fn api<K>(client: &kube::Client, namespace: &str) -> Api<DynamicObject>
-where
-    K: Resource<DynamicType = ()>,
-{
+pub(crate) fn api<K: Resource<DynamicType = ()>>(
+    client: &kube::Client,
+    namespace: &str,
+) -> Api<DynamicObject> {
     Api::namespaced_with(client.clone(), namespace, &ApiResource::erase::<K>(&()))
 }
 
@@ -214,16 +206,16 @@ status:
         stream: &Stream,
         fields: Vec<(&'static str, Value)>,
         owned: &[&'static str],
-        verdicts: &[DesiredCondition],
+        desired: &[DesiredCondition],
     ) -> Option<Value> {
         let status = stream.status.as_ref().unwrap();
-        let present = CurrentStatus {
+        let current = CurrentStatus {
             object: stream,
             status: serde_json::to_value(status).unwrap(),
             conditions: &status.conditions,
         };
-        let update = StatusUpdate { manager: "m", fields, types: owned, verdicts };
-        changed(&present, &update, time("2030-02-02T00:00:00Z"))
+        let update = StatusUpdate { manager: "m", fields, types: owned, desired };
+        changed(&current, &update, time("2030-02-02T00:00:00Z"))
     }
 
     fn ready(status: ConditionStatus) -> DesiredCondition {
@@ -280,11 +272,11 @@ status:
         let (status, conditions) = split_status(serde_json::from_value(found).unwrap());
         let again = |ready_status| {
             let object = &stream();
-            let present = CurrentStatus { object, status: status.clone(), conditions: &conditions };
-            let verdicts = &[ready(ready_status)];
+            let current = CurrentStatus { object, status: status.clone(), conditions: &conditions };
+            let desired = &[ready(ready_status)];
             let fields = vec![("observedGeneration", json!(3))];
-            let update = StatusUpdate { manager: "m", fields, types: &[types::READY], verdicts };
-            changed(&present, &update, time("2030-02-02T00:00:00Z"))
+            let update = StatusUpdate { manager: "m", fields, types: &[types::READY], desired };
+            changed(&current, &update, time("2030-02-02T00:00:00Z"))
         };
         assert_eq!(again(False), None);
         assert!(again(True).is_some());

@@ -55,13 +55,8 @@ async fn reconcile(
 ) -> Result<Action, Error> {
     match &guarded.0 {
         Ok(stream) => {
-            shell::track(
-                &cache,
-                Controller::Stream,
-                stream,
-                Reconciliation::new(&cache, stream).run(),
-            )
-            .await
+            let reconciliation = Reconciliation::new(&cache, stream).run();
+            shell::track(&cache, Controller::Stream, stream, reconciliation).await
         }
         Err(invalid) => {
             shell::report_invalid(&cache, &guarded, &invalid.error, types::ACCEPTED, &TYPES).await
@@ -109,22 +104,18 @@ impl<'a> Reconciliation<'a> {
             match &decision.step {
                 Step::LookUp(writer) => {
                     self.lookup = shell::look_up(self.cache, writer, &self.name).await;
-                    continue;
                 }
                 Step::ReadNamespace => {
                     self.namespace_uid = Some(self.read_namespace_uid().await?);
-                    continue;
                 }
                 Step::Put { writer, put, is_drift } => {
                     let done = self.put(writer, put, *is_drift).await;
                     self.refresh_lookup(writer, done).await;
-                    continue;
                 }
                 Step::Open { writer, stream_id } | Step::Close { writer, stream_id } => {
                     let closed = matches!(decision.step, Step::Close { .. });
                     let done = self.set_closed(writer, *stream_id, closed).await;
                     self.refresh_lookup(writer, done).await;
-                    continue;
                 }
                 Step::Purge { writer, stream_id } => {
                     // Persist the stream id first, because it is the only reference to the objects
@@ -135,43 +126,34 @@ impl<'a> Reconciliation<'a> {
                     }
                     let done = self.purge(writer, *stream_id).await;
                     self.refresh_lookup(writer, done).await;
-                    continue;
                 }
-                Step::Idle
-                | Step::Requeue
+                Step::Idle => {
+                    self.write(&decision).await?;
+                    // An idle Stream is woken by watch events, so a periodic resync is enough.
+                    let resync = with_jitter(&retry_key(self.stream), 0, waits.resync());
+                    return Ok(Action::requeue(self.availability.requeue_after(resync)));
+                }
+                Step::Requeue
                 | Step::Retry
                 | Step::Bind { .. }
                 | Step::CreateDefault(_)
                 | Step::AddFinalizer
                 | Step::RemoveFinalizer
-                | Step::ReleaseWithout(_) => {}
+                | Step::ReleaseWithout(_) => {
+                    self.write(&decision).await?;
+                    self.act(decision.step).await?;
+                    break;
+                }
             }
-            self.write(&decision).await?;
-            // An idle Stream is woken by watch events, so a periodic resync is enough.
-            let wait = if decision.step == Step::Idle {
-                self.availability.requeue_after(with_jitter(
-                    &retry_key(self.stream),
-                    0,
-                    waits.resync(),
-                ))
-            } else {
-                waits.progress()
-            };
-            self.act(decision.step).await?;
-            return Ok(Action::requeue(wait));
         }
         Ok(Action::requeue(waits.progress()))
     }
 
     fn decide(&self) -> Decision {
         let Self { cache, stream, namespace, .. } = self;
-        let writers: Vec<Arc<Writer>> = cache
-            .stores
-            .writers
-            .state()
-            .iter()
-            .filter_map(|guarded| guarded.0.as_ref().ok().cloned().map(Arc::new))
-            .collect();
+        let writers = cache.stores.writers.state();
+        let writers: Vec<_> =
+            writers.iter().filter_map(|guarded| guarded.0.clone().ok().map(Arc::new)).collect();
         let full_name = self.name.to_string();
         let bound = WriterName::bound_to(stream).map(|name| name.to_string());
         let bootstrap = cache.bootstrap_of(namespace);
@@ -265,7 +247,7 @@ impl<'a> Reconciliation<'a> {
     async fn write(&self, decision: &Decision) -> Result<(), Error> {
         let stream = self.stream;
         let status = stream.status.as_ref();
-        let present = CurrentStatus {
+        let current = CurrentStatus {
             object: stream,
             status: json!(status),
             conditions: status.map(|status| &*status.conditions).unwrap_or_default(),
@@ -275,8 +257,8 @@ impl<'a> Reconciliation<'a> {
             ("streamID", decision.stream_id.map_or(Value::Null, |id| json!(id.to_string()))),
         ];
         let update =
-            StatusUpdate { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
-        let written = status::write(&self.cache.context.client, &present, &update).await;
+            StatusUpdate { manager: MANAGER, fields, types: &TYPES, desired: &decision.desired };
+        let written = status::write(&self.cache.context.client, &current, &update).await;
         written.map(|_| ()).map_err(Error::kube("update status"))
     }
 
@@ -288,10 +270,9 @@ impl<'a> Reconciliation<'a> {
             Step::RemoveFinalizer => self.patch_finalizers(false).await,
             Step::ReleaseWithout(writer) => {
                 if self.exists(&writer).await? {
-                    Ok(())
-                } else {
-                    self.patch_finalizers(false).await
+                    return Ok(());
                 }
+                self.patch_finalizers(false).await
             }
             Step::Retry => match &self.lookup {
                 Lookup::Failed(error) => Err(Error::Writer(error.clone())),
@@ -408,12 +389,7 @@ fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
     let place = stream.finalizers().iter().position(|name| name == finalizer::PURGE_STREAM);
     let change = match (add, place) {
         (true, None) => {
-            let list: Vec<&str> = stream
-                .finalizers()
-                .iter()
-                .map(String::as_str)
-                .chain([finalizer::PURGE_STREAM])
-                .collect();
+            let list = [stream.finalizers(), &[finalizer::PURGE_STREAM.to_owned()]].concat();
             let path = path(&["metadata", "finalizers"]);
             PatchOperation::Add(AddOperation { path, value: json!(list) })
         }

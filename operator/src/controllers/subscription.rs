@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::decide::{Decision, Observed, Step, decide};
 use crate::context::{MANAGER, STATS_MANAGER};
-use crate::controllers::bootstrap::place;
+use crate::controllers::bootstrap::route;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
@@ -135,17 +135,13 @@ impl<'a> Reconciliation<'a> {
         let Self { cache, subscription, resolution, .. } = self;
         let writer = resolution.writer();
         let is_writer = |other: &&WriterTarget| Some(&other.name) == writer;
-        let former: Vec<WriterTarget> = cache
-            .declarations
-            .holders(&self.bootstrapped, &self.name)
-            .into_iter()
-            .filter(|other| !is_writer(other))
-            .cloned()
-            .collect();
+        let holders = cache.declarations.holders(&self.bootstrapped, &self.name);
+        let former: Vec<_> =
+            holders.into_iter().filter(|other| !is_writer(other)).cloned().collect();
         let bootstrap = cache.bootstrap_of(&self.name.namespace);
         let named =
             bootstrap.as_ref().and_then(|bootstrap| bootstrap.subscriptions.get(&self.name.name));
-        let wanted = writer.and_then(|writer| place(subscription, writer));
+        let wanted = writer.and_then(|writer| route(subscription, writer));
         let namespace_uid = cache.namespace_uid(&self.name.namespace);
         decide(&Observed {
             subscription,
@@ -197,24 +193,25 @@ impl<'a> Reconciliation<'a> {
         let subscription = self.subscription;
         let status = subscription.status.as_ref();
         let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-        let present = CurrentStatus { object: subscription, status: json!(status), conditions };
+        let current = CurrentStatus { object: subscription, status: json!(status), conditions };
         let fields = vec![
             ("observedGeneration", json!(subscription.metadata.generation)),
             ("streamCount", json!(decision.stream_count)),
         ];
         let update =
-            StatusUpdate { manager: MANAGER, fields, types: &TYPES, verdicts: &decision.verdicts };
+            StatusUpdate { manager: MANAGER, fields, types: &TYPES, desired: &decision.desired };
         let client = &self.cache.context.client;
-        status::write(client, &present, &update).await.map_err(Error::kube("update status"))?;
+        status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
         // The statistics controller owns `Delivering` but runs later. Initialize it on that
         // controller's behalf, so that all conditions exist after the first reconciliation.
         if find(conditions, types::DELIVERING).is_none() {
             let text = "Waiting for pusher reports";
-            let verdict = DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
-            let (types, verdicts) = (&[types::DELIVERING], &[verdict]);
+            let condition =
+                DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
+            let (types, desired) = (&[types::DELIVERING], &[condition]);
             let update =
-                StatusUpdate { manager: STATS_MANAGER, fields: Vec::new(), types, verdicts };
-            status::write(client, &present, &update).await.map_err(Error::kube("update status"))?;
+                StatusUpdate { manager: STATS_MANAGER, fields: Vec::new(), types, desired };
+            status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
         }
         Ok(())
     }

@@ -4,7 +4,6 @@
 //! ([`plan`](mod@plan)) and executes it ([`act`]). When no step is left, it updates the [`status`].
 
 mod act;
-
 mod children;
 #[cfg(test)]
 mod fixture;
@@ -32,6 +31,7 @@ use parking_lot::Mutex;
 use pyramid_crds::condition::ConditionStatus::{False, True};
 use pyramid_crds::condition::{Observation, reasons, types};
 use pyramid_crds::{Writer, label};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock as _, Entropy, SystemClock, SystemEntropy};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep};
@@ -162,7 +162,7 @@ pub(crate) async fn run(
         .run(reconcile, error_policy, reconciler)
         .for_each(|result| async move {
             if let Err(error) = result {
-                let error = pyramid_protocol::text::error_chain(&error);
+                let error = error_chain(&error);
                 tracing::debug!(error, "Writer controller error, retrying");
             }
         })
@@ -211,15 +211,14 @@ async fn reconcile(found: Arc<Guarded>, reconciler: Arc<Reconciler>) -> Result<A
     };
     let metrics = &reconciler.context.metrics;
     metrics.reconciled(metrics::Controller::Writer, result.is_ok(), start.elapsed());
-    match result {
-        Err(error) if error.is_namespace_terminating() => Ok(reconciler.requeue(&Step::Deleted)),
-        result => {
-            if result.is_ok() {
-                reconciler.state.lock().failures.remove(&key);
-            }
-            result
+    match &result {
+        Ok(_) => {
+            reconciler.state.lock().failures.remove(&key);
         }
+        Err(error) if error.is_namespace_terminating() => return Ok(Action::await_change()),
+        Err(_) => {}
     }
+    result
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
@@ -242,7 +241,7 @@ fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>)
         wait = wait.min(reconciler.context.settings.waits.stats());
     }
     let wait = jittered(wait, &SystemEntropy);
-    let error = pyramid_protocol::text::error_chain(error);
+    let error = error_chain(error);
     tracing::warn!(namespace, name, ?wait, error, "Writer reconciliation failed, retrying");
     Action::requeue(wait)
 }
@@ -312,7 +311,7 @@ impl Reconciler {
                     let step = refused.map_or(step, Step::Stall);
                     let written = self.update_status(parent, &live, &observed, &step, key).await;
                     if let Err(write_error) = written {
-                        let error = pyramid_protocol::text::error_chain(&write_error);
+                        let error = error_chain(&write_error);
                         tracing::warn!(namespace, name, error, "failed to update Writer status");
                     }
                 }
@@ -354,29 +353,14 @@ impl Reconciler {
     /// Returns when to reconcile again if no watch event arrives.
     fn requeue(&self, step: &Step) -> Action {
         let waits = self.context.settings.waits;
-        let wait = match step {
-            // No watch reports changes in the reachability of the bucket, in referenced Secrets, or
-            // in the rollout of another Writer.
-            Step::Stable | Step::Stall(_) | Step::Wait(WaitFor::Rollout { .. }) => waits.stats(),
-            Step::Deleted => return Action::await_change(),
-            Step::Wait(_)
-            | Step::AddFinalizer
-            | Step::RemoveFinalizer
-            | Step::AssignClusterId { .. }
-            | Step::AdoptCluster { .. }
-            | Step::CreateKek
-            | Step::ApplyTls
-            | Step::ApplyChildren
-            | Step::Bootstrap { .. }
-            | Step::Recover { .. }
-            | Step::ClearRecoveryApproval
-            | Step::RecordMember { .. }
-            | Step::StampClaim { .. }
-            | Step::GrowClaim { .. }
-            | Step::EvictPod { .. }
-            | Step::DeleteSet { .. }
-            | Step::DeleteClaim { .. } => waits.progress(),
-        };
+        if step == &Step::Deleted {
+            return Action::await_change();
+        }
+        // No watch reports changes in the reachability of the bucket, in referenced Secrets, or in
+        // the rollout of another Writer, so idle Writers are polled.
+        let is_idle =
+            matches!(step, Step::Stable | Step::Stall(_) | Step::Wait(WaitFor::Rollout { .. }));
+        let wait = if is_idle { waits.stats() } else { waits.progress() };
         Action::requeue(jittered(wait, &SystemEntropy))
     }
 
@@ -609,13 +593,9 @@ mod tests {
                 let [status] = &*reported else { panic!("{code}: {reported:?}") };
                 assert!(failed);
                 let conditions = status["conditions"].as_array().unwrap();
-                let ready =
-                    conditions.iter().find(|condition| condition["type"] == "Ready").unwrap();
+                let ready = conditions.iter().find(|c| c["type"] == "Ready").unwrap();
                 assert_eq!((&ready["status"], &ready["reason"]), (&json!("False"), &json!(reason)));
-                assert!(
-                    conditions.iter().all(|condition| condition["type"] != "Stalled"),
-                    "{conditions:?}"
-                );
+                assert!(conditions.iter().all(|c| c["type"] != "Stalled"), "{conditions:?}");
             }
         }
     }
@@ -635,8 +615,7 @@ mod tests {
             let absent = || (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}));
             if is("/writers/billing/status") {
                 let conditions = sent["status"]["conditions"].as_array().unwrap();
-                let progressing =
-                    conditions.iter().find(|condition| condition["type"] == "Progressing").unwrap();
+                let progressing = conditions.iter().find(|c| c["type"] == "Progressing").unwrap();
                 self.history.push(progressing["reason"].as_str().unwrap().to_owned());
                 self.writer["status"] = sent["status"].clone();
                 (200, self.writer.clone())

@@ -59,15 +59,15 @@ pub(crate) fn render(
     }
     for (subscription, name) in subscriptions {
         let Some(entry) = writers.get(name) else { continue };
-        let Some(place) = place(subscription, name) else { continue };
+        let Some(route) = route(subscription, name) else { continue };
         bootstrap.writers.insert(name.to_string(), address(name, entry, domain));
-        bootstrap.subscriptions.insert(subscription.name_any(), place);
+        bootstrap.subscriptions.insert(subscription.name_any(), route);
     }
     bootstrap
 }
 
 /// Returns the Subscription's entry, or `None` if its port is out of range.
-pub(crate) fn place(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
+pub(crate) fn route(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
     let port = u16::try_from(subscription.spec.target.port).ok()?;
     Some(SubscriptionRoute { writer: writer.to_string(), port })
 }
@@ -120,10 +120,10 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
             writers.insert(writer);
         }
     }
-    for (name, place) in &before.subscriptions {
+    for (name, route) in &before.subscriptions {
         if unresolved.subscriptions.contains(name) && !now.subscriptions.contains_key(name) {
-            now.subscriptions.insert(name.clone(), place.clone());
-            writers.insert(place.writer.as_str());
+            now.subscriptions.insert(name.clone(), route.clone());
+            writers.insert(route.writer.as_str());
         }
     }
     for writer in writers {
@@ -152,9 +152,9 @@ pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap 
     let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
     let remaining = capacity.saturating_sub(bootstrap.to_json().len() + MAPS_BYTES);
     let mut fitted = Packer { bootstrap, addresses: writers, remaining };
-    for (name, place) in subscriptions {
-        if fitted.admit(&place.writer, entry_len(&name, &place)) {
-            fitted.bootstrap.subscriptions.insert(name, place);
+    for (name, route) in subscriptions {
+        if fitted.admit(&route.writer, entry_len(&name, &route)) {
+            fitted.bootstrap.subscriptions.insert(name, route);
         }
     }
     let mut namespaces: Vec<_> = by_namespace(streams).into_iter().collect();
@@ -297,12 +297,12 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             object_store_ca: Some("PEM".into()),
             object_store_http: false,
         };
-        let place = SubscriptionRoute { writer: "pyramid-system/b".into(), port: 6000 };
+        let route = SubscriptionRoute { writer: "pyramid-system/b".into(), port: 6000 };
         let expected = Bootstrap {
             trust_domain: "td".into(),
             issuer: "pyramid-operator.pyramid-system.svc.k8s.test:8443".into(),
             writers: [("pyramid-system/a".into(), a), ("pyramid-system/b".into(), b)].into(),
-            subscriptions: [("projector".into(), place)].into(),
+            subscriptions: [("projector".into(), route)].into(),
             streams: [("shop/orders".into(), "pyramid-system/a".into())].into(),
             omitted: 0,
         };
@@ -336,9 +336,9 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
 
     #[test]
     fn out_of_range_port_has_no_route() {
-        let place = |port| place(&subscription(port), &name("a")).map(|place| place.port);
-        assert_eq!(place(65_535), Some(65_535));
-        assert_eq!(place(65_536), None);
+        let route = |port| route(&subscription(port), &name("a")).map(|route| route.port);
+        assert_eq!(route(65_535), Some(65_535));
+        assert_eq!(route(65_536), None);
     }
 
     fn address(replica: &str) -> WriterAddress {
@@ -349,7 +349,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         }
     }
 
-    fn place_at(port: u16) -> SubscriptionRoute {
+    fn route_at(port: u16) -> SubscriptionRoute {
         SubscriptionRoute { writer: "a/w".to_owned(), port }
     }
 
@@ -364,14 +364,14 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
             subscriptions: ["gone", "kept", "expected a completed lookup"]
-                .map(|s| (s.to_owned(), place_at(1)))
+                .map(|s| (s.to_owned(), route_at(1)))
                 .into(),
             ..Bootstrap::default()
         };
         let mut now = Bootstrap {
             writers: [("a/w".to_owned(), address("w:2"))].into(),
             streams: [("s/known".to_owned(), "a/w".to_owned())].into(),
-            subscriptions: [("expected a completed lookup".to_owned(), place_at(2))].into(),
+            subscriptions: [("expected a completed lookup".to_owned(), route_at(2))].into(),
             ..Bootstrap::default()
         };
         let unresolved = Unresolved {
@@ -386,8 +386,8 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
             subscriptions: [
-                ("kept".to_owned(), place_at(1)),
-                ("expected a completed lookup".to_owned(), place_at(2)),
+                ("kept".to_owned(), route_at(1)),
+                ("expected a completed lookup".to_owned(), route_at(2)),
             ]
             .into(),
             ..Bootstrap::default()
@@ -452,10 +452,10 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
         let mut all =
             bootstrap(others.chain([stream_in_w("zoo/bills"), stream_in_w("shop/orders")]));
-        let place = SubscriptionRoute { writer: "a/w".to_owned(), port: 1 };
-        all.subscriptions.insert("projector".to_owned(), place.clone());
+        let route = SubscriptionRoute { writer: "a/w".to_owned(), port: 1 };
+        all.subscriptions.insert("projector".to_owned(), route.clone());
         let fitted = fit_into(all, "shop", capacity);
-        assert_eq!(fitted.subscriptions, [("projector".to_owned(), place)].into());
+        assert_eq!(fitted.subscriptions, [("projector".to_owned(), route)].into());
         for stream in ["shop/orders", "zoo/bills"] {
             assert_eq!(fitted.writer_of(stream), Some("a/w"), "{stream}");
         }

@@ -109,9 +109,8 @@ impl Availability {
         // This condition stays Unknown while there is no leader, even if `Ready` flips between
         // False and Unknown.
         let bucket = find(conditions, types::OBJECT_STORAGE_READY);
-        let bucket = bucket.filter(|condition| condition.status == Unknown.as_str());
-        let since =
-            ready.into_iter().chain(bucket).map(|condition| condition.last_transition_time.0).min();
+        let bucket = bucket.filter(|c| c.status == Unknown.as_str());
+        let since = ready.into_iter().chain(bucket).map(|c| c.last_transition_time.0).min();
         // A time in the future is caused by clock skew.
         let elapsed = Duration::try_from(now.duration_since(since.unwrap_or(now)));
         let remaining = RESTART_MAX.saturating_sub(elapsed.unwrap_or_default());
@@ -133,7 +132,7 @@ impl Availability {
         accepted: &DesiredCondition,
         programmed: &DesiredCondition,
     ) -> Option<DesiredCondition> {
-        let failing = [accepted, programmed].into_iter().find(|condition| condition.status != True);
+        let failing = [accepted, programmed].into_iter().find(|c| c.status != True);
         let is_own = accepted.status != True || programmed.status == False;
         match self {
             Self::Down(text) if !is_own => {
@@ -143,7 +142,7 @@ impl Availability {
                 Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
             }
             Self::Up | Self::Restarting(_) | Self::Down(_) | Self::Unreachable(_) => {
-                failing.map(|condition| condition.of(types::READY))
+                failing.map(|c| c.of(types::READY))
             }
         }
     }

@@ -100,16 +100,16 @@ fn delivering(
     worst: &BTreeMap<&str, Report<'_>>,
     lag: u64,
 ) -> DesiredCondition {
-    let verdict = |status, reason, text: String| {
+    let condition = |status, reason, text: String| {
         DesiredCondition::new(types::DELIVERING, status, reason, text)
     };
     if is_paused {
-        return verdict(False, reasons::PAUSED, "spec.state is Paused".to_owned());
+        return condition(False, reasons::PAUSED, "spec.state is Paused".to_owned());
     }
     if has_no_pushers {
         let text = "No pusher is connected; add the Subscription to the pyramid.dev/subscriptions \
              annotation of the Pods";
-        return verdict(False, reasons::NO_CONSUMERS, text.to_owned());
+        return condition(False, reasons::NO_CONSUMERS, text.to_owned());
     }
     let describe = |name: &str, report: &Report<'_>| {
         format!("Stream {name} in pod {}: {}", report.pod, report.report.message)
@@ -118,16 +118,16 @@ fn delivering(
         .iter()
         .find_map(|(name, report)| Some((halt(report.report.state())?, describe(name, report))));
     if let Some((reason, text)) = halted {
-        return verdict(False, reason, text);
+        return condition(False, reason, text);
     }
     let retrying = worst.iter().find(|(_, report)| report.report.state() == PushState::Retrying);
     if let Some((name, entry)) = retrying {
-        return verdict(False, reasons::CONSUMER_UNREACHABLE, describe(name, entry));
+        return condition(False, reasons::CONSUMER_UNREACHABLE, describe(name, entry));
     }
     if worst.values().all(|report| report.report.state() == PushState::Waiting) && lag == 0 {
-        return verdict(True, reasons::IDLE, "All records have been accepted".to_owned());
+        return condition(True, reasons::IDLE, "All records have been accepted".to_owned());
     }
-    verdict(True, reasons::DELIVERING, "Records are being delivered".to_owned())
+    condition(True, reasons::DELIVERING, "Records are being delivered".to_owned())
 }
 
 /// Returns the condition reason if `state` is a halt.
@@ -180,8 +180,8 @@ mod tests {
     }
 
     fn outcome(pushers: &[pb::AttachedPusher], is_paused: bool) -> (ConditionStatus, &'static str) {
-        let verdict = delivery("shop/s", is_paused, pushers).delivering;
-        (verdict.status, verdict.reason)
+        let condition = delivery("shop/s", is_paused, pushers).delivering;
+        (condition.status, condition.reason)
     }
 
     #[test]

@@ -176,10 +176,10 @@ fn reference(ObjectKey { kind, namespace, name }: &ObjectKey) -> ObjectReference
     }
 }
 
-async fn live<K>(cache: &Cache, name: &ObjectKey) -> Result<LiveObject, kube::Error>
-where
-    K: Resource<DynamicType = ()>,
-{
+async fn live<K: Resource<DynamicType = ()>>(
+    cache: &Cache,
+    name: &ObjectKey,
+) -> Result<LiveObject, kube::Error> {
     let api = status::api::<K>(&cache.context.client, &name.namespace);
     let found = api.get_opt(&name.name).await?;
     Ok(found.map_or(LiveObject::Absent, |found| present(&found, &name.namespace)))

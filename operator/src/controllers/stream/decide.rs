@@ -84,7 +84,7 @@ pub(super) enum Step {
 pub(super) struct Decision {
     pub(super) step: Step,
     pub(super) stream_id: Option<u64>,
-    pub(super) verdicts: Vec<DesiredCondition>,
+    pub(super) desired: Vec<DesiredCondition>,
 }
 
 pub(super) fn decide(state: &Observed<'_>) -> Decision {
@@ -96,7 +96,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
         let accepted = DesiredCondition::new(types::ACCEPTED, Unknown, reasons::PENDING, text);
         conditions(state, accepted, not_programmed())
     };
-    let decision = |step, verdicts| Decision { step, stream_id: known_id(stream), verdicts };
+    let decision = |step, desired| Decision { step, stream_id: known_id(stream), desired };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
     if wants_purge(stream) && !has_finalizer(stream) {
         return decision(Step::AddFinalizer, pending("Adding the purge finalizer"));
@@ -138,8 +138,8 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     let put = match put(stream, state.trust_domain) {
         Ok(put) => put,
         Err(error) => {
-            let verdicts = refused(state, reasons::INVALID_SPEC, error.to_string());
-            return decision(Step::Idle, verdicts);
+            let desired = refused(state, reasons::INVALID_SPEC, error.to_string());
+            return decision(Step::Idle, desired);
         }
     };
     let text = format!("Accepted by Writer {name}");
@@ -193,7 +193,7 @@ fn program(
     let known_id = known_id(state.stream);
     let outcome = |step, stream_id, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
-        Decision { step, stream_id, verdicts: conditions(state, accepted.clone(), programmed) }
+        Decision { step, stream_id, desired: conditions(state, accepted.clone(), programmed) }
     };
     let is_deleting = writer.metadata.deletion_timestamp.is_some();
     let Some(bootstrapped) = WriterTarget::of(writer).filter(|_| !is_deleting) else {
@@ -269,12 +269,12 @@ fn namespace_replaced(
         annotation::APPROVED_NAMESPACES,
         annotation::PURGE_STREAMS
     );
-    let verdicts = refused(state, reasons::NAMESPACE_REPLACED, text);
+    let desired = refused(state, reasons::NAMESPACE_REPLACED, text);
     let step = match left.is_closed() {
         true => Step::Idle,
         false => Step::Close { writer: bootstrapped, stream_id },
     };
-    Decision { step, stream_id: None, verdicts }
+    Decision { step, stream_id: None, desired }
 }
 
 /// Decides for a Stream that is being deleted.
@@ -282,10 +282,10 @@ fn deletion(state: &Observed<'_>) -> Decision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {
         let deleting = DesiredCondition::new(types::DELETING, True, reason, text.clone());
-        let verdicts = [types::READY, types::ACCEPTED, types::PROGRAMMED]
+        let desired = [types::READY, types::ACCEPTED, types::PROGRAMMED]
             .map(|r#type| DesiredCondition::new(r#type, False, reason, text.clone()));
-        let verdicts = verdicts.into_iter().chain([deleting]).collect();
-        Decision { step, stream_id, verdicts }
+        let desired = desired.into_iter().chain([deleting]).collect();
+        Decision { step, stream_id, desired }
     };
     let known_id = known_id(stream);
     let release = |text: &str| {
@@ -426,7 +426,7 @@ pub(super) fn known_id(stream: &Stream) -> Option<u64> {
 fn was_reattached(stream: &Stream) -> bool {
     let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
     let programmed = pyramid_crds::condition::find(conditions, types::PROGRAMMED);
-    programmed.is_some_and(|condition| condition.reason == reasons::REATTACHED)
+    programmed.is_some_and(|c| c.reason == reasons::REATTACHED)
 }
 
 #[cfg(test)]

@@ -58,12 +58,12 @@ pub(super) struct Decision {
     pub(super) step: Step,
     pub(super) stream_count: usize,
     /// All conditions except `Delivering`.
-    pub(super) verdicts: Vec<DesiredCondition>,
+    pub(super) desired: Vec<DesiredCondition>,
 }
 
 pub(super) fn decide(state: &Observed<'_>) -> Decision {
     let decision =
-        |step, verdicts| Decision { step, stream_count: state.resolution.streams.len(), verdicts };
+        |step, desired| Decision { step, stream_count: state.resolution.streams.len(), desired };
     let resolved = resolved_refs(state.resolution);
     let outcome = |step, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
@@ -359,11 +359,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
-        decision
-            .verdicts
-            .iter()
-            .map(|condition| (condition.r#type, condition.status.as_str(), condition.reason))
-            .collect()
+        decision.desired.iter().map(|c| (c.r#type, c.status.as_str(), c.reason)).collect()
     }
 
     #[test]
@@ -382,7 +378,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let done = fixture.decide(&full());
         assert_eq!((done.step, done.stream_count), (Step::Idle, 2));
         assert_eq!(
-            done.verdicts,
+            done.desired,
             [
                 DesiredCondition::new("Ready", True, "Ready", "Pushers can attach"),
                 DesiredCondition::new("ResolvedRefs", True, "ResolvedRefs", "Resolved 2 Streams"),
@@ -402,9 +398,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let mut fixture = Fixture::new(two(), declared());
         let mut ready_with = |availability: Availability| {
             fixture.availability = availability;
-            let mut verdicts = fixture.decide(&full()).verdicts;
-            assert_eq!(verdicts[2].status, True);
-            verdicts.swap_remove(0)
+            let mut desired = fixture.decide(&full()).desired;
+            assert_eq!(desired[2].status, True);
+            desired.swap_remove(0)
         };
         let text = "Writer a/w is down";
         assert_eq!(
@@ -428,7 +424,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 lastTransitionTime: '2030-01-01T00:00:00Z'}}]"
             );
             subscription.status = Some(serde_saphyr::from_str(&status).unwrap());
-            Fixture::new(two(), declared()).decide(&subscription).verdicts.swap_remove(0)
+            Fixture::new(two(), declared()).decide(&subscription).desired.swap_remove(0)
         };
         for halt in ["StreamReplaced", "EpochChanged", "Trimmed", "AheadOfStream", "Rejected"] {
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "look"));

@@ -111,14 +111,10 @@ impl Executor<'_> {
 
     async fn set_finalizer(&self, is_wanted: bool) -> Result<(), Error> {
         let writer = self.parent.writer;
-        let mut finalizers: Vec<&str> = writer
-            .finalizers()
-            .iter()
-            .map(String::as_str)
-            .filter(|name| *name != finalizer::PROTECT_VOLUMES)
-            .collect();
+        let mut finalizers = writer.finalizers().to_vec();
+        finalizers.retain(|name| name != finalizer::PROTECT_VOLUMES);
         if is_wanted {
-            finalizers.push(finalizer::PROTECT_VOLUMES);
+            finalizers.push(finalizer::PROTECT_VOLUMES.to_owned());
         }
         self.patch_writer("finalizers", &json!(finalizers)).await
     }
@@ -271,10 +267,7 @@ impl Executor<'_> {
 
     async fn grow_claim(&self, uid: &str) -> Result<(), Error> {
         let size = &self.parent.writer.spec.storage.size;
-        let patch = json!({
-            "metadata": {},
-            "spec": {"resources": {"requests": {"storage": size}}},
-        });
+        let patch = json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": size}}}});
         self.patch_claim(uid, patch).await?;
         self.publish_event(EventType::Normal, "VolumeExpanding", "Expanding the volume").await;
         Ok(())
@@ -406,10 +399,11 @@ struct Fingerprints {
 
 impl AppliedChildren {
     /// Returns whether applying `wanted` would leave the freshly read `current` unchanged.
-    pub(crate) fn is_current<K>(&self, wanted: &K, current: Option<&K>) -> bool
-    where
-        K: Resource<DynamicType = ()> + Serialize,
-    {
+    pub(crate) fn is_current<K: Resource<DynamicType = ()> + Serialize>(
+        &self,
+        wanted: &K,
+        current: Option<&K>,
+    ) -> bool {
         let known = self.0.lock().get(&name(wanted)).copied();
         let now = current.map(|current| Fingerprints {
             wanted: fingerprint(wanted, true),
@@ -419,10 +413,11 @@ impl AppliedChildren {
     }
 
     /// Records that applying `wanted` resulted in `current`.
-    pub(crate) fn record<K>(&self, wanted: &K, current: &K)
-    where
-        K: Resource<DynamicType = ()> + Serialize,
-    {
+    pub(crate) fn record<K: Resource<DynamicType = ()> + Serialize>(
+        &self,
+        wanted: &K,
+        current: &K,
+    ) {
         let fingerprints = Fingerprints {
             wanted: fingerprint(wanted, true),
             current: fingerprint(current, false),
@@ -482,8 +477,8 @@ mod tests {
     }
 
     /// Returns `value` with the field at the JSON pointer `place` replaced.
-    fn with(mut value: Value, place: &str, new: Value) -> Value {
-        let (parent, name) = place.rsplit_once('/').unwrap();
+    fn with(mut value: Value, pointer: &str, new: Value) -> Value {
+        let (parent, name) = pointer.rsplit_once('/').unwrap();
         let parent = value.pointer_mut(parent).unwrap().as_object_mut().unwrap();
         parent.insert(name.to_owned(), new);
         value
@@ -500,12 +495,12 @@ mod tests {
 
     #[test]
     fn modified_or_recreated_child_is_not_current() {
-        for (place, new) in [
+        for (pointer, new) in [
             ("/spec/ports", json!([])),
             ("/metadata/labels", json!({"a": "b"})),
             ("/metadata/uid", json!("other")),
         ] {
-            assert!(!is_current(&wanted(), Some(&with(current(), place, new))), "{place}");
+            assert!(!is_current(&wanted(), Some(&with(current(), pointer, new))), "{pointer}");
         }
         assert!(!is_current(&wanted(), None));
     }

@@ -248,9 +248,7 @@ impl Reader<'_> {
 
     async fn is_expandable(&self, claim: Option<&PersistentVolumeClaim>) -> Result<bool, Error> {
         let class = claim.and_then(|claim| claim.spec.as_ref()?.storage_class_name.clone());
-        let Some(class) = class.filter(|class| !class.is_empty()) else {
-            return Ok(false);
-        };
+        let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(false) };
         let api = Api::<StorageClass>::all(self.context.client.clone());
         let class = api.get_opt(&class).await.map_err(Error::kube("read the StorageClass"))?;
         Ok(class.is_some_and(|class| class.allow_volume_expansion == Some(true)))
@@ -421,7 +419,7 @@ impl LiveObjects {
         let pending = conditions.into_iter().flatten().find(|condition| {
             condition.type_ == "FileSystemResizePending" && condition.status == "True"
         });
-        let since = pending.and_then(|condition| Some(condition.last_transition_time.as_ref()?.0));
+        let since = pending.and_then(|c| Some(c.last_transition_time.as_ref()?.0));
         let pod = self.pod.as_ref().and_then(|pod| Some(pod.creation_timestamp()?.0));
         let (Some(since), Some(started)) = (since, pod) else { return false };
         let elapsed = Duration::try_from(self.read_at.duration_since(since));
@@ -429,9 +427,7 @@ impl LiveObjects {
     }
 
     fn data(&self) -> DataStatus {
-        let Some(Ok(info)) = &self.response else {
-            return DataStatus::Unknown;
-        };
+        let Some(Ok(info)) = &self.response else { return DataStatus::Unknown };
         match info.data_state() {
             DataState::Unspecified => DataStatus::Unknown,
             DataState::Empty => match &info.recovery {
@@ -531,10 +527,7 @@ fn observe_pod(pod: &Pod, set: Option<&StatefulSet>) -> ObservedPod {
 
 pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    conditions
-        .into_iter()
-        .flatten()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    conditions.into_iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 #[cfg(test)]

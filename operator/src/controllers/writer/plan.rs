@@ -252,16 +252,7 @@ impl StallReason {
     /// Returns whether a serving replica stays `Ready` because only a change to the spec is
     /// blocked.
     pub(crate) fn keeps_serving(&self) -> bool {
-        match self {
-            Self::SizeUnreadable | Self::Refused(_) => true,
-            Self::NamespaceNotEnabled
-            | Self::ReplicasNotSupported
-            | Self::ForeignChild(_)
-            | Self::KekLost
-            | Self::VolumeLost
-            | Self::RecoveryFailed
-            | Self::ForeignVolume(_) => false,
-        }
+        matches!(self, Self::SizeUnreadable | Self::Refused(_))
     }
 }
 
@@ -381,16 +372,14 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
         return Step::ApplyChildren;
     }
     let set = state.set.as_ref().filter(|set| set.is_owned && !set.is_terminating);
-    let Some(set) = set else {
-        return Step::Wait(WaitFor::StatefulSet);
-    };
+    let Some(set) = set else { return Step::Wait(WaitFor::StatefulSet) };
     let pod = state.pod.as_ref().filter(|pod| pod.is_owned_by_set && !pod.is_terminating);
     if let Some(step) = plan_retained_volume(state, cluster_id, pod.is_some(), is_bootstrapped) {
         return step;
     }
     let is_lost = is_bootstrapped && !state.is_recovery_approved;
-    if let Some(stop) = check_data(state.data, cluster_id, is_lost) {
-        return Step::Stall(stop);
+    if let Some(stall) = check_data(state.data, cluster_id, is_lost) {
+        return Step::Stall(stall);
     }
     plan_replica(state, cluster_id, set, pod, is_bootstrapped)
 }
@@ -405,18 +394,9 @@ fn plan_retained_volume(
 ) -> Option<Step> {
     let claim = state.claim.as_ref().filter(|claim| claim.is_bound && !claim.is_terminating)?;
     let may_adopt = has_pod && !is_bootstrapped && state.recover_from.is_none();
-    match state.data {
-        DataStatus::Member { cluster_id, .. } if cluster_id != named && may_adopt => {
-            Some(Step::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() })
-        }
-        DataStatus::Member { .. }
-        | DataStatus::Unknown
-        | DataStatus::Empty
-        | DataStatus::Recovering
-        | DataStatus::RecoveryFailed
-        | DataStatus::Foreign
-        | DataStatus::Damaged => None,
-    }
+    let DataStatus::Member { cluster_id, .. } = state.data else { return None };
+    (may_adopt && cluster_id != named)
+        .then(|| Step::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() })
 }
 
 /// Returns a reason to stall if the volume does not hold the expected data.
@@ -462,12 +442,8 @@ fn plan_replica(
             return Step::ClearRecoveryApproval;
         }
     }
-    let Some(revision) = &set.update_revision else {
-        return Step::Wait(WaitFor::StatefulSet);
-    };
-    let Some(pod) = pod else {
-        return Step::Wait(WaitFor::Pod);
-    };
+    let Some(revision) = &set.update_revision else { return Step::Wait(WaitFor::StatefulSet) };
+    let Some(pod) = pod else { return Step::Wait(WaitFor::Pod) };
     let needs_restart = claim.is_some_and(|claim| claim.size == SizeState::NeedsRestart);
     // An unready Pod is evicted too, because it may never become ready with its old template.
     if pod.revision.as_ref() != Some(revision) || needs_restart {
@@ -480,12 +456,8 @@ fn plan_replica(
     let Some(claim) = claim else {
         return Step::Wait(if is_bootstrapped { WaitFor::Pod } else { WaitFor::Empty });
     };
-    match claim.size {
-        SizeState::Expandable => return Step::GrowClaim { uid: claim.uid.clone() },
-        SizeState::Sufficient
-        | SizeState::Growing
-        | SizeState::NeedsRestart
-        | SizeState::NotExpandable => {}
+    if claim.size == SizeState::Expandable {
+        return Step::GrowClaim { uid: claim.uid.clone() };
     }
     match state.data {
         DataStatus::Empty if is_bootstrapped || state.recover_from.is_some() => {
@@ -791,21 +763,21 @@ mod tests {
 
     #[test]
     fn three_replicas_stall_but_renew_the_certificate() {
-        let stop = Step::Stall(StallReason::ReplicasNotSupported);
-        assert_eq!(with(|state| state.replicas = 3), stop);
+        let stall = Step::Stall(StallReason::ReplicasNotSupported);
+        assert_eq!(with(|state| state.replicas = 3), stall);
         let old = |state: &mut Observed| (state.replicas, state.is_tls_applied) = (3, false);
         assert_eq!(with(old), Step::ApplyTls);
         let new = with(|state| {
             old(state);
             (state.set, state.cluster_id) = (None, None);
         });
-        assert_eq!(new, stop);
+        assert_eq!(new, stall);
     }
 
     #[test]
     fn invalid_size_stalls_but_renews_the_certificate() {
-        let stop = Step::Stall(StallReason::SizeUnreadable);
-        assert_eq!(with(|state| state.is_size_readable = false), stop);
+        let stall = Step::Stall(StallReason::SizeUnreadable);
+        assert_eq!(with(|state| state.is_size_readable = false), stall);
         let old = |state: &mut Observed| {
             (state.is_size_readable, state.are_children_applied, state.is_tls_applied) =
                 (false, false, false);
@@ -824,8 +796,8 @@ mod tests {
             owner: "an unknown owner".to_owned(),
             is_from_previous_writer: false,
         };
-        let stop = Step::Stall(StallReason::ForeignChild(foreign.clone()));
-        assert_eq!(with(|state| state.foreign = Some(foreign.clone())), stop);
+        let stall = Step::Stall(StallReason::ForeignChild(foreign.clone()));
+        assert_eq!(with(|state| state.foreign = Some(foreign.clone())), stall);
         let earlier = ForeignChild { is_from_previous_writer: true, ..foreign };
         assert_eq!(
             with(|state| state.foreign = Some(earlier)),

@@ -14,8 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use pyramid_crds::Writer;
-use pyramid_crds::condition::ConditionStatus::True;
-use pyramid_crds::condition::{find, reasons, types};
+use pyramid_crds::condition::{find, is_true, reasons, types};
 
 use crate::controllers::cache::writers::WriterName;
 use crate::settings::Settings;
@@ -40,8 +39,7 @@ pub(super) fn blocker(
     // more than the image.
     let works = |writer: &Writer| {
         let running = writer.status.as_ref().and_then(|status| status.image.as_ref());
-        let is_stable =
-            progressing(writer).is_some_and(|condition| condition.reason == reasons::STABLE);
+        let is_stable = progressing(writer).is_some_and(|c| c.reason == reasons::STABLE);
         is_ready(writer) && is_stable && running == Some(&image)
     };
     let is_other = |writer: &&Writer| WriterName::of(writer) != own;
@@ -76,7 +74,7 @@ fn progressing(writer: &Writer) -> Option<&Condition> {
 
 fn is_ready(writer: &Writer) -> bool {
     let conditions = writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
-    find(conditions, types::READY).is_some_and(|ready| ready.status == True.as_str())
+    is_true(conditions, types::READY)
 }
 
 #[cfg(test)]

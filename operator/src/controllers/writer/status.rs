@@ -115,7 +115,7 @@ impl StatusInputs<'_> {
     }
 
     fn conditions(&self, observation: &Observation<'_>) -> Vec<Condition> {
-        let verdicts = [
+        let summary = [
             (types::READY, Some(self.ready())),
             (types::PROGRESSING, Some(self.progressing())),
             (types::STORAGE_READY, Some(self.storage_ready())),
@@ -123,20 +123,20 @@ impl StatusInputs<'_> {
             (types::STALLED, self.stalled()),
             (types::DELETING, self.deleting()),
         ];
-        verdicts
+        summary
             .into_iter()
-            .filter_map(|(r#type, verdict)| {
-                let (status, reason, message) = verdict?;
+            .filter_map(|(r#type, value)| {
+                let (status, reason, message) = value?;
                 Some(observation.condition(r#type, status, reason, message))
             })
             .collect()
     }
 
     fn ready(&self) -> ConditionValue {
-        if let Step::Stall(stop) = self.step
-            && !(stop.keeps_serving() && self.observed.is_serving())
+        if let Step::Stall(stall) = self.step
+            && !(stall.keeps_serving() && self.observed.is_serving())
         {
-            let (reason, message) = self.stop(stop);
+            let (reason, message) = self.stall(stall);
             return (False, reason, message);
         }
         if self.observed.data == DataStatus::Recovering {
@@ -239,10 +239,10 @@ impl StatusInputs<'_> {
     }
 
     fn storage_ready(&self) -> ConditionValue {
-        if let Step::Stall(stop @ (StallReason::VolumeLost | StallReason::ForeignVolume(_))) =
+        if let Step::Stall(stall @ (StallReason::VolumeLost | StallReason::ForeignVolume(_))) =
             self.step
         {
-            let (reason, message) = self.stop(stop);
+            let (reason, message) = self.stall(stall);
             return (False, reason, message);
         }
         let name = self.parent.names().claim();
@@ -292,10 +292,10 @@ impl StatusInputs<'_> {
     }
 
     fn stalled(&self) -> Option<ConditionValue> {
-        let Step::Stall(stop) = self.step else {
+        let Step::Stall(stall) = self.step else {
             return None;
         };
-        let (reason, message) = self.stop(stop);
+        let (reason, message) = self.stall(stall);
         Some((True, reason, message))
     }
 
@@ -312,10 +312,10 @@ impl StatusInputs<'_> {
     }
 
     /// Returns the condition reason and a message with the required action.
-    fn stop(&self, stop: &StallReason) -> (&'static str, String) {
+    fn stall(&self, stall: &StallReason) -> (&'static str, String) {
         let namespace = self.parent.namespace;
         let names = self.parent.names();
-        match stop {
+        match stall {
             StallReason::NamespaceNotEnabled => (
                 reasons::NAMESPACE_NOT_ENABLED,
                 format!(
@@ -434,7 +434,7 @@ fn pod_problem(pod: &Pod) -> Option<String> {
         .conditions
         .iter()
         .flatten()
-        .find(|condition| condition.type_ == "PodScheduled" && condition.status == "False");
+        .find(|c| c.type_ == "PodScheduled" && c.status == "False");
     if let Some(condition) = unscheduled {
         return condition.message.clone();
     }
@@ -532,7 +532,7 @@ mod tests {
     }
 
     /// Returns the type, status and reason of each condition.
-    fn verdicts(status: &WriterStatus) -> Vec<(&str, &str, &str)> {
+    fn summary(status: &WriterStatus) -> Vec<(&str, &str, &str)> {
         let conditions = status.conditions.iter();
         conditions.map(|of| (&*of.type_, &*of.status, &*of.reason)).collect()
     }
@@ -596,7 +596,7 @@ mod tests {
         })));
         let status = status_of(&writer, &live, &Step::Wait(WaitFor::Pod));
         assert_eq!(
-            verdicts(&status),
+            summary(&status),
             [
                 ("Ready", "False", "Bootstrapping"),
                 ("Progressing", "True", "Bootstrapping"),
@@ -616,7 +616,7 @@ mod tests {
         let mut writer = writer();
         let status = status_of(&writer, &live(), &step);
         assert_eq!(
-            verdicts(&status),
+            summary(&status),
             [
                 ("Ready", "False", "VolumeLost"),
                 ("Progressing", "False", "Stalled"),
@@ -643,7 +643,7 @@ mod tests {
             owner: "an unknown owner".to_owned(),
             is_from_previous_writer: false,
         };
-        for (stop, reason, advice) in [
+        for (stall, reason, advice) in [
             (StallReason::NamespaceNotEnabled, "NamespaceNotEnabled", "writerNamespaces"),
             (StallReason::ReplicasNotSupported, "ReplicasNotSupported", "set spec.replicas to 1"),
             (StallReason::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is not supported"),
@@ -674,7 +674,7 @@ mod tests {
             ),
         ] {
             let silent = LiveObjects { response: None, ..live() };
-            let status = status_of(&writer(), &silent, &Step::Stall(stop));
+            let status = status_of(&writer(), &silent, &Step::Stall(stall));
             for r#type in ["Ready", "Stalled"] {
                 let condition = find(&status.conditions, r#type).unwrap();
                 assert_eq!(condition.reason, reason, "{type}", type = r#type);
@@ -686,12 +686,12 @@ mod tests {
     /// Returns the type and status of each condition, and the message of `Stalled`.
     fn stalled_conditions(
         live: &LiveObjects,
-        stop: StallReason,
+        stall: StallReason,
     ) -> (Vec<(String, String)>, String) {
-        let status = status_of(&writer(), live, &Step::Stall(stop));
+        let status = status_of(&writer(), live, &Step::Stall(stall));
         assert_eq!(status.observed_generation, Some(3));
         let reported =
-            verdicts(&status).into_iter().map(|(r#type, is, _)| (r#type.into(), is.into()));
+            summary(&status).into_iter().map(|(r#type, is, _)| (r#type.into(), is.into()));
         (reported.collect(), message(&status, "Stalled").to_owned())
     }
 
@@ -744,7 +744,7 @@ mod tests {
         let running = response(DataState::Empty, running);
         let status = status_of(&writer, &running, &Step::Wait(WaitFor::Recovery));
         assert_eq!(
-            verdicts(&status)[..2],
+            summary(&status)[..2],
             [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
         );
         let detail = "Recovering from the bucket: lists the objects; last error: no response";
@@ -783,7 +783,7 @@ mod tests {
         let live = LiveObjects { response: Some(Ok(info("connection refused"))), ..live() };
         let status = status_of(&writer(), &live, &Step::Stable);
         assert_eq!(
-            verdicts(&status)[..4],
+            summary(&status)[..4],
             [
                 ("Ready", "True", "Ready"),
                 ("Progressing", "False", "Stable"),
@@ -801,7 +801,7 @@ mod tests {
         let live =
             LiveObjects { missing: vec![missing], set: None, pod: None, response: None, ..live() };
         let status = status_of(&writer(), &live, &Step::Wait(WaitFor::MissingInput));
-        let [ready, _, _, objects] = verdicts(&status)[..] else { panic!("{status:?}") };
+        let [ready, _, _, objects] = summary(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "False", "InputMissing"));
         assert_eq!(objects, ("ObjectStorageReady", "False", "CredentialsMissing"));
         assert_eq!(message(&status, "Ready"), "Missing Secret shop/acme-s3");
@@ -813,7 +813,7 @@ mod tests {
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
         let live = LiveObjects { missing: vec![missing], ..live() };
         let status = status_of(&writer(), &live, &Step::Wait(WaitFor::MissingInput));
-        let [ready, progressing, _, objects] = verdicts(&status)[..] else { panic!("{status:?}") };
+        let [ready, progressing, _, objects] = summary(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "True", "Ready"));
         assert_eq!(progressing, ("Progressing", "True", "InputMissing"));
         assert_eq!(objects, ("ObjectStorageReady", "False", "CredentialsMissing"));
@@ -826,11 +826,11 @@ mod tests {
         let response = Some(Err(AdminError::Unreachable { address, message }));
         let mut live = LiveObjects { response, ..live() };
         let status = status_of(&writer(), &live, &Step::Wait(WaitFor::Response));
-        assert_eq!(verdicts(&status)[0], ("Ready", "Unknown", "AdminUnreachable"));
+        assert_eq!(summary(&status)[0], ("Ready", "Unknown", "AdminUnreachable"));
         live.pod.as_mut().unwrap().status = None;
         let status = status_of(&writer(), &live, &Step::Wait(WaitFor::Response));
-        assert_eq!(verdicts(&status)[0], ("Ready", "False", "NoLeader"));
-        assert_eq!(verdicts(&status)[1], ("Progressing", "True", "Starting"));
+        assert_eq!(summary(&status)[0], ("Ready", "False", "NoLeader"));
+        assert_eq!(summary(&status)[1], ("Progressing", "True", "Starting"));
     }
 
     #[test]
@@ -838,7 +838,7 @@ mod tests {
         let mut writer = writer();
         let mut progressing = |live: &LiveObjects, step: &Step| {
             let status = status_of(&writer, live, step);
-            let (_, status_text, reason) = verdicts(&status)[1];
+            let (_, status_text, reason) = summary(&status)[1];
             let reported = format!("{status_text}/{reason}");
             writer.status = Some(status);
             reported
@@ -866,7 +866,7 @@ mod tests {
         let first = WriterName { namespace: "bank".to_owned(), name: "main".to_owned() };
         let status = status_of(&writer(), &live(), &Step::Wait(WaitFor::Rollout { writer: first }));
         assert_eq!(
-            verdicts(&status)[..2],
+            summary(&status)[..2],
             [("Ready", "True", "Ready"), ("Progressing", "False", "RolloutBlocked")]
         );
         let message = message(&status, "Progressing");
@@ -880,7 +880,7 @@ mod tests {
         let live = LiveObjects { response: None, ..live() };
         let status = status_of(&writer, &live, &Step::Wait(WaitFor::Response));
         assert_eq!(
-            verdicts(&status)[..2],
+            summary(&status)[..2],
             [("Ready", "False", "AdoptingVolumes"), ("Progressing", "True", "AdoptingVolumes")]
         );
     }
@@ -890,8 +890,8 @@ mod tests {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
         let status = status_of(&writer, &live(), &Step::Stable);
-        assert_eq!(verdicts(&status)[0], ("Ready", "True", "Ready"));
-        assert_eq!(verdicts(&status)[2], ("StorageReady", "False", "ExpansionUnsupported"));
+        assert_eq!(summary(&status)[0], ("Ready", "True", "Ready"));
+        assert_eq!(summary(&status)[2], ("StorageReady", "False", "ExpansionUnsupported"));
     }
 
     #[test]
@@ -900,11 +900,11 @@ mod tests {
         writer.metadata.deletion_timestamp = Some(from(json!(NOW)));
         let mut live = live();
         let status = status_of(&writer, &live, &Step::Wait(WaitFor::Streams));
-        let deleting = *verdicts(&status).last().unwrap();
+        let deleting = *summary(&status).last().unwrap();
         assert_eq!(deleting, ("Deleting", "False", "StreamsBound"));
         live.streams = 0;
         let status = status_of(&writer, &live, &Step::Wait(WaitFor::Deletion));
-        assert_eq!(*verdicts(&status).last().unwrap(), ("Deleting", "True", "Deleting"));
+        assert_eq!(*summary(&status).last().unwrap(), ("Deleting", "True", "Deleting"));
     }
 
     #[test]

@@ -115,11 +115,7 @@ fn unreachable() -> Lookup {
 
 /// Returns the type, status and reason of each condition.
 fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
-    decision
-        .verdicts
-        .iter()
-        .map(|condition| (condition.r#type, condition.status.as_str(), condition.reason))
-        .collect()
+    decision.desired.iter().map(|c| (c.r#type, c.status.as_str(), c.reason)).collect()
 }
 
 #[test]
@@ -151,7 +147,7 @@ fn new_stream_is_bound_declared_and_ready() {
     let expected = Decision {
         step: Step::Idle,
         stream_id: Some(7),
-        verdicts: vec![
+        desired: vec![
             DesiredCondition::new("Ready", True, "Ready", "The Stream accepts appends"),
             DesiredCondition::new(
                 "Accepted",
@@ -191,12 +187,8 @@ fn writer_outage_affects_ready_but_not_programmed() {
         let mut fixture = Fixture::new(lookup);
         fixture.availability = availability;
         let decision = fixture.decide(&bound);
-        let summary: Vec<_> = decision
-            .verdicts
-            .iter()
-            .map(|condition| (condition.status, condition.reason))
-            .collect();
-        (decision.verdicts[0].message.clone(), summary)
+        let summary: Vec<_> = decision.desired.iter().map(|c| (c.status, c.reason)).collect();
+        (decision.desired[0].message.clone(), summary)
     };
     let down = || Availability::Down("Writer a/w is down".to_owned());
     let accepted = (True, "Accepted");
@@ -307,7 +299,7 @@ fn missing_default_writer_message_has_advice() {
         let decision = fixture.decide(&bound);
         assert_eq!(summary(&decision)[0], ("Ready", "False", "WriterNotFound"));
         assert_eq!(decision.step, Step::Idle);
-        decision.verdicts[0].message.clone()
+        decision.desired[0].message.clone()
     };
     let default = "name: default, namespace: pyramid-system";
     assert_eq!(
@@ -366,7 +358,7 @@ fn missing_bucket_stalls_with_a_helm_command() {
         ]
     );
     let command = "--reset-then-reuse-values --set defaultWriter.spec.objectStorage.bucket=";
-    assert!(decision.verdicts[0].message.contains(command));
+    assert!(decision.desired[0].message.contains(command));
     let spec = json!({"objectStorage": {"bucket": "acme"}});
     fixture.settings = DefaultWriter { create: true, spec: Some(spec) };
     assert!(matches!(fixture.decide(&stream("", "", "")).step, Step::CreateDefault(_)));
@@ -464,7 +456,7 @@ fn adoption_across_namespaces_needs_approval() {
     assert_eq!((refused.step.clone(), refused.stream_id), (Step::Idle, None));
     assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceReplaced"));
     assert_eq!(summary(&refused)[3], ("Stalled", "True", "NamespaceReplaced"));
-    let text = &refused.verdicts[1].message;
+    let text = &refused.desired[1].message;
     let commands = ["w -n pyramid-system", "approved-namespaces=new", "purge-streams=7"];
     assert!(commands.iter().all(|command| text.contains(command)), "{text}");
 
@@ -579,8 +571,8 @@ mod any_state {
                 is_as_declared && is_bound && is_in_bootstrap && !is_deleting && is_settled;
             prop_assert_eq!(is_ready, should_be_ready, "{:?}", decision);
             let types: std::collections::BTreeSet<_> =
-                decision.verdicts.iter().map(|condition| condition.r#type).collect();
-            prop_assert_eq!(types.len(), decision.verdicts.len());
+                decision.desired.iter().map(|c| c.r#type).collect();
+            prop_assert_eq!(types.len(), decision.desired.len());
             for r#type in ["Ready", "Accepted", "Programmed"] {
                 prop_assert!(types.contains(r#type));
             }

@@ -424,6 +424,7 @@ impl World {
     }
 
     /// Asserts the safety invariants for `step`.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps have no invariant")]
     fn check(&self, state: &Observed, step: &Step) {
         let done = &self.done;
         match step {
@@ -463,20 +464,7 @@ impl World {
                 let data = data.map(|cluster_id| cluster_id.to_string());
                 assert_eq!(data, Some(id), "missing or foreign data: {done:?}");
             }
-            Step::Stall(_)
-            | Step::Wait(_)
-            | Step::Deleted
-            | Step::AddFinalizer
-            | Step::RemoveFinalizer
-            | Step::AssignClusterId { .. }
-            | Step::AdoptCluster { .. }
-            | Step::ApplyTls
-            | Step::ApplyChildren
-            | Step::ClearRecoveryApproval
-            | Step::RecordMember { .. }
-            | Step::StampClaim { .. }
-            | Step::GrowClaim { .. }
-            | Step::EvictPod { .. } => {}
+            _ => {}
         }
     }
 
