@@ -47,12 +47,12 @@ async fn run_cached(
     let stop = || shutdown.clone();
     // Wait here for all controllers, because kube wakes only the last of several waiters on a
     // store.
-    let is_full = tokio::select! {
+    let is_synced = tokio::select! {
         biased;
-        is_full = cache.wait_for_sync(&shutdown) => is_full,
+        is_synced = cache.wait_for_sync(&shutdown) => is_synced,
         _ended = tasks.join_next() => false,
     };
-    if !is_full {
+    if !is_synced {
         return;
     }
     let Stores { writers, streams, subscriptions, .. } = &cache.stores;

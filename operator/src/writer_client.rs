@@ -188,13 +188,13 @@ impl Writers {
 impl Replica {
     /// Returns the replica's identity and state. Replicas respond to this call in every state.
     pub(crate) async fn get_info(&self) -> Result<pb::GetInfoResponse, AdminError> {
-        self.call(AdminCall::GetInfo, self.calls.clone().get_info(pb::GetInfoRequest {})).await
+        self.call(AdminCall::GetInfo, self.rpc().get_info(pb::GetInfoRequest {})).await
     }
 
     /// Bootstraps a single-voter cluster and returns the node id. The call is idempotent.
     pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, AdminError> {
         let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
-        Ok(self.call(AdminCall::Bootstrap, self.calls.clone().bootstrap(request)).await?.node_id)
+        Ok(self.call(AdminCall::Bootstrap, self.rpc().bootstrap(request)).await?.node_id)
     }
 
     /// Starts recovering a cluster from the object store onto an empty replica. [`Self::get_info`]
@@ -208,7 +208,7 @@ impl Replica {
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::RecoverRequest { cluster_id, release_streams };
         let pb::RecoverResponse {} =
-            self.call(AdminCall::Recover, self.calls.clone().recover(request)).await?;
+            self.call(AdminCall::Recover, self.rpc().recover(request)).await?;
         Ok(())
     }
 
@@ -220,14 +220,10 @@ impl Replica {
     ) -> Result<Vec<Result<PutStreamOutcome, AdminError>>, AdminError> {
         let requested = streams.len();
         let request = pb::PutStreamsRequest { cluster_id: cluster_id.to_vec().into(), streams };
-        let results = self
-            .call(AdminCall::PutStreams, self.calls.clone().put_streams(request))
-            .await?
-            .results;
+        let response = self.call(AdminCall::PutStreams, self.rpc().put_streams(request)).await?;
+        let results = response.results;
         if results.len() != requested {
-            return Err(AdminError::internal(
-                "the Writer returned the wrong number of stream results",
-            ));
+            return Err(AdminError::internal("wrong number of stream results"));
         }
         let results =
             results.into_iter().map(|pb::PutStreamResult { result, created }| match result {
@@ -248,10 +244,9 @@ impl Replica {
     ) -> Result<u64, AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_owned(), stream_id };
-        Ok(self
-            .call(AdminCall::DeleteStream, self.calls.clone().delete_stream(request))
-            .await?
-            .objects_left)
+        let response =
+            self.call(AdminCall::DeleteStream, self.rpc().delete_stream(request)).await?;
+        Ok(response.objects_left)
     }
 
     /// Closes a stream for appends, or reopens it.
@@ -266,7 +261,7 @@ impl Replica {
         let name = name.to_owned();
         let request = pb::SetClosedRequest { cluster_id, name, stream_id, closed };
         let pb::SetClosedResponse {} =
-            self.call(AdminCall::SetClosed, self.calls.clone().set_closed(request)).await?;
+            self.call(AdminCall::SetClosed, self.rpc().set_closed(request)).await?;
         Ok(())
     }
 
@@ -279,14 +274,11 @@ impl Replica {
         let requested = subscriptions.len();
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::PutSubscriptionsRequest { cluster_id, subscriptions };
-        let results = self
-            .call(AdminCall::PutSubscriptions, self.calls.clone().put_subscriptions(request))
-            .await?
-            .results;
+        let response =
+            self.call(AdminCall::PutSubscriptions, self.rpc().put_subscriptions(request)).await?;
+        let results = response.results;
         if results.len() != requested {
-            return Err(AdminError::internal(
-                "the Writer returned the wrong number of subscription results",
-            ));
+            return Err(AdminError::internal("wrong number of subscription results"));
         }
         let results = results.into_iter().map(|pb::PutSubscriptionResult { refused }| {
             refused.map_or(Ok(()), |refusal| Err(AdminError::from_refusal(refusal)))
@@ -308,7 +300,7 @@ impl Replica {
             object: Some(object),
         };
         let pb::DeleteSubscriptionResponse {} = self
-            .call(AdminCall::DeleteSubscription, self.calls.clone().delete_subscription(request))
+            .call(AdminCall::DeleteSubscription, self.rpc().delete_subscription(request))
             .await?;
         Ok(())
     }
@@ -333,7 +325,7 @@ impl Replica {
         let mut count = 0;
         let mut after = String::new();
         loop {
-            let mut calls = self.calls.clone();
+            let mut calls = self.rpc();
             let request = pb::ListConfigRequest { after, limit: PAGE_OBJECTS };
             let page = self.call(AdminCall::ListConfig, calls.list_config(request)).await?;
             count += page.objects.len();
@@ -350,7 +342,7 @@ impl Replica {
 
     /// Returns one snapshot of the statistics of the Writer and its attached pushers.
     pub(crate) async fn stats(&self) -> Result<pb::WatchStatsResponse, AdminError> {
-        let mut calls = self.calls.clone().max_decoding_message_size(STATS_BYTES_MAX);
+        let mut calls = self.rpc().max_decoding_message_size(STATS_BYTES_MAX);
         let first = async move {
             let mut stats = calls.watch_stats(pb::WatchStatsRequest::default()).await?.into_inner();
             let first = stats.message().await?;
@@ -358,6 +350,10 @@ impl Replica {
         };
         let first = self.call(AdminCall::WatchStats, first).await?;
         first.ok_or_else(|| AdminError::internal("the Writer closed WatchStats without a response"))
+    }
+
+    fn rpc(&self) -> AdminClient<InterceptedService<Channel, Term>> {
+        self.calls.clone()
     }
 
     async fn call<T>(

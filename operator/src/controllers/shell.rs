@@ -178,6 +178,6 @@ pub(super) fn with_summary(
         .filter(|condition| {
             condition.status == False && STALLED_REASONS.contains(&condition.reason)
         })
-        .map(|c| DesiredCondition { status: True, ..condition.of(types::STALLED) });
+        .map(|c| DesiredCondition { status: True, ..c.of(types::STALLED) });
     [ready, accepted, programmed].into_iter().chain(stalled).collect()
 }

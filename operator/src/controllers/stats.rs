@@ -4,7 +4,7 @@
 //! Two loops poll the Writers, one for fast and one for slow ones, so that one tenant's slow Writer
 //! does not delay the others. Objects whose declaration has drifted are requeued. A third loop
 //! cleans up after deleted objects. Each kind has its own rate-limited loop for status updates, so
-//! that Writers and Subscriptions do not wait behind a large number of Streams.
+//! that Writers and Subscriptions are not delayed by a large number of Streams.
 
 mod delivery;
 mod orphans;
@@ -189,7 +189,7 @@ fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_re
         (is_due, std::mem::replace(&mut state.is_unreachable, !has_responded) && has_responded)
     });
     if is_due {
-        for name in orphans::orphan_candidates(cache, writer) {
+        for name in orphans::candidates(cache, writer) {
             cache.deleted.add(name);
         }
     }

@@ -90,10 +90,7 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
 /// `kubectl explain` describes the purpose and the valid values of fields.
 pub(crate) async fn kubectl_explains_kinds_and_fields(cluster: &Cluster) -> anyhow::Result<()> {
     for (field, text) in [
-        (
-            "stream",
-            "A Stream is an ordered log of records with consecutive offsets starting at 0",
-        ),
+        ("stream", "A Stream is an ordered log of records with consecutive offsets starting at 0"),
         ("stream.spec.deletionPolicy", "Delete purges them from the Writer and the bucket"),
         ("stream.spec.deletionPolicy", "ENUM: Retain Delete"),
         ("stream.spec.appenders.serviceAccount", r#"or "*" for all service accounts"#),

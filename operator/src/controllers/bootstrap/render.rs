@@ -363,20 +363,18 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             streams: [("s/*", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
-            subscriptions: ["gone", "kept", "expected a completed lookup"]
-                .map(|s| (s.to_owned(), route_at(1)))
-                .into(),
+            subscriptions: ["gone", "kept", "known"].map(|s| (s.to_owned(), route_at(1))).into(),
             ..Bootstrap::default()
         };
         let mut now = Bootstrap {
             writers: [("a/w".to_owned(), address("w:2"))].into(),
             streams: [("s/known".to_owned(), "a/w".to_owned())].into(),
-            subscriptions: [("expected a completed lookup".to_owned(), route_at(2))].into(),
+            subscriptions: [("known".to_owned(), route_at(2))].into(),
             ..Bootstrap::default()
         };
         let unresolved = Unresolved {
             streams: named(["s/kept", "s/known"]),
-            subscriptions: named(["kept", "expected a completed lookup"]),
+            subscriptions: named(["kept", "known"]),
         };
         carry_over(&mut now, &before, &unresolved);
         let expected = Bootstrap {
@@ -385,11 +383,8 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             streams: [("s/kept", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
-            subscriptions: [
-                ("kept".to_owned(), route_at(1)),
-                ("expected a completed lookup".to_owned(), route_at(2)),
-            ]
-            .into(),
+            subscriptions: [("kept".to_owned(), route_at(1)), ("known".to_owned(), route_at(2))]
+                .into(),
             ..Bootstrap::default()
         };
         assert_eq!(now, expected);

@@ -76,7 +76,7 @@ pub(super) fn to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
 }
 
 /// Returns the Writer's declarations that have no matching object in the cache.
-pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
+pub(super) fn candidates(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     let is_unexplained = |name: &ObjectKey, declared: &Declaration| match name.kind {
         ObjectKind::Stream => {
             let found = cache.stream(&name.namespace, &name.name);
@@ -154,7 +154,7 @@ pub(super) async fn clean_up(
         }
         ObjectKind::Subscription => cache.declarations.removed(writer, name),
     }
-    tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up orphaned declaration");
+    tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up orphan");
     if let Some(guarded) = cache.writer(&writer.name)
         && let Ok(object) = &guarded.0
     {

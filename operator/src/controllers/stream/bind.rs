@@ -200,9 +200,8 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
             "allowedStreams": {"from": "All"}});
         assert_eq!(default, Binding::Create(expected.as_object().unwrap().clone()));
         let off = binding("shop", &[], OPERATOR_NAMESPACE, &settings(false, spec));
-        assert!(
-            matches!(&off, Binding::NoDefault(text) if text.contains("--set defaultWriter.create=true"))
-        );
+        let advice = "--set defaultWriter.create=true";
+        assert!(matches!(&off, Binding::NoDefault(text) if text.contains(advice)));
         for lacking in [json!({}), json!({"objectStorage": {"bucket": ""}}), Value::Null] {
             let Binding::NoObjectStorage(text) =
                 binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))

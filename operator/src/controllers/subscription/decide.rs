@@ -420,14 +420,14 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let ready_with = |reason: &str| {
             let mut subscription = full();
             let status = format!(
-                "conditions: [{{type: Delivering, status: 'False', reason: {reason}, message: look,
+                "conditions: [{{type: Delivering, status: 'False', reason: {reason}, message: halted,
                 lastTransitionTime: '2030-01-01T00:00:00Z'}}]"
             );
             subscription.status = Some(serde_saphyr::from_str(&status).unwrap());
             Fixture::new(two(), declared()).decide(&subscription).desired.swap_remove(0)
         };
         for halt in ["StreamReplaced", "EpochChanged", "Trimmed", "AheadOfStream", "Rejected"] {
-            assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "look"));
+            assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
         }
         for other in ["NoConsumers", "ConsumerUnreachable", "Paused", "Pending"] {
             let ready = DesiredCondition::new("Ready", True, "Ready", "Pushers can attach");

@@ -303,7 +303,8 @@ impl StatusInputs<'_> {
         let deletion = self.observed.deletion?;
         if deletion.streams > 0 {
             let message = format!(
-                "{} Streams are bound to this Writer and would lose their records; delete them first",
+                "{} Streams are bound to this Writer and would lose their records; \
+                 delete them first",
                 deletion.streams
             );
             return Some((False, reasons::STREAMS_BOUND, message));
