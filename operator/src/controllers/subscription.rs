@@ -104,7 +104,7 @@ impl<'a> Reconciliation<'a> {
             let decision = self.decide();
             match &decision.step {
                 Step::LookUp(writer) => {
-                    self.lookup = shell::look_up(self.cache, writer, &self.name).await
+                    self.lookup = shell::look_up(self.cache, writer, &self.name).await;
                 }
                 Step::Put { writer, put, is_drift } => {
                     self.lookup = match self.put(writer, put, *is_drift).await {

@@ -281,33 +281,26 @@ fn namespace_replaced(
 fn deletion(state: &Observed<'_>) -> Decision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {
-        let deleting = DesiredCondition::new(types::DELETING, True, reason, text.clone());
-        let desired = [types::READY, types::ACCEPTED, types::PROGRAMMED]
-            .map(|r#type| DesiredCondition::new(r#type, False, reason, text.clone()));
-        let desired = desired.into_iter().chain([deleting]).collect();
+        let deleting = DesiredCondition::new(types::DELETING, True, reason, text);
+        let others = [types::READY, types::ACCEPTED, types::PROGRAMMED]
+            .map(|r#type| DesiredCondition { status: False, ..deleting.of(r#type) });
+        let desired = others.into_iter().chain([deleting]).collect();
         Decision { step, stream_id, desired }
     };
     let known_id = known_id(stream);
-    let release = |text: &str| {
-        outcome(Step::RemoveFinalizer, known_id, reasons::PURGE_PENDING, text.to_owned())
-    };
+    let purging =
+        |step, stream_id, text: String| outcome(step, stream_id, reasons::PURGE_PENDING, text);
+    let release = |text: &str| purging(Step::RemoveFinalizer, known_id, text.to_owned());
     if !has_finalizer(stream) {
-        return outcome(
-            Step::Idle,
-            known_id,
-            reasons::PURGE_PENDING,
-            "The Stream is being deleted".to_owned(),
-        );
+        return purging(Step::Idle, known_id, "The Stream is being deleted".to_owned());
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !wants_purge(stream) {
         return release("Deleting the Stream without purging its records");
     }
-    let Some(reference) = &stream.spec.writer_ref else {
+    let Some(name) = WriterName::bound_to(stream) else {
         return release("The Stream was never bound to a Writer");
     };
-    let own = stream.metadata.namespace.as_deref().unwrap_or_default();
-    let name = WriterName::named(reference, own);
     let Some(writer) = find(state.writers, &name) else {
         let text = format!("Writer {name} no longer exists");
         return outcome(Step::ReleaseWithout(name), known_id, reasons::WRITER_UNREACHABLE, text);
@@ -322,7 +315,7 @@ fn deletion(state: &Observed<'_>) -> Decision {
     let known = match state.lookup {
         Lookup::Pending => {
             let text = format!("Querying Writer {name}");
-            return outcome(Step::LookUp(bootstrapped), known_id, reasons::PURGE_PENDING, text);
+            return purging(Step::LookUp(bootstrapped), known_id, text);
         }
         Lookup::Failed(error) => {
             let text = error.to_string();
@@ -347,12 +340,12 @@ fn deletion(state: &Observed<'_>) -> Decision {
         }
         Some(left) => {
             let text = format!("{left} objects remain in the bucket");
-            outcome(Step::Requeue, Some(stream_id), reasons::PURGE_PENDING, text)
+            purging(Step::Requeue, Some(stream_id), text)
         }
         None => {
             let text = format!("Writer {name} is purging the records");
             let step = Step::Purge { writer: bootstrapped, stream_id };
-            outcome(step, Some(stream_id), reasons::PURGE_PENDING, text)
+            purging(step, Some(stream_id), text)
         }
     }
 }

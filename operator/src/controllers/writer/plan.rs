@@ -740,7 +740,7 @@ mod tests {
     fn lost_volume_is_recovered_only_with_approval() {
         let lost = |is_approved| {
             with(|state| {
-                (state.data, state.is_recovery_approved) = (DataStatus::Empty, is_approved)
+                (state.data, state.is_recovery_approved) = (DataStatus::Empty, is_approved);
             })
         };
         assert_eq!(lost(false), Step::Stall(StallReason::VolumeLost));
