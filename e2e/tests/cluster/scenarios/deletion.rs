@@ -65,7 +65,8 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     let left = "objects remain in the bucket";
     shop.condition_after(delete, object, "Deleting", "True/PurgePending", left).await?;
     shop.wait(&["--for=delete", object]).await?;
-    shop.wait_event(&uid, "StreamPurged", "Purged the records from the Writer and the bucket").await?;
+    shop.wait_event(&uid, "StreamPurged", "Purged the records from the Writer and the bucket")
+        .await?;
     let left = objects_of(cluster, id, "").await?;
     ensure!(left.is_empty(), "{left:?} remain of {objects:?}");
 

@@ -59,7 +59,12 @@ pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> 
 
     system.patch(GROWING_WRITER, r#"{"spec": {"storage": {"size": "32Gi"}}}"#).await?;
     system
-        .wait_condition(GROWING_WRITER, "Progressing", "True/ExpandingVolumes", "Expanding the volume")
+        .wait_condition(
+            GROWING_WRITER,
+            "Progressing",
+            "True/ExpandingVolumes",
+            "Expanding the volume",
+        )
         .await?;
     system
         .wait_event(&system.uid(GROWING_WRITER).await?, "VolumeExpanding", "Expanding the volume")

@@ -75,8 +75,7 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     let create = "Writer wiring/nobody not found; create it";
     shop.wait_condition(STRAYED, "Accepted", "False/WriterNotFound", create).await?;
     shop.apply(&own_writer("nobody")).await?;
-    shop.wait_condition(STRAYED, "Accepted", "True/Accepted", "by Writer wiring/nobody")
-        .await?;
+    shop.wait_condition(STRAYED, "Accepted", "True/Accepted", "by Writer wiring/nobody").await?;
 
     // Create Subscriptions whose Streams span two Writers or do not exist.
     shop.apply(&subscription("both", &["orders", "unserved"])).await?;
@@ -103,8 +102,7 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     shop.apply(&stream("refunds", "")).await?;
     let kept = "adopted the records of a previous Stream";
     shop.wait_condition(REFUNDS, "Programmed", "True/Reattached", kept).await?;
-    shop.wait_event(&shop.uid(REFUNDS).await?, "StreamReattached", "Adopted the records")
-        .await?;
+    shop.wait_event(&shop.uid(REFUNDS).await?, "StreamReattached", "Adopted the records").await?;
     shop.delete().await
 }
 
@@ -133,7 +131,8 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     shop.wait_event(&shop.uid("pod/mistaken").await?, "SubscriptionMissing", create).await?;
     shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"]).await?;
     shop.apply_examples(&["consumer"]).await?;
-    shop.wait_condition(PROJECTOR, "Delivering", "True/Idle", "All records have been accepted").await?;
+    shop.wait_condition(PROJECTOR, "Delivering", "True/Idle", "All records have been accepted")
+        .await?;
     let reason = "--field-selector=reason=SubscriptionMissing";
     let column = "jsonpath={.items[*].involvedObject.name}";
     let pods = shop.kubectl(&["get", "events", reason, "-o", column]).await?;
@@ -225,9 +224,7 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     ensure!(named == usual, "unexpected command: {named}");
     shop.wait_ready(&[ORDERS]).await?;
     let uid = system.uid(DEFAULT).await?;
-    system
-        .wait_event(&uid, "AdoptingVolumes", "Adopting the volume of a previous Writer")
-        .await?;
+    system.wait_event(&uid, "AdoptingVolumes", "Adopting the volume of a previous Writer").await?;
     let after = system.kubectl(&["get", DEFAULT, "-o", known]).await?;
     ensure!(after == before, "the cluster id changed from {before} to {after}");
     shop.delete().await

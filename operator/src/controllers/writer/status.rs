@@ -738,7 +738,7 @@ mod tests {
             LiveObjects { response: Some(Ok(info)), ..live() }
         };
         let running = pb::Recovery {
-            step: "lists the objects".to_owned(),
+            step: "listing the objects".to_owned(),
             error: "no response".to_owned(),
             ..pb::Recovery::default()
         };
@@ -748,7 +748,7 @@ mod tests {
             summary(&status)[..2],
             [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
         );
-        let detail = "Recovering from the bucket: lists the objects; last error: no response";
+        let detail = "Recovering from the bucket: listing the objects; last error: no response";
         assert_eq!(message(&status, "Ready"), detail);
         assert_eq!(status.recovery, None);
 
