@@ -1,7 +1,6 @@
-//! Decoders that see foreign bytes, as functions that break if the bytes can break them.
+//! Fuzz targets for the decoders that handle untrusted input.
 //!
-//! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
-//! `tests/corpus`, so that what was found stays found.
+//! `make fuzz` runs them. The test below replays `tests/corpus` to catch regressions.
 
 use std::sync::LazyLock;
 
@@ -16,15 +15,15 @@ use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt as _;
 
 use crate::settings::Pusher;
-use crate::webhook::inject::{InjectionMetrics, Standing, State, Subscriptions, Template, router};
+use crate::webhook::inject::{InjectionMetrics, SubscriptionAccess, State, Subscriptions, Template, router};
 
-/// Takes any bytes. Panics if they break something.
+/// A fuzz target. It accepts arbitrary bytes and panics if an invariant is violated.
 pub type Target = fn(&[u8]);
 
-/// All of this crate, by the names of their folders.
+/// The fuzz targets of this crate, named after their corpus directories.
 pub const TARGETS: [(&str, Target); 2] = [("review", review), ("annotations", annotations)];
 
-/// What an annotation can say about injection, in the order of the lines.
+/// The injection annotations, in the order of the input lines.
 const ANNOTATIONS: [&str; 9] = [
     annotation::SUBSCRIPTIONS,
     annotation::APPEND,
@@ -37,15 +36,15 @@ const ANNOTATIONS: [&str; 9] = [
     annotation::PUSHER_MEMORY_LIMIT,
 ];
 
-/// A namespace in which one Subscription is known.
+/// A cache that contains only the Subscription `orders`.
 struct Orders;
 
 impl Subscriptions for Orders {
-    fn standing(&self, _namespace: &str, name: &str, account: &str) -> Standing {
+    fn access(&self, _namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (name, account) {
-            ("orders", "default") => Standing::Allows,
-            ("orders", _) => Standing::Refuses,
-            (_, _) => Standing::Missing,
+            ("orders", "default") => SubscriptionAccess::Allowed,
+            ("orders", _) => SubscriptionAccess::Denied,
+            (_, _) => SubscriptionAccess::Missing,
         }
     }
 }
@@ -60,21 +59,22 @@ static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
     };
     let state = State::new(Template::new("0.1.0", pusher), Orders, InjectionMetrics::default());
     let runtime = Builder::new_current_thread().enable_time().build();
-    (runtime.expect("a runtime on this thread"), router(state))
+    (runtime.expect("the runtime should start"), router(state))
 });
 
-/// Any body as what the API server asks the webhook.
+/// Sends the input to the webhook as a request body.
 fn review(bytes: &[u8]) {
     let Some(patch) = asked(bytes.to_vec()) else { return };
-    // What the webhook skips may be anything.
+    // Fields that the webhook skips may not parse.
     let Ok(mut review) = serde_json::from_slice::<Value>(bytes) else { return };
-    let pod = review.pointer_mut("/request/object").expect("a pod is patched");
-    json_patch::patch(pod, &patch).expect("a patch fits the pod that it was made for");
-    let again = serde_json::to_vec(&review).expect("it was JSON before");
-    assert_eq!(asked(again), None, "a pod gets two pushers");
+    let pod = review.pointer_mut("/request/object").expect("a patched review has a Pod");
+    json_patch::patch(pod, &patch).expect("the patch should apply to its Pod");
+    let again = serde_json::to_vec(&review).expect("a JSON value serializes");
+    assert_eq!(asked(again), None, "the Pod was injected twice");
 }
 
-/// Annotations of a plain pod, one a line in a fixed order; an empty line is one that is not there.
+/// Reviews a simple Pod with one annotation value per input line. An empty line omits the
+/// annotation.
 fn annotations(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     let lines = ANNOTATIONS.iter().zip(text.split('\n'));
@@ -96,21 +96,21 @@ fn annotations(bytes: &[u8]) {
             "object": pod,
         },
     });
-    review(&serde_json::to_vec(&asked).expect("it is JSON"));
+    review(&serde_json::to_vec(&asked).expect("a JSON value serializes"));
 }
 
-/// What the webhook adds; `None`: nothing, for whatever reason.
+/// Returns the webhook's patch, or `None` if it returned none.
 fn asked(body: Vec<u8>) -> Option<json_patch::Patch> {
     let (runtime, router) = &*WEBHOOK;
-    let request = Request::post("/inject").body(Body::from(body)).expect("it is a request");
-    let answer = runtime.block_on(async {
+    let request = Request::post("/inject").body(Body::from(body)).expect("the request is valid");
+    let reply = runtime.block_on(async {
         let response = router.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
         let is_review = response.status() == StatusCode::OK;
-        let body = to_bytes(response.into_body(), usize::MAX).await.expect("it is in memory");
+        let body = to_bytes(response.into_body(), usize::MAX).await.expect("the body is in memory");
         is_review.then_some(body)
     });
-    let mut answer: Value = serde_json::from_slice(&answer?).expect("an answer is JSON");
-    let patch = answer.pointer_mut("/response/patch")?.take();
+    let mut reply: Value = serde_json::from_slice(&reply?).expect("the response is JSON");
+    let patch = reply.pointer_mut("/response/patch")?.take();
     let patch: ByteString = serde_json::from_value(patch).expect("a patch is base64");
     Some(serde_json::from_slice(&patch.0).expect("a patch is JSON"))
 }

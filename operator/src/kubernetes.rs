@@ -1,15 +1,18 @@
-//! [`connect`]: a client of the API server whose calls always end.
+//! Access to the Kubernetes API server: a client with timeouts, watch settings and cache trimming.
 //!
-//! The client of kube waits forever for an answer that gets lost, for example when a node of the
-//! control plane loses its power. Nothing else would notice: the lease is renewed over another
-//! connection, and kube never handles an object twice at the same time. So each call has a time limit
-//! here, once for all controllers.
+//! The kube client waits forever for a lost response, for example when a control plane node loses
+//! power. Nothing else would detect this: the lease is renewed over another connection, and kube
+//! never reconciles the same object concurrently. [`connect`] therefore adds a timeout to every
+//! request. For a watch, the timeout only covers the start, because kube's watchers close idle
+//! watches themselves.
 //!
-//! The time limit of a watch covers only its start. The watchers of kube end one that is silent.
+//! Tenants control the size of labels, annotations and owner references. A hundred objects of 1.5
+//! MiB would exhaust the memory of every replica at startup, so an oversized list page is requested
+//! again with a smaller limit.
 //!
-//! A tenant decides how large the labels, annotations and owners of its objects are, and a hundred objects of
-//! 1.5 MiB would fill the memory of each replica at each start. So a long page of a listing is read again in
-//! smaller pages.
+//! The API server also sends managed fields and the last applied configuration, each of which is
+//! larger than the rest of a Stream. Caches use [`strip_metadata`] and its variants to keep only a
+//! bounded amount of the metadata that the operator reads.
 
 pub(crate) mod quantity;
 
@@ -25,31 +28,31 @@ use kube::{Client, Resource};
 use pyramid_crds::annotation;
 use tokio::time::timeout;
 
-/// Time limit of one call, with its retries and the whole answer.
+/// The timeout of one request, including retries and the response body.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A page of a listing that is longer is requested again with fewer objects. A hundred usual Streams have
-/// 300 KiB. Decoded, a page takes ten times as much at most. Unit: bytes.
+/// A list page above this size is requested again with a smaller limit. A hundred typical Streams
+/// take 300 KiB. Decoding expands a page by at most a factor of ten.
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// How many times fewer objects.
+/// The factor by which the limit shrinks after an oversized page.
 const PAGE_DIVISOR: u32 = 10;
-/// Begins the parameter that says how many objects a page has.
+/// The prefix of the query parameter that sets the page size.
 const LIMIT_PARAMETER: &str = "limit=";
 
-/// The answer is lost or late. The call may have had its effect.
+/// The response was lost or late. The request may still have taken effect.
 #[derive(Debug, thiserror::Error)]
-#[error("the API server did not answer within {} s", CALL_TIMEOUT.as_secs())]
-struct Unanswered;
+#[error("the API server did not respond within {} s", CALL_TIMEOUT.as_secs())]
+struct RequestTimeout;
 
-/// A client with the settings of the Pod's service account, or of the kubeconfig.
+/// Creates a client from the Pod's service account or from the kubeconfig.
 ///
 /// # Errors
 ///
-/// There are no such settings, or they are invalid.
+/// Fails if there is no valid configuration.
 pub(crate) async fn connect() -> kube::Result<Client> {
-    Client::try_default().await.map(with_time_limit)
+    Client::try_default().await.map(with_timeout)
 }
 
-fn with_time_limit(unlimited: Client) -> Client {
+fn with_timeout(unlimited: Client) -> Client {
     let namespace = unlimited.default_namespace().to_owned();
     let service = tower::service_fn(move |request: Request<Body>| {
         let unlimited = unlimited.clone();
@@ -59,7 +62,7 @@ fn with_time_limit(unlimited: Client) -> Client {
 }
 
 async fn call(client: &Client, request: Request<Body>) -> kube::Result<Response<Body>> {
-    let answer = async {
+    let exchange = async {
         let (head, body) = request.into_parts();
         if let Some(page_len) = page_len(&head.uri) {
             return list(client, head, page_len).await;
@@ -69,16 +72,16 @@ async fn call(client: &Client, request: Request<Body>) -> kube::Result<Response<
         if is_watch {
             return Ok(response);
         }
-        // The body can get lost, too.
+        // The timeout has to cover the body as well.
         let (head, body) = response.into_parts();
         Ok(Response::from_parts(head, Body::from(body.collect_bytes().await?)))
     };
-    let answered = timeout(CALL_TIMEOUT, answer).await;
-    answered.unwrap_or_else(|_elapsed| Err(kube::Error::Service(Unanswered.into())))
+    let result = timeout(CALL_TIMEOUT, exchange).await;
+    result.unwrap_or_else(|_elapsed| Err(kube::Error::Service(RequestTimeout.into())))
 }
 
-/// Reads one page of a listing, with fewer objects than requested if they are large. The token in the
-/// answer leads to the next object in any case.
+/// Fetches one list page, with fewer objects than requested if they are large. The continue token
+/// in the response is valid either way.
 async fn list(
     client: &Client,
     mut request: Parts,
@@ -88,7 +91,7 @@ async fn list(
         request.uri = with_page_len(&request.uri, page_len).map_err(kube::Error::HttpError)?;
         let page = Request::from_parts(request.clone(), Body::empty());
         let (head, body) = client.send(page).await?.into_parts();
-        // One object is as long as the API server lets it be.
+        // A single object is only bounded by the API server's own limit.
         let bytes_max = if page_len > 1 { PAGE_BYTES_MAX } else { usize::MAX };
         match Limited::new(body, bytes_max).collect().await {
             Ok(body) => return Ok(Response::from_parts(head, Body::from(body.to_bytes()))),
@@ -104,48 +107,42 @@ fn is_watch(uri: &Uri) -> bool {
     parameters(uri).any(|parameter| parameter == "watch=true")
 }
 
-/// Objects in one page of a listing. `None`: the request is for something else.
+/// Returns the page size of a list request, or `None` for any other request.
 fn page_len(uri: &Uri) -> Option<u32> {
     parameters(uri).find_map(|parameter| parameter.strip_prefix(LIMIT_PARAMETER))?.parse().ok()
 }
 
-/// The same request for pages of this length. Requests of kube have no host.
+/// Returns the URI with a different page size. URIs built by kube have no host.
 fn with_page_len(uri: &Uri, page_len: u32) -> Result<Uri, http::Error> {
     let others = parameters(uri).filter(|parameter| !parameter.starts_with(LIMIT_PARAMETER));
     let others: String = others.map(|parameter| format!("&{parameter}")).collect();
     Ok(format!("{}?{LIMIT_PARAMETER}{page_len}{others}", uri.path()).parse::<Uri>()?)
 }
 
-/// What a request has behind its path.
 fn parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().into_iter().flat_map(|query| query.split('&')).filter(|one| !one.is_empty())
 }
 
-// What watches and caches keep of an object, and how much of a listing is read at once.
-//
-// The API server sends with each object which manager has set which of its fields, and its last applied
-// configuration. Both are larger than the rest of a Stream. And a tenant can give an object labels,
-// annotations and owners of 1.5 MiB. So a cache keeps only what the operator reads, up to a limit.
-
-/// Objects in one page of a listing. A page is decoded as a whole before any of its objects is made
-/// lean, so it decides how much memory a watch takes while it begins.
+/// The number of objects per list page. A page is decoded whole before its objects are stripped, so
+/// this determines the memory that a watch needs during its initial list.
 pub(crate) const PAGE_LEN: u32 = 100;
-/// Labels of a Stream that selectors see, the first ones by name. One has up to 380 bytes.
+/// The number of Stream labels that selectors can match, in name order. A label takes up to 380
+/// bytes.
 const LABELS_MAX: usize = 32;
-/// Finalizers that are kept. An object with more of them keeps its own tenant waiting.
+/// The number of finalizers kept in caches. An object that has more only delays its own tenant.
 const FINALIZERS_MAX: usize = 16;
 
-/// A watch is started again after this time. Load balancers in front of API servers drop connections
-/// that are idle for 240 s, and the watch of objects that rarely change would miss events until it
-/// notices. Unit: seconds.
+/// Watches are restarted at this interval. Load balancers in front of API servers drop connections
+/// after 240 s of inactivity, and a watch would miss events until it detected that.
 const WATCH_SECONDS: u32 = 200;
 
-/// The settings of every watch. Its listings come in pages: not every API server can stream one.
+/// Returns the configuration for all watches. Lists are paginated because not every API server
+/// supports streaming lists.
 pub(crate) fn pages() -> watcher::Config {
     watcher::Config::default().page_size(PAGE_LEN).timeout(WATCH_SECONDS)
 }
 
-/// Keeps of the metadata only which object it is and in which state.
+/// Removes all metadata except for the identity and lifecycle state of the object.
 pub(crate) fn make_bare<K: Resource>(object: &mut K) {
     let meta = object.meta_mut();
     let all = std::mem::take(meta);
@@ -166,15 +163,14 @@ pub(crate) fn make_bare<K: Resource>(object: &mut K) {
     };
 }
 
-/// [`make_bare`] for a Stream, which has labels for selectors and may have the annotation that forces its
-/// deletion.
+/// Like [`strip_metadata`], but keeps a Stream's labels and its force-delete annotation.
 pub(crate) fn make_lean_stream<K: Resource>(stream: &mut K) {
     let meta = stream.meta_mut();
     let mut labels = meta.labels.take();
     if let Some(labels) = &mut labels
-        && let Some(first_unseen) = labels.keys().nth(LABELS_MAX).cloned()
+        && let Some(first_dropped) = labels.keys().nth(LABELS_MAX).cloned()
     {
-        drop(labels.split_off(&first_unseen));
+        drop(labels.split_off(&first_dropped));
     }
     let mut annotations = meta.annotations.take();
     if let Some(annotations) = &mut annotations {
@@ -187,7 +183,7 @@ pub(crate) fn make_lean_stream<K: Resource>(stream: &mut K) {
     meta.annotations = annotations.filter(|annotations| !annotations.is_empty());
 }
 
-/// [`make_bare`] for a Writer, with the annotations that decide about its Streams.
+/// Like [`strip_metadata`], but keeps the Writer annotations that affect Streams.
 pub(crate) fn make_lean_writer<K: Resource>(writer: &mut K) {
     let mut annotations = writer.meta_mut().annotations.take();
     if let Some(annotations) = &mut annotations {
@@ -220,11 +216,10 @@ mod tests {
 
     use super::*;
 
-    /// What the API server sends before it falls silent.
+    /// What the API server sends before it stops responding.
     #[derive(Clone, Copy)]
     enum Sent {
         Nothing,
-        /// The head of the answer, and this much of the body.
         Part(&'static str),
     }
 
@@ -235,17 +230,17 @@ mod tests {
             let body = StreamBody::new(stream::iter([part]).chain(stream::pending()));
             Ok::<_, Infallible>(Response::new(body))
         });
-        Api::default_namespaced(with_time_limit(Client::new(service, "shop")))
+        Api::default_namespaced(with_timeout(Client::new(service, "shop")))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_whose_answer_is_lost_ends() {
+    async fn lost_response_times_out() {
         for sent in [Sent::Nothing, Sent::Part("{")] {
             let start = Instant::now();
             let error = config_maps(sent).get("a").await.unwrap_err();
             assert!(start.elapsed() >= CALL_TIMEOUT, "{:?}", start.elapsed());
             let text = error_chain(&error);
-            assert!(text.contains("the API server did not answer within 30 s"), "{text}");
+            assert!(text.contains("the API server did not respond within 30 s"), "{text}");
         }
     }
 
@@ -268,7 +263,7 @@ mod tests {
             let body = Body::from(page.to_string().into_bytes());
             async move { Ok::<_, Infallible>(Response::new(body)) }
         });
-        let client = with_time_limit(Client::new(service, "shop"));
+        let client = with_timeout(Client::new(service, "shop"));
         let config_maps: Api<ConfigMap> = Api::default_namespaced(client);
         let listed = async |len| {
             let page = ListParams::default().labels("team=shop").limit(len);
@@ -284,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_may_be_silent_once_it_has_started() {
+    async fn started_watch_may_stay_idle() {
         let watch = async |sent| {
             let events = config_maps(sent).watch(&WatchParams::default(), "0").await?;
             let mut events = events.boxed();
@@ -301,7 +296,7 @@ mod tests {
         assert!(watch(Sent::Nothing).await.is_err());
     }
 
-    /// Everything that a tenant can make large is.
+    /// Returns an object in which every tenant-controlled field is large.
     fn sent() -> ConfigMap {
         let many = |value: &str| -> Value {
             (10..100).map(|number| (format!("team-{number}"), json!(value))).collect()
@@ -329,13 +324,13 @@ mod tests {
         .unwrap()
     }
 
-    fn made(make: fn(&mut ConfigMap)) -> Value {
+    fn stripped(strip: fn(&mut ConfigMap)) -> Value {
         let mut object = sent();
-        make(&mut object);
+        strip(&mut object);
         serde_json::to_value(object).unwrap()
     }
 
-    fn bare() -> Value {
+    fn expected_minimal() -> Value {
         json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -351,29 +346,29 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_ends_before_a_load_balancer_drops_its_connection() {
+    fn watch_restarts_before_load_balancer_timeout() {
         let idle_seconds_max = 240;
         assert!(pages().timeout.is_some_and(|seconds| seconds < idle_seconds_max));
     }
 
     #[test]
-    fn a_bare_object_has_its_name_and_its_content() {
-        assert_eq!(made(make_bare), bare());
+    fn stripping_keeps_identity_and_content() {
+        assert_eq!(stripped(make_bare), expected_minimal());
     }
 
     #[test]
-    fn a_stream_keeps_some_labels_and_the_annotation_that_forces_its_deletion() {
-        let mut expected = bare();
+    fn stream_keeps_labels_and_force_delete_annotation() {
+        let mut expected = expected_minimal();
         let labels = (10..10 + LABELS_MAX).map(|number| (format!("team-{number}"), json!("shop")));
         expected["metadata"]["labels"] = labels.collect();
         expected["metadata"]["annotations"] = json!({annotation::FORCE_DELETE: "true"});
-        assert_eq!(made(make_lean_stream), expected);
+        assert_eq!(stripped(make_lean_stream), expected);
     }
 
     #[test]
-    fn a_writer_keeps_the_annotations_that_decide_about_streams() {
-        let mut expected = bare();
+    fn writer_keeps_annotations_that_affect_streams() {
+        let mut expected = expected_minimal();
         expected["metadata"]["annotations"] = json!({annotation::PURGE_STREAMS: "true"});
-        assert_eq!(made(make_lean_writer), expected);
+        assert_eq!(stripped(make_lean_writer), expected);
     }
 }

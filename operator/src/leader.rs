@@ -1,15 +1,16 @@
-//! The lease of the leading operator.
+//! Leader election among operator replicas, based on a Kubernetes Lease.
 //!
-//! One object, `pyramid-operator`, changed only by a PUT with the resourceVersion that was read: of
-//! several that take it at once exactly one gets it, with holder and `leaseTransitions + 1` in the
-//! same write. That number behind the time when the Lease was made is the fencing token, the term:
-//! every leader has a larger one than those before it, tells it with each call of a Writer, and a
-//! Writer refuses whoever led before.
+//! The Lease `pyramid-operator` is only updated with the `resourceVersion` that was read, so
+//! exactly one of several concurrent candidates acquires it. The same write sets the holder and
+//! increments `leaseTransitions`. The creation time of the Lease and that counter form the term,
+//! which is a fencing token: every leader has a higher term than its predecessors and sends it with
+//! each request to a Writer, and Writers refuse lower terms.
 //!
-//! A holder that could not renew for two thirds of the lease's duration has lost it, by its own
-//! clock and without asking anybody: the process ends. A candidate waits until it has seen the lease
-//! unchanged for the whole duration, also by its own clock; clocks of machines are never compared.
-//! A lease that is deleted is lost, and a candidate that saw it waits as if it were there.
+//! A leader that fails to renew for two thirds of the lease duration, by its own clock, considers
+//! the lease lost and exits. A candidate waits until it has observed the lease unchanged for the
+//! whole duration, also by its own clock. Clocks of different machines are never compared. If the
+//! Lease is deleted, the leader loses it, and candidates that have seen it wait as if it still
+//! existed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,98 +25,99 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::{MANAGER, said};
 
-/// Name of the Lease.
+/// The name of the Lease object.
 pub const LEASE: &str = "pyramid-operator";
-/// A lease is looked at this many times in its duration.
-const LOOKS_PER_LEASE: u32 = 7;
-/// One try to renew it takes at most this part of the time after which it is lost.
-const TRIES_PER_DEADLINE: u32 = 3;
-/// A request that says good-bye gets no longer.
+/// How many times the lease is polled or renewed per lease duration.
+const POLLS_PER_LEASE: u32 = 7;
+/// One renewal attempt may take at most this fraction of the renewal deadline.
+const ATTEMPTS_PER_DEADLINE: u32 = 3;
+/// The timeout for releasing the lease at shutdown.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The lease is gone; whatever this process leads, it must stop now.
+/// The lease was lost. The process must stop acting as leader immediately.
 #[derive(Debug, thiserror::Error)]
 pub enum Lost {
-    /// Another holds it.
+    /// Another replica holds the lease.
     #[error("{holder:?} holds the lease {LEASE}")]
     Taken {
-        /// Who.
+        /// The identity of the new holder.
         holder: String,
     },
-    /// Somebody deleted it; others make it anew.
+    /// The Lease was deleted; another candidate will recreate it.
     #[error("the lease {LEASE} was deleted")]
-    Gone,
-    /// Others may take it any moment.
-    #[error("the lease {LEASE} was not renewed for {} s: {said}", .after.as_secs())]
-    Silent {
-        /// For how long.
+    Deleted,
+    /// The renewal deadline has passed, so another replica may acquire the lease at any moment.
+    #[error("the lease {LEASE} was not renewed for {} s: {cause}", .after.as_secs())]
+    Expired {
+        /// The time since the last successful renewal.
         after: Duration,
-        /// What the API server said last, or that it did not.
-        said: String,
+        /// The last error from the API server, or a note that it did not respond.
+        cause: String,
     },
 }
 
-/// Takes part in the election.
+/// A participant in the election.
 pub struct Candidate {
-    /// Of the namespace of the lease.
+    /// The Lease API of the operator's namespace.
     pub leases: Api<Lease>,
-    /// Unlike that of any other process that ever ran.
+    /// The holder identity, which must be unique across all processes, past and present.
     pub identity: String,
-    /// Of the lease. Whole seconds: it is written so.
+    /// The lease duration. The Lease stores it in whole seconds.
     pub duration: Duration,
-    /// Its time stands in the lease, for people.
+    /// The source of the timestamps in the Lease, which are informational only.
     pub clock: Arc<dyn Clock>,
 }
 
-/// Holds the lease. Dropping it releases nothing: the lease then runs out.
+/// A held lease. Dropping it does not release the lease, which then expires on its own.
 pub struct Leadership {
     candidate: Candidate,
     held: Lease,
-    /// When the request began that renewed it last.
+    /// When the last successful renewal request was sent.
     renewed: Instant,
 }
 
 impl Candidate {
-    fn retry(&self) -> Duration {
-        self.duration / LOOKS_PER_LEASE
+    fn poll_interval(&self) -> Duration {
+        self.duration / POLLS_PER_LEASE
     }
 
-    /// Waits until the lease is ours, or until `shutdown`.
+    /// Waits until the lease is acquired. Returns `None` on `shutdown`.
     pub async fn acquire(self, shutdown: &CancellationToken) -> Option<Leadership> {
-        let mut seen = None;
+        let mut observation = None;
         loop {
-            let began = Instant::now();
-            match timeout(self.duration, self.attempt(&mut seen)).await {
+            let started = Instant::now();
+            match timeout(self.duration, self.attempt(&mut observation)).await {
                 Ok(Ok(Some(held))) => {
-                    return Some(Leadership { candidate: self, held, renewed: began });
+                    return Some(Leadership { candidate: self, held, renewed: started });
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!("the lease {LEASE} cannot be looked at: {}", said(&error));
+                    tracing::warn!("reading lease {LEASE} failed, retrying: {}", said(&error));
                 }
-                Err(_elapsed) => tracing::warn!("the API server does not answer about {LEASE}"),
+                Err(_elapsed) => tracing::warn!("reading lease {LEASE} timed out, retrying"),
             }
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return None,
-                () = sleep(self.retry()) => {}
+                () = sleep(self.poll_interval()) => {}
             }
         }
     }
 
-    /// Looks, and takes the lease if it is free.
-    async fn attempt(&self, seen: &mut Option<Seen>) -> Result<Option<Lease>, kube::Error> {
+    /// Reads the lease and acquires it if it is free.
+    async fn attempt(&self, observation: &mut Option<LeaseObservation>) -> Result<Option<Lease>, kube::Error> {
         let lease = self.leases.get_opt(LEASE).await?;
         let version = lease.as_ref().and_then(|lease| lease.metadata.resource_version.clone());
-        let before = seen.take();
+        let before = observation.take();
         let since = match &before {
             Some(before) if before.version == version => before.since,
             Some(_) | None => Instant::now(),
         };
-        // One that was deleted counts on: its holder may not know yet, and its number is used.
+        // A deleted lease still counts: its holder may not have noticed yet, and its transition
+        // count is already in use.
         let last = lease.clone().or(before.and_then(|before| before.last));
         let decision = decide(last.as_ref(), &self.identity, since.elapsed());
-        *seen = Some(Seen { version, since, last });
+        *observation = Some(LeaseObservation { version, since, last });
         let taken = match (decision, lease) {
             (Decision::Wait, _) => return Ok(None),
             (Decision::Take { transitions }, Some(lease)) => {
@@ -133,7 +135,7 @@ impl Candidate {
         };
         match taken {
             Ok(lease) => Ok(Some(lease)),
-            // Another was faster.
+            // Another candidate won the race.
             Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {
                 Ok(None)
             }
@@ -155,7 +157,7 @@ impl Candidate {
         }
     }
 
-    /// Written with six digits of the second, as the API server wants it.
+    /// Returns the current time in the microsecond format that the API server requires.
     fn now(&self) -> MicroTime {
         let ms = i64::try_from(self.clock.wall_ms()).unwrap_or(i64::MAX);
         MicroTime(jiff::Timestamp::from_millisecond(ms).unwrap_or_default())
@@ -163,70 +165,70 @@ impl Candidate {
 }
 
 impl Leadership {
-    /// How often the lease has changed hands.
+    /// Returns the number of times that the lease has been acquired.
     pub fn transitions(&self) -> u32 {
         let transitions = self.held.spec.as_ref().and_then(|spec| spec.lease_transitions);
         u32::try_from(transitions.unwrap_or(0)).unwrap_or(0)
     }
 
-    /// The fencing token: larger than that of every leader before.
+    /// Returns the fencing token, which is higher than that of every previous leader.
     pub fn term(&self) -> OperatorTerm {
         let created = self.held.metadata.creation_timestamp.as_ref();
         let created_s = created.map_or(0, |time| time.0.as_second());
         OperatorTerm::from_lease(u32::try_from(created_s).unwrap_or(0), self.transitions())
     }
 
-    /// Renews until the lease is lost. Dropped to stop.
-    pub async fn keep(&mut self) -> Lost {
+    /// Renews the lease until it is lost. Drop the future to stop renewing.
+    pub async fn renew_until_lost(&mut self) -> Lost {
         let deadline = self.candidate.duration * 2 / 3;
         let mut last = None;
         loop {
-            sleep(self.candidate.retry().min(deadline.saturating_sub(self.renewed.elapsed())))
+            sleep(self.candidate.poll_interval().min(deadline.saturating_sub(self.renewed.elapsed())))
                 .await;
-            let left = deadline.saturating_sub(self.renewed.elapsed());
-            if left.is_zero() {
-                let silence = || "the API server does not answer".to_owned();
-                let said = last.unwrap_or_else(silence);
-                return Lost::Silent { after: self.renewed.elapsed(), said };
+            let remaining = deadline.saturating_sub(self.renewed.elapsed());
+            if remaining.is_zero() {
+                let no_response = || "the API server does not respond".to_owned();
+                let cause = last.unwrap_or_else(no_response);
+                return Lost::Expired { after: self.renewed.elapsed(), cause };
             }
-            let began = Instant::now();
-            // The client tries again by itself, for longer than the lease holds, and a request that
-            // got lost would wait for ever: there is time for another.
-            match timeout(left.min(deadline / TRIES_PER_DEADLINE), self.renew()).await {
-                Ok(Ok(Renewed::Held(lease))) => {
+            let started = Instant::now();
+            // The client's own retries outlast the lease, and a lost request would hang forever.
+            // The timeout leaves time for another attempt.
+            match timeout(remaining.min(deadline / ATTEMPTS_PER_DEADLINE), self.renew()).await {
+                Ok(Ok(RenewOutcome::Held(lease))) => {
                     self.held = *lease;
-                    self.renewed = began;
+                    self.renewed = started;
                     last = None;
                 }
-                Ok(Ok(Renewed::Taken { holder })) => return Lost::Taken { holder },
-                Ok(Err(kube::Error::Api(status))) if status.is_not_found() => return Lost::Gone,
+                Ok(Ok(RenewOutcome::Taken { holder })) => return Lost::Taken { holder },
+                Ok(Err(kube::Error::Api(status))) if status.is_not_found() => return Lost::Deleted,
                 Ok(Err(error)) => {
-                    let said = said(&error);
-                    tracing::warn!("the lease {LEASE} was not renewed: {said}");
-                    last = Some(said);
+                    let cause = said(&error);
+                    tracing::warn!("renewing lease {LEASE} failed, retrying: {cause}");
+                    last = Some(cause);
                 }
                 Err(_elapsed) => {}
             }
         }
     }
 
-    async fn renew(&self) -> Result<Renewed, kube::Error> {
+    async fn renew(&self) -> Result<RenewOutcome, kube::Error> {
         let Candidate { leases, identity, .. } = &self.candidate;
         let renewed = self.with_spec(&self.held);
         match leases.replace(LEASE, &PostParams::default(), &renewed).await {
-            Ok(lease) => return Ok(Renewed::Held(Box::new(lease))),
+            Ok(lease) => return Ok(RenewOutcome::Held(Box::new(lease))),
             Err(kube::Error::Api(status)) if status.is_conflict() => {}
             Err(error) => return Err(error),
         }
-        // Somebody changed it, or an answer of ours was lost on its way.
+        // Either another client modified the lease, or the response to our last write was lost.
         let current = leases.get(LEASE).await?;
         let holder = current.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         if holder.as_deref() != Some(identity) {
-            return Ok(Renewed::Taken { holder: holder.unwrap_or_default() });
+            return Ok(RenewOutcome::Taken { holder: holder.unwrap_or_default() });
         }
         let renewed = self.with_spec(&current);
         let lease = leases.replace(LEASE, &PostParams::default(), &renewed).await?;
-        Ok(Renewed::Held(Box::new(lease)))
+        Ok(RenewOutcome::Held(Box::new(lease)))
     }
 
     fn with_spec(&self, lease: &Lease) -> Lease {
@@ -236,8 +238,8 @@ impl Leadership {
         Lease { spec: Some(self.candidate.spec(transitions, acquired)), ..lease.clone() }
     }
 
-    /// Gives the lease back, so that another need not wait for its end. Only after everything that
-    /// this process did as the leader has stopped.
+    /// Releases the lease so that the next leader does not have to wait for it to expire. Call this
+    /// only after all leader tasks have stopped.
     pub async fn release(self) {
         let mut lease = self.with_spec(&self.held);
         if let Some(spec) = &mut lease.spec {
@@ -247,41 +249,39 @@ impl Leadership {
         let params = PostParams::default();
         let released = self.candidate.leases.replace(LEASE, &params, &lease);
         match timeout(RELEASE_TIMEOUT, released).await {
-            Ok(Ok(_)) => tracing::info!("the lease {LEASE} is released"),
+            Ok(Ok(_)) => tracing::info!("released lease {LEASE}"),
             Ok(Err(error)) => {
-                tracing::warn!("the lease {LEASE} runs out by itself: {}", said(&error));
+                tracing::warn!("releasing lease {LEASE} failed, leaving it to expire: {}", said(&error));
             }
-            Err(_elapsed) => tracing::warn!("the lease {LEASE} runs out by itself"),
+            Err(_elapsed) => tracing::warn!("releasing lease {LEASE} timed out, leaving it to expire"),
         }
     }
 }
 
-/// The lease as it is, and since when it has been seen so.
-struct Seen {
-    /// `None` while there is none.
+/// The last observed state of the lease, and when that state was first observed.
+struct LeaseObservation {
+    /// The resource version, or `None` if the Lease does not exist.
     version: Option<String>,
     since: Instant,
-    /// As it was when there was one.
+    /// The most recent copy of the Lease, which is kept after a deletion.
     last: Option<Lease>,
 }
 
-enum Renewed {
+enum RenewOutcome {
     Held(Box<Lease>),
     Taken { holder: String },
 }
 
-// Whether a candidate takes the lease: a pure function.
-
-/// What a candidate does now.
+/// A candidate's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
-    /// Another holds it.
+    /// Another replica holds the lease.
     Wait,
-    /// Write it, with this number of transitions.
+    /// Acquire the lease with this transition count.
     Take { transitions: i32 },
 }
 
-/// `unchanged` is for how long the lease has been seen as it is.
+/// Decides whether to acquire a lease that has been observed `unchanged` for the given time.
 fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Decision {
     let Some(spec) = lease.and_then(|lease| lease.spec.as_ref()) else {
         return Decision::Take { transitions: 1 };
@@ -289,8 +289,8 @@ fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Decisio
     let LeaseSpec { holder_identity, lease_duration_seconds, lease_transitions, .. } = spec;
     let holder = holder_identity.as_deref().unwrap_or_default();
     let duration = u64::try_from(lease_duration_seconds.unwrap_or(0)).unwrap_or(0);
-    // Ours, if the answer to the request that took it was lost; it counts as another term, because
-    // nobody knows how long ago that was.
+    // The lease names this candidate if the response to its earlier write was lost. That starts a
+    // new term, because the age of that write is unknown.
     let is_free =
         holder.is_empty() || holder == identity || unchanged >= Duration::from_secs(duration);
     if is_free {
@@ -314,25 +314,24 @@ mod tests {
 
     use super::*;
 
-    /// Each part of it that the election uses is a whole number of seconds.
+    /// Chosen so that every fraction that the election uses is a whole number of seconds.
     const DURATION: Duration = Duration::from_secs(63);
-    /// Between two looks at the lease.
-    const LOOK_PERIOD: Duration = Duration::from_secs(9);
-    /// A leader that could not renew the lease for so long has lost it. Unit: seconds.
+    const POLL_INTERVAL: Duration = Duration::from_secs(9);
+    /// A leader that fails to renew for this long loses the lease.
     const DEADLINE_SECONDS: u64 = 42;
-    /// A candidate that saw no renewal for so long has taken the lease.
+    /// Long enough for a candidate to take over a lease that is not renewed.
     const LONG: Duration = Duration::from_secs(130);
 
     const FORBIDDEN: &str = "leases.coordination.k8s.io \"pyramid-operator\" is forbidden";
 
-    /// An API server with at most one Lease.
+    /// A fake API server that stores at most one Lease.
     #[derive(Clone, Default)]
     struct LeaseServer(Arc<Mutex<State>>);
 
     #[derive(Default)]
     struct State {
         lease: Option<Lease>,
-        /// The last resource version; none is used twice.
+        /// The latest resource version. Versions are never reused.
         version: u64,
     }
 
@@ -341,13 +340,13 @@ mod tests {
             self.0.lock().unwrap().lease.clone()
         }
 
-        /// The holder and the number of transitions.
+        /// Returns the holder and the transition count.
         fn holder(&self) -> (String, i32) {
             let spec = self.lease().unwrap().spec.unwrap();
             (spec.holder_identity.unwrap(), spec.lease_transitions.unwrap())
         }
 
-        /// Creates or replaces the lease, if the version that was read is the current one.
+        /// Creates or replaces the lease if its resource version is current.
         fn write(&self, mut lease: Lease) -> Result<Lease, &'static str> {
             let mut state = self.0.lock().unwrap();
             let current =
@@ -362,7 +361,7 @@ mod tests {
             Ok(lease)
         }
 
-        /// Changes the lease as another client would.
+        /// Modifies the lease as another client would.
         fn change(&self, change: impl FnOnce(&mut Lease)) {
             let mut lease = self.lease().unwrap();
             change(&mut lease);
@@ -373,35 +372,34 @@ mod tests {
             self.0.lock().unwrap().lease = None;
         }
 
-        /// The code and the body of the answer to a write, or to a read if nothing is written.
-        fn answer(&self, written: Option<Lease>) -> (u16, Value) {
-            let answer = match written {
+        /// Handles a write, or a read if `written` is `None`. Returns the status code and the body.
+        fn response(&self, written: Option<Lease>) -> (u16, Value) {
+            let response = match written {
                 Some(lease) => self.write(lease).map_err(|reason| (409, reason)),
                 None => self.lease().ok_or((404, "NotFound")),
             };
-            match answer {
+            match response {
                 Ok(lease) => (200, serde_json::to_value(lease).unwrap()),
                 Err((code, reason)) => (code, json!({"reason": reason, "code": code})),
             }
         }
     }
 
-    /// What happens to the requests of a candidate.
     #[derive(Clone, Copy, Debug, Default, PartialEq)]
     enum Fault {
         #[default]
         None,
-        /// None is answered.
+        /// No request gets a response.
         Silence,
-        /// All are refused.
+        /// Every request is refused.
         Forbidden,
         /// The next write does not reach the server.
         LostWrite,
-        /// The next write is done, and its answer is lost.
-        LostAnswer,
+        /// The next write is applied, but its response is lost.
+        LostResponse,
     }
 
-    /// The connection of one candidate to the server. Clones are the same connection.
+    /// One candidate's connection to the server. Clones share the injected fault.
     #[derive(Clone)]
     struct Connection {
         server: LeaseServer,
@@ -417,13 +415,12 @@ mod tests {
             *self.fault.lock().unwrap() = fault;
         }
 
-        /// What happens to this request.
         fn next_fault(&self, is_write: bool) -> Fault {
             let mut fault = self.fault.lock().unwrap();
             match *fault {
                 Fault::None | Fault::Silence | Fault::Forbidden => *fault,
-                Fault::LostWrite | Fault::LostAnswer if is_write => std::mem::take(&mut *fault),
-                Fault::LostWrite | Fault::LostAnswer => Fault::None,
+                Fault::LostWrite | Fault::LostResponse if is_write => std::mem::take(&mut *fault),
+                Fault::LostWrite | Fault::LostResponse => Fault::None,
             }
         }
 
@@ -434,18 +431,18 @@ mod tests {
             let bytes = request.into_body().collect_bytes().await?;
             let written =
                 if bytes.is_empty() { None } else { Some(serde_json::from_slice(&bytes)?) };
-            let (code, answer) = match self.next_fault(written.is_some()) {
-                Fault::None => self.server.answer(written),
+            let (code, response) = match self.next_fault(written.is_some()) {
+                Fault::None => self.server.response(written),
                 Fault::Silence | Fault::LostWrite => pending().await,
                 Fault::Forbidden => {
                     (403, json!({"reason": "Forbidden", "code": 403, "message": FORBIDDEN}))
                 }
-                Fault::LostAnswer => {
-                    self.server.answer(written);
+                Fault::LostResponse => {
+                    self.server.response(written);
                     return Err(io::Error::from(io::ErrorKind::ConnectionReset).into());
                 }
             };
-            Ok(Response::builder().status(code).body(Body::from(serde_json::to_vec(&answer)?))?)
+            Ok(Response::builder().status(code).body(Body::from(serde_json::to_vec(&response)?))?)
         }
 
         fn candidate(&self, identity: &str) -> Candidate {
@@ -463,13 +460,13 @@ mod tests {
             }
         }
 
-        /// Waits until this candidate leads.
+        /// Waits until this candidate is the leader.
         async fn acquire(&self, identity: &str) -> Leadership {
             self.candidate(identity).acquire(&CancellationToken::new()).await.unwrap()
         }
     }
 
-    /// Each candidate waits in a task of its own until it leads.
+    /// Spawns one task per candidate, which finishes when that candidate becomes the leader.
     fn candidates(server: &LeaseServer, identities: &[&'static str]) -> JoinSet<Leadership> {
         let mut tasks = JoinSet::new();
         for identity in identities.iter().copied() {
@@ -483,28 +480,28 @@ mod tests {
         candidates.join_next().await.unwrap().unwrap()
     }
 
-    /// The leader keeps the lease for this long.
-    async fn keeps(leadership: &mut Leadership, time: Duration) {
-        let lost = timeout(time, leadership.keep()).await;
+    /// Asserts that the leader holds the lease for the given time.
+    async fn assert_holds(leadership: &mut Leadership, time: Duration) {
+        let lost = timeout(time, leadership.renew_until_lost()).await;
         assert!(lost.is_err(), "lost: {}", lost.unwrap());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_candidate_leads_at_a_time_and_the_next_has_a_larger_term() {
+    async fn one_leader_at_a_time_with_increasing_terms() {
         let server = LeaseServer::default();
         let mut waiting = candidates(&server, &["a", "b", "c"]);
         let mut leader = next(&mut waiting).await;
         for transitions in 1..=3 {
             let identity = leader.candidate.identity.clone();
             assert_eq!(server.holder(), (identity, transitions));
-            keeps(&mut leader, LONG).await;
-            assert!(waiting.try_join_next().is_none(), "two lead");
+            assert_holds(&mut leader, LONG).await;
+            assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
             if transitions < 3 {
                 let stopped = Instant::now();
                 let successor = next(&mut waiting).await;
-                // The lease was renewed and seen up to a period before.
+                // The last renewal and the last poll each happened up to one period earlier.
                 let waited = stopped.elapsed();
-                let expected = DURATION - LOOK_PERIOD..=DURATION + 2 * LOOK_PERIOD;
+                let expected = DURATION - POLL_INTERVAL..=DURATION + 2 * POLL_INTERVAL;
                 assert!(expected.contains(&waited), "{waited:?}");
                 assert!(successor.term() > leader.term());
                 leader = successor;
@@ -513,114 +510,114 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_is_cut_off_stops_before_the_next_one_begins() {
+    async fn partitioned_leader_stops_before_successor_starts() {
         let server = LeaseServer::default();
         let connection = Connection::new(&server);
         let mut first = connection.acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
-        keeps(&mut first, LONG).await;
+        assert_holds(&mut first, LONG).await;
         connection.set_fault(Fault::Silence);
-        let lost = first.keep().await;
-        let Lost::Silent { after, said } = lost else { panic!("{lost}") };
+        let lost = first.renew_until_lost().await;
+        let Lost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!(after.as_secs(), DEADLINE_SECONDS);
-        assert_eq!(said, "the API server does not answer");
-        assert!(waiting.try_join_next().is_none(), "two lead");
+        assert_eq!(cause, "the API server does not respond");
+        assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
         next(&mut waiting).await;
         assert_eq!(server.holder(), ("b".to_owned(), 2));
 
-        // Connected again, the first one still knows that it has lost, and its writes are refused.
+        // After reconnecting, the old leader still reports the loss, and its writes are refused.
         connection.set_fault(Fault::None);
-        let lost = first.keep().await;
-        assert!(matches!(lost, Lost::Silent { .. }), "{lost}");
+        let lost = first.renew_until_lost().await;
+        assert!(matches!(lost, Lost::Expired { .. }), "{lost}");
         let before = server.lease();
         first.release().await;
         assert_eq!(server.lease(), before);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_may_not_write_any_more_stops_and_says_why() {
+    async fn leader_without_permission_stops_with_the_cause() {
         let connection = Connection::new(&LeaseServer::default());
         let mut leadership = connection.acquire("a").await;
-        keeps(&mut leadership, LONG).await;
+        assert_holds(&mut leadership, LONG).await;
         connection.set_fault(Fault::Forbidden);
-        let lost = leadership.keep().await;
-        let Lost::Silent { after, said } = lost else { panic!("{lost}") };
-        assert_eq!((after.as_secs(), said.as_str()), (DEADLINE_SECONDS, FORBIDDEN));
+        let lost = leadership.renew_until_lost().await;
+        let Lost::Expired { after, cause } = lost else { panic!("{lost}") };
+        assert_eq!((after.as_secs(), cause.as_str()), (DEADLINE_SECONDS, FORBIDDEN));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_lost_request_or_answer_does_not_end_a_leadership() {
+    async fn leadership_survives_one_lost_request_or_response() {
         let server = LeaseServer::default();
         let connection = Connection::new(&server);
         let mut leadership = connection.acquire("a").await;
-        for fault in [Fault::LostWrite, Fault::LostAnswer] {
+        for fault in [Fault::LostWrite, Fault::LostResponse] {
             connection.set_fault(fault);
-            keeps(&mut leadership, LONG).await;
-            assert_eq!(connection.next_fault(true), Fault::None, "{fault:?} was not met");
+            assert_holds(&mut leadership, LONG).await;
+            assert_eq!(connection.next_fault(true), Fault::None, "{fault:?} was not triggered");
             assert_eq!(server.holder(), ("a".to_owned(), 1));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_candidate_that_missed_the_answer_does_not_wait_for_itself() {
+    async fn candidate_reacquires_lease_after_lost_response() {
         let server = LeaseServer::default();
         let connection = Connection::new(&server);
-        connection.set_fault(Fault::LostAnswer);
+        connection.set_fault(Fault::LostResponse);
         let start = Instant::now();
         let leadership = connection.acquire("a").await;
-        assert_eq!(start.elapsed().as_secs(), LOOK_PERIOD.as_secs());
+        assert_eq!(start.elapsed().as_secs(), POLL_INTERVAL.as_secs());
         assert_eq!((leadership.transitions(), server.holder()), (2, ("a".to_owned(), 2)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_by_another_client_ends_a_leadership_only_with_its_holder() {
+    async fn external_update_only_matters_if_holder_changes() {
         let server = LeaseServer::default();
         let mut leadership = Connection::new(&server).acquire("a").await;
         let labels = Some([("changed".to_owned(), "by-hand".to_owned())].into());
         server.change(|lease| lease.metadata.labels.clone_from(&labels));
-        keeps(&mut leadership, LONG).await;
+        assert_holds(&mut leadership, LONG).await;
         assert_eq!(server.lease().unwrap().metadata.labels, labels);
         assert_eq!(server.holder(), ("a".to_owned(), 1));
 
         server.change(|lease| lease.spec.as_mut().unwrap().holder_identity = Some("b".to_owned()));
-        let lost = leadership.keep().await;
+        let lost = leadership.renew_until_lost().await;
         assert!(matches!(&lost, Lost::Taken { holder } if holder == "b"), "{lost}");
         assert_eq!(server.holder(), ("b".to_owned(), 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_deleted_lease_is_lost_at_once_and_others_wait_for_its_end() {
+    async fn deleted_lease_is_lost_and_candidates_await_expiry() {
         let server = LeaseServer::default();
         let mut first = Connection::new(&server).acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
-        keeps(&mut first, LONG).await;
+        assert_holds(&mut first, LONG).await;
         let deleted = Instant::now();
         server.delete();
-        let lost = first.keep().await;
-        assert!(matches!(lost, Lost::Gone), "{lost}");
-        assert_eq!(deleted.elapsed().as_secs(), LOOK_PERIOD.as_secs());
+        let lost = first.renew_until_lost().await;
+        assert!(matches!(lost, Lost::Deleted), "{lost}");
+        assert_eq!(deleted.elapsed().as_secs(), POLL_INTERVAL.as_secs());
         let second = next(&mut waiting).await;
         let waited = deleted.elapsed();
-        assert!((DURATION..=DURATION + 2 * LOOK_PERIOD).contains(&waited), "{waited:?}");
+        assert!((DURATION..=DURATION + 2 * POLL_INTERVAL).contains(&waited), "{waited:?}");
         assert_eq!(server.holder(), ("b".to_owned(), 2));
-        assert!(second.term() > first.term(), "a Writer would still obey the first one");
+        assert!(second.term() > first.term(), "Writers would still accept the old leader");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_released_lease_is_taken_at_the_next_look() {
+    async fn released_lease_is_acquired_at_next_poll() {
         let server = LeaseServer::default();
         let first = Connection::new(&server).acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
-        sleep(LOOK_PERIOD / 3).await;
+        sleep(POLL_INTERVAL / 3).await;
         let released = Instant::now();
         first.release().await;
         next(&mut waiting).await;
-        assert!(released.elapsed() < LOOK_PERIOD, "{:?}", released.elapsed());
+        assert!(released.elapsed() < POLL_INTERVAL, "{:?}", released.elapsed());
         assert_eq!(server.holder(), ("b".to_owned(), 2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_candidate_waits_until_it_is_stopped() {
+    async fn candidate_waits_until_shutdown() {
         let server = LeaseServer::default();
         let mut first = Connection::new(&server).acquire("a").await;
         let candidate = Connection::new(&server).candidate("b");
@@ -628,7 +625,7 @@ mod tests {
         let stopped = shutdown.clone();
         let mut waiting = JoinSet::new();
         waiting.spawn(async move { candidate.acquire(&stopped).await.is_some() });
-        keeps(&mut first, LONG).await;
+        assert_holds(&mut first, LONG).await;
         assert!(waiting.try_join_next().is_none());
         shutdown.cancel();
         assert!(!waiting.join_next().await.unwrap().unwrap());
@@ -646,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_taken_when_it_was_seen_unchanged_for_its_whole_duration() {
+    fn lease_is_acquired_after_full_duration_unchanged() {
         let held = lease(Some("other"), Some(4));
         let at = |ms| decide(Some(&held), "me", Duration::from_millis(ms));
         assert_eq!(at(0), Decision::Wait);
@@ -655,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_without_a_holder_is_taken_at_once() {
+    fn free_lease_is_acquired_immediately() {
         for (free, transitions) in [
             (None, 1),
             (Some(Lease::default()), 1),

@@ -1,11 +1,14 @@
-//! The operator: brings up Writers, binds Streams to them, tells them who may do what, gives out
-//! certificates and injects pushers.
+//! The Kubernetes operator. It runs Writers, binds Streams to them, configures their permissions,
+//! issues certificates and injects pushers.
 //!
-//! One program, two replicas. Every replica serves the webhook, the issuer, health and metrics; the
-//! one that holds the lease runs the controllers.
+//! The operator usually runs as two replicas. Every replica serves the webhook, the issuer, health
+//! probes and metrics. The replica that holds the lease also runs the controllers.
 //!
-//! Public is what runs the operator, and those parts of it that hold only if the API server keeps
-//! its promises: they are tried against a real one from outside.
+//! Each module depends only on those before it: `kubernetes`, `settings`, `metrics`, `leader`,
+//! `pki`, `writer_client`, `context`, `webhook`, `checks`, `controllers`, `run`.
+//!
+//! The public API consists of the entry points and of the parts that rely on API server guarantees,
+//! which integration tests check against a real API server.
 
 mod checks;
 mod controllers;

@@ -1,4 +1,4 @@
-//! `pyramid-operator`: parse, run, stop.
+//! The `pyramid-operator` binary: argument parsing, runtime setup and signal handling.
 
 use std::error::Error;
 use std::io::Write as _;
@@ -17,40 +17,40 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// musl's own allocator is slow with several threads.
+/// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Threads that work. There is little to compute, and each keeps freed memory for itself: on a node
-/// with many cores that would be most of what the operator has.
+/// The maximum number of worker threads. The operator needs little CPU, and each thread retains
+/// freed memory, which would dominate memory usage on a node with many cores.
 const WORKERS_MAX: usize = 4;
 
-/// Brings up Writers, tells them who may do what, gives out certificates and injects pushers.
+/// Runs Writers, configures their permissions, issues certificates and injects pushers.
 #[derive(Debug, Parser)]
 #[command(name = "pyramid-operator", version, subcommand_negates_reqs = true)]
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The settings, YAML.
+    /// Path to the YAML settings file.
     #[arg(long, required = true, value_name = "FILE")]
     settings: Option<PathBuf>,
-    /// The operator's own namespace.
+    /// Namespace that the operator runs in.
     #[arg(long, required = true, env = "PYRAMID_NAMESPACE", value_name = "NAME")]
     namespace: Option<String>,
-    /// The name of this pod.
+    /// Name of the operator's Pod.
     #[arg(long, required = true, env = "PYRAMID_POD", value_name = "NAME")]
     pod: Option<String>,
-    /// Where the webhook listens, HTTPS.
+    /// Listen address of the admission webhook (HTTPS).
     #[arg(long, default_value = "[::]:10250", value_name = "ADDRESS")]
     webhook_listen: SocketAddr,
-    /// Where the issuer of certificates listens, gRPC over TLS.
+    /// Listen address of the certificate issuer (gRPC over TLS).
     #[arg(long, default_value = "[::]:8443", value_name = "ADDRESS")]
     issuer_listen: SocketAddr,
-    /// Where health and metrics are served, plain HTTP.
+    /// Listen address for health probes and metrics (plain HTTP).
     #[arg(long, default_value = "[::]:8444", value_name = "ADDRESS")]
     ops_listen: SocketAddr,
-    /// The directory for the operator's own key and certificate; keep it in memory.
+    /// Directory for the operator's key and certificate; should be memory-backed.
     #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIRECTORY")]
     identity: PathBuf,
     #[command(flatten)]
@@ -59,7 +59,7 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Try the installation as a user does, and say what does not work.
+    /// Test the installation end to end and report the first failure.
     SelfTest(SelfTest),
 }
 
@@ -78,16 +78,16 @@ fn main() -> ExitCode {
     if let Err(error) = logs::init(&log, log_format) {
         return fail(&error);
     }
-    // A pod that makes the webhook panic must not end it for others.
+    // Panics are only logged, so that one bad Pod cannot take down the webhook.
     logs::log_panics();
     if let Some(Command::SelfTest(test)) = command {
         return match runtime() {
-            Ok(runtime) => runtime.block_on(async { ended(test.run().await) }),
+            Ok(runtime) => runtime.block_on(async { exit_code(test.run().await) }),
             Err(error) => fail(&error),
         };
     }
     let (Some(settings), Some(namespace), Some(pod)) = (settings, namespace, pod) else {
-        // The parser has seen to it.
+        // Unreachable: clap requires these arguments when there is no subcommand.
         Args::command().error(ErrorKind::MissingRequiredArgument, "--settings").exit()
     };
     let config =
@@ -121,22 +121,22 @@ async fn supervise(config: Config) -> ExitCode {
                 _ = tokio::signal::ctrl_c() => {}
             }
         } => {
-            tracing::info!("stops");
+            tracing::info!("shutting down");
             shutdown.cancel();
             running.await
         }
     };
-    ended(outcome)
+    exit_code(outcome)
 }
 
-fn ended(outcome: Result<(), impl Error + 'static>) -> ExitCode {
+fn exit_code(outcome: Result<(), impl Error + 'static>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
 }
 
-/// One line that says what happened, with its causes.
+/// Prints the error and its sources on one line.
 fn fail(error: &(dyn Error + 'static)) -> ExitCode {
     drop(writeln!(std::io::stderr(), "pyramid-operator: {}", error_chain(error)));
     ExitCode::FAILURE

@@ -310,7 +310,7 @@ pub enum Issue {
     /// The token's pod has ended.
     PodFinished,
     /// No access list names the account.
-    NotNamed,
+    NotAuthorized,
     /// The request for a certificate cannot be used.
     BadRequest,
     /// Too many requests.
@@ -336,7 +336,7 @@ impl Issue {
         (Self::PodGone, "denied", "pod_gone"),
         (Self::PodReplaced, "denied", "pod_replaced"),
         (Self::PodFinished, "denied", "pod_finished"),
-        (Self::NotNamed, "denied", "not_named"),
+        (Self::NotAuthorized, "denied", "not_authorized"),
         (Self::BadRequest, "invalid", "bad_request"),
         (Self::Limited, "limited", "too_many"),
         (Self::ApiServer, "unavailable", "api_server"),

@@ -1,6 +1,6 @@
-//! The certificates that the operator keeps fresh for others.
+//! The operator's public key infrastructure: the CA, the issuer and certificate renewal.
 //!
-//! [`writer_secret`] decides about the Secret of a Writer; whoever reconciles Writers applies it.
+//! [`writer_secret`] computes the TLS Secret of a Writer, and the Writer controller applies it.
 
 pub mod authority;
 pub(crate) mod identity;
@@ -19,28 +19,28 @@ use pyramid_tls::{Validity, bundle};
 use crate::context::Trust;
 use crate::settings::Settings;
 
-/// Behind the name of a Writer: the name of the Secret with its certificate.
+/// Appended to a Writer's name to form the name of its TLS Secret.
 pub(crate) const WRITER_SECRET_SUFFIX: &str = "-writer-tls";
 
 pub(crate) const KEY: &str = "tls.key";
 pub(crate) const CERTIFICATE: &str = "tls.crt";
 pub(crate) const BUNDLE: &str = "ca.crt";
 
-/// Type of Secrets with key and certificate.
+/// The type of Secrets that hold a key and a certificate.
 pub(crate) const TLS_TYPE: &str = "kubernetes.io/tls";
 
-/// Why there is no certificate for a Writer.
+/// An error while issuing a Writer's certificate.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// Kubernetes takes no such names.
-    #[error("the Writer's name is no part of an identity")]
+    /// This cannot happen for names that Kubernetes accepts.
+    #[error("the Writer's name is not valid in a SPIFFE ID")]
     Identity(#[source] ParseSpiffeIdError),
-    /// See what the authority says.
-    #[error("make the Writer's certificate")]
+    /// The CA could not issue the certificate.
+    #[error("issue the Writer's certificate")]
     Issue(#[source] pyramid_tls::authority::Error),
 }
 
-/// Which Writer.
+/// The namespace and name of a Writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriterKey<'a> {
     pub(crate) namespace: &'a str,
@@ -52,8 +52,8 @@ impl WriterKey<'_> {
         format!("{}{WRITER_SECRET_SUFFIX}", self.name)
     }
 
-    /// Where its replicas and its client Service are reached. The wildcard covers any ordinal, so
-    /// scaling needs no new certificate.
+    /// Returns the DNS names of the replicas and the client Service. The wildcard covers every
+    /// ordinal, so scaling does not require a new certificate.
     fn dns_names(self, cluster_domain: &str) -> Vec<String> {
         let Self { namespace, name } = self;
         let peers = format!("*.{name}-writer-peers.{namespace}.svc");
@@ -65,13 +65,13 @@ impl WriterKey<'_> {
     }
 }
 
-/// The Secret `<name>-writer-tls` as it has to be applied, or `None` if the one that is there is
-/// good: its leaf is of the signing root, is not due for renewal, names this Writer and its hosts, and
-/// its bundle holds the roots that are believed now.
+/// Returns the Secret `<name>-writer-tls` to apply, or `None` if `existing` is up to date. It is up
+/// to date if its leaf is signed by the current root, is not due for renewal and names this Writer
+/// and its hosts, and if its bundle holds the currently trusted roots.
 ///
-/// If only the bundle is old, key and leaf stay. The result has no owner reference: the caller adds
-/// its own to each result, or an apply would take it away. It has the uid of `existing`, so that it
-/// is not applied to another Secret of that name.
+/// If only the bundle is stale, the key and leaf are kept. The result has no owner reference; the
+/// caller must add one every time, or the apply would remove it. The result carries the UID of
+/// `existing`, so that it cannot be applied to a recreated Secret.
 ///
 /// # Errors
 ///
@@ -86,7 +86,7 @@ pub(crate) fn writer_secret(
     let identity = SpiffeId::writer(&trust.trust_domain, writer.namespace, writer.name)
         .map_err(Error::Identity)?;
     let dns_names = writer.dns_names(&settings.cluster_domain);
-    let fresh = existing.and_then(|secret| fresh_pair(trust, secret, &identity, &dns_names, clock));
+    let fresh = existing.and_then(|secret| reusable_pair(trust, secret, &identity, &dns_names, clock));
     let (key_pem, chain_pem) = match fresh {
         Some(_) if existing.is_some_and(|secret| has_bundle(secret, &trust.bundle_pem)) => {
             return Ok(None);
@@ -118,8 +118,8 @@ pub(crate) fn writer_secret(
     }))
 }
 
-/// Key and leaf of a Secret, if they can stay.
-fn fresh_pair<'a>(
+/// Returns the key and leaf of the Secret if they are still usable.
+fn reusable_pair<'a>(
     trust: &Trust,
     secret: &'a Secret,
     identity: &SpiffeId,
@@ -128,18 +128,18 @@ fn fresh_pair<'a>(
 ) -> Option<(&'a ByteString, &'a ByteString)> {
     let (key, chain) = (value(secret, KEY)?, value(secret, CERTIFICATE)?);
     let leaf = trust.authority.recognize(&key.0, &chain.0, clock)?;
-    let is_for_it = leaf.identity == *identity && leaf.dns_names == dns_names;
+    let matches_writer = leaf.identity == *identity && leaf.dns_names == dns_names;
     let Recognized { not_before_ms, not_after_ms, .. } = leaf;
     let validity = Validity { not_before_ms, not_after_ms };
     let is_due = validity.is_due(validity.renewal_ms(), clock.wall_ms());
-    (is_for_it && !is_due).then_some((key, chain))
+    (matches_writer && !is_due).then_some((key, chain))
 }
 
-/// Whether the Secret tells to believe exactly these roots.
+/// Returns whether the Secret trusts exactly these roots.
 fn has_bundle(secret: &Secret, bundle_pem: &str) -> bool {
-    let held = value(secret, BUNDLE).and_then(|held| std::str::from_utf8(&held.0).ok());
+    let stored = value(secret, BUNDLE).and_then(|stored| std::str::from_utf8(&stored.0).ok());
     let digest = |pem| bundle::digest(pem).ok();
-    held.and_then(digest).is_some_and(|held| Some(held) == digest(bundle_pem))
+    stored.and_then(digest).is_some_and(|stored| Some(stored) == digest(bundle_pem))
 }
 
 fn value<'a>(secret: &'a Secret, key: &str) -> Option<&'a ByteString> {
@@ -187,12 +187,11 @@ mod tests {
         Trust::of(Authority::generate("test.local", 100 * DAY, clock).unwrap())
     }
 
-    /// What has to be applied.
     fn next(trust: &Trust, clock: &TestClock, existing: Option<&Secret>) -> Option<Secret> {
         writer_secret(trust, &settings(), WRITER, existing, clock).unwrap()
     }
 
-    fn made(trust: &Trust, clock: &TestClock) -> Secret {
+    fn stored_secret(trust: &Trust, clock: &TestClock) -> Secret {
         let mut secret = next(trust, clock, None).unwrap();
         secret.metadata.uid = Some("uid-1".to_owned());
         secret
@@ -204,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_names_the_writer_and_its_hosts() {
+    fn certificate_names_the_writer_and_its_hosts() {
         let clock = TestClock::now();
         let trust = trust(&clock);
         let secret = next(&trust, &clock, None).unwrap();
@@ -237,11 +236,10 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_after_half_of_its_life() {
+    fn certificate_is_renewed_at_half_its_lifetime() {
         let clock = TestClock::now();
         let trust = trust(&clock);
-        let secret = made(&trust, &clock);
-        // It lives for 3,000 s.
+        let secret = stored_secret(&trust, &clock);
         clock.set_seconds(1499);
         assert_eq!(next(&trust, &clock, Some(&secret)), None);
         clock.set_seconds(1500);
@@ -252,37 +250,37 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_is_not_valid_yet_is_renewed_once() {
+    fn not_yet_valid_certificate_is_renewed_once() {
         let clock = TestClock::now();
         clock.set_seconds(8 * 3600);
-        // The clock was ahead when the authority was made, too.
+        // The clock was also ahead when the CA was created.
         let trust = trust(&clock);
-        let secret = made(&trust, &clock);
+        let secret = stored_secret(&trust, &clock);
         clock.set_seconds(0);
         let renewed = next(&trust, &clock, Some(&secret)).unwrap();
         assert_eq!(next(&trust, &clock, Some(&renewed)), None);
     }
 
     #[test]
-    fn a_new_bundle_is_told_and_the_leaf_stays() {
+    fn bundle_change_keeps_the_leaf() {
         let clock = TestClock::now();
         let mut trust = trust(&clock);
-        let secret = made(&trust, &clock);
+        let secret = stored_secret(&trust, &clock);
         let other = Authority::generate("test.local", DAY, &clock).unwrap();
         trust.bundle_pem = bundle::join(&[&trust.bundle_pem, other.bundle_pem()]).unwrap();
-        let told = next(&trust, &clock, Some(&secret)).unwrap();
-        assert_eq!(value(&told, BUNDLE).unwrap().0, trust.bundle_pem.as_bytes());
+        let updated = next(&trust, &clock, Some(&secret)).unwrap();
+        assert_eq!(value(&updated, BUNDLE).unwrap().0, trust.bundle_pem.as_bytes());
         for same in [KEY, CERTIFICATE] {
-            assert_eq!(value(&told, same), value(&secret, same), "{same}");
+            assert_eq!(value(&updated, same), value(&secret, same), "{same}");
         }
-        assert_eq!(next(&trust, &clock, Some(&told)), None);
+        assert_eq!(next(&trust, &clock, Some(&updated)), None);
     }
 
     #[test]
-    fn a_leaf_of_another_root_is_replaced() {
+    fn leaf_from_another_root_is_replaced() {
         let clock = TestClock::now();
         let (old, new) = (trust(&clock), trust(&clock));
-        let secret = made(&old, &clock);
+        let secret = stored_secret(&old, &clock);
         let both = bundle::join(&[&old.bundle_pem, &new.bundle_pem]).unwrap();
         let old = Trust { bundle_pem: both.clone(), ..old };
         let new = Trust { bundle_pem: both, ..new };
@@ -294,10 +292,10 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_was_changed_by_hand_is_made_anew() {
+    fn damaged_secret_is_repaired() {
         let clock = TestClock::now();
         let trust = trust(&clock);
-        let secret = made(&trust, &clock);
+        let secret = stored_secret(&trust, &clock);
         assert_eq!(next(&trust, &clock, Some(&secret)), None);
         for key in [KEY, CERTIFICATE, BUNDLE] {
             for change in [None, Some(ByteString(b"damaged".to_vec()))] {
@@ -305,8 +303,8 @@ mod tests {
                 let data = changed.data.as_mut().unwrap();
                 data.remove(key);
                 data.extend(change.map(|value| (key.to_owned(), value)));
-                let mended = next(&trust, &clock, Some(&changed)).expect(key);
-                assert_eq!(next(&trust, &clock, Some(&mended)), None, "{key}");
+                let repaired = next(&trust, &clock, Some(&changed)).expect(key);
+                assert_eq!(next(&trust, &clock, Some(&repaired)), None, "{key}");
             }
         }
         let empty = Secret { data: None, ..secret };
@@ -314,10 +312,10 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_another_writer_is_replaced() {
+    fn certificate_of_another_writer_is_replaced() {
         let clock = TestClock::now();
         let trust = trust(&clock);
-        let secret = made(&trust, &clock);
+        let secret = stored_secret(&trust, &clock);
         for other in
             [WriterKey { name: "other", ..WRITER }, WriterKey { namespace: "other", ..WRITER }]
         {

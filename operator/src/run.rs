@@ -1,9 +1,9 @@
-//! Wires everything; one task that ends, ends all.
+//! Starts and supervises the operator's tasks. If any task exits, the process exits.
 //!
-//! At the start: settings, a client of the API server, the authority, the operator's own
-//! certificate. Until then only probes are answered. Then webhook and issuer listen, and only when
-//! the caches are read and the API server is told whom to believe is this replica ready. Then it
-//! waits for the lease, and its holder runs the controllers.
+//! Startup loads the settings, creates the API client, loads the CA and issues the operator's own
+//! certificate. Only health probes are served during that time. The webhook and the issuer start
+//! next, and the replica becomes ready once the caches are synced and the webhook configuration has
+//! a CA bundle. The replica then waits for the lease and, as leader, runs the controllers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,88 +38,88 @@ use crate::pki::issuer::{self, Access, Issuer};
 use crate::pki::{authority, identity};
 use crate::settings::{self, Settings};
 use crate::webhook;
-use crate::webhook::ca_bundle::{self, Filled};
+use crate::webhook::ca_bundle::{self, BundleReady};
 use crate::webhook::inject::{self, InjectionMetrics, Template};
 use crate::writer_client::Writers;
 
-/// At a stop, webhook and issuer go on for this long: the API server and pods hear only then that
-/// this replica is not to be asked any more.
+/// How long the webhook and the issuer keep serving after shutdown starts, so that the API server
+/// and Pods have time to stop routing requests to this replica.
 const LAME_DUCK: Duration = Duration::from_secs(3);
-/// What needs the API server at the start is tried again after this long.
-const RETRY: Duration = Duration::from_secs(2);
+/// The delay between attempts to reach the API server during startup.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Where to listen and what to read.
+/// The command-line configuration of the operator.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The file of [`Settings`].
+    /// The path of the [`Settings`] file.
     pub settings: PathBuf,
-    /// The operator's own namespace.
+    /// The namespace that the operator runs in.
     pub namespace: String,
-    /// The name of this pod.
+    /// The name of the operator's Pod.
     pub pod: String,
-    /// HTTPS.
+    /// The listen address of the webhook (HTTPS).
     pub webhook_listen: SocketAddr,
-    /// gRPC over TLS.
+    /// The listen address of the issuer (gRPC over TLS).
     pub issuer_listen: SocketAddr,
-    /// Health and metrics, plain HTTP.
+    /// The listen address for health probes and metrics (plain HTTP).
     pub ops_listen: SocketAddr,
-    /// The directory for the operator's own certificate; in memory.
+    /// A memory-backed directory for the operator's own key and certificate.
     pub identity: PathBuf,
 }
 
-/// Why the operator cannot go on.
+/// A fatal error of the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Mend the chart's values.
+    /// The settings are invalid. Fix the chart's values.
     #[error("read the settings")]
     Settings(#[source] settings::Error),
-    /// Run it in a pod with a service account, or with a kubeconfig.
-    #[error("find the API server")]
+    /// The operator needs a Pod service account or a kubeconfig.
+    #[error("configure the Kubernetes client")]
     Client(#[source] kube::Error),
-    /// As the text says.
+    /// The CA could not be loaded or created.
     #[error("{text}")]
     Authority {
-        /// With all causes.
+        /// The formatted error chain.
         text: String,
     },
-    /// As the text says.
+    /// The operator could not issue its own certificate.
     #[error("{text}")]
     Identity {
-        /// With all causes.
+        /// The formatted error chain.
         text: String,
     },
-    /// Another program listens there.
+    /// A listen address could not be bound, usually because it is in use.
     #[error("listen on {address}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Another replica leads; start anew as a candidate.
+    /// The lease was lost. The process restarts as a candidate.
     #[error("{text}")]
-    Lost {
-        /// With all causes.
+    LeaseLost {
+        /// The formatted error chain.
         text: String,
     },
-    /// A bug, or a watch that ended. A restart begins with a clean slate.
-    #[error("the task {task} has ended")]
-    Ended {
-        /// Its name.
+    /// A task exited because of a bug or a closed watch. A restart recovers from this.
+    #[error("task {task} exited unexpectedly")]
+    TaskExited {
+        /// The name of the task.
         task: &'static str,
     },
-    /// A bug; the log has it.
-    #[error("a task of the operator broke off")]
+    /// A task panicked. The log has the details.
+    #[error("an operator task panicked")]
     Panicked(#[source] JoinError),
-    /// The listener is broken.
+    /// The issuer's listener failed.
     #[error("serve the issuer")]
     Issuer(#[source] tonic::transport::Error),
 }
 
-/// What a long task returns.
-type Outcome = Result<&'static str, Error>;
+/// The result of a long-running task. On a normal exit it holds the name of the task.
+type TaskResult = Result<&'static str, Error>;
 
-/// Runs until `shutdown`, or until a task ends that must not.
+/// Runs the operator until `shutdown` or until a task exits unexpectedly.
 ///
 /// # Errors
 ///
@@ -129,11 +129,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let client = kubernetes::connect().await.map_err(Error::Client)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let trust = Box::pin(trust(&client, &config, &settings, &*clock, &shutdown));
-    let Some(trust) = answering_probes(&config, trust).await? else {
+    let Some(trust) = serve_probes_during(&config, trust).await? else {
         return Ok(());
     };
-    let place = identity::Place { directory: &config.identity, namespace: &config.namespace };
-    let tls = identity::open(place, &trust, &settings, Arc::clone(&clock))
+    let location = identity::Location { directory: &config.identity, namespace: &config.namespace };
+    let tls = identity::open(location, &trust, &settings, Arc::clone(&clock))
         .map_err(|error| Error::Identity { text: error_chain(&error) })?;
     let (sender, trust) = watch::channel(Arc::new(trust));
     let reporter = Reporter { controller: MANAGER.to_owned(), instance: Some(config.pod.clone()) };
@@ -148,13 +148,13 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         recorder: Recorder::new(client, reporter),
         metrics,
     });
-    let stop = Stop { all: shutdown, serving: CancellationToken::new() };
+    let stop = Shutdown { all: shutdown, serving: CancellationToken::new() };
     let mut tasks = JoinSet::new();
     let audit = serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
-    keep_fresh(&mut tasks, &context, sender, tls, &clock, &stop);
+    spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
     let candidate = Candidate {
         leases: kube::Api::namespaced(context.client.clone(), &config.namespace),
-        // A container that starts again in the same pod is another holder.
+        // The random suffix makes a restarted container in the same Pod a different holder.
         identity: format!("{}_{:016x}", config.pod, SystemEntropy.u64()),
         duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
         clock,
@@ -163,44 +163,44 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     supervise(tasks, &stop).await
 }
 
-/// When what stops.
+/// The two stages of shutdown.
 #[derive(Clone)]
-struct Stop {
-    /// Everything but what others still ask.
+struct Shutdown {
+    /// Stops everything that does not serve requests.
     all: CancellationToken,
-    /// Webhook, issuer, health.
+    /// Stops the webhook, the issuer and the health endpoint.
     serving: CancellationToken,
 }
 
-/// Waits for the first task that ends, or for the end of all after a stop.
-async fn supervise(mut tasks: JoinSet<Outcome>, stop: &Stop) -> Result<(), Error> {
+/// Waits until a task exits unexpectedly, or until all tasks have exited after a shutdown.
+async fn supervise(mut tasks: JoinSet<TaskResult>, stop: &Shutdown) -> Result<(), Error> {
     loop {
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
-            ended = tasks.join_next() => ended,
+            result = tasks.join_next() => result,
             () = lame_duck(stop), if !stop.serving.is_cancelled() => {
                 stop.serving.cancel();
                 continue;
             }
         };
-        match ended {
+        match result {
             None => return Ok(()),
             Some(Ok(Ok(_task))) if stop.all.is_cancelled() => {}
-            Some(Ok(Ok(task))) => return Err(Error::Ended { task }),
+            Some(Ok(Ok(task))) => return Err(Error::TaskExited { task }),
             Some(Ok(Err(error))) => return Err(error),
             Some(Err(panicked)) => return Err(Error::Panicked(panicked)),
         }
     }
 }
 
-async fn lame_duck(stop: &Stop) {
+async fn lame_duck(stop: &Shutdown) {
     stop.all.cancelled().await;
     sleep(LAME_DUCK).await;
 }
 
-/// Answers probes until `start` has ended. It may wait for the API server for hours, and a Pod that
-/// answers no probes would be restarted again and again.
-async fn answering_probes<T>(
+/// Serves probes until `start` completes. Startup may wait hours for the API server, and the
+/// kubelet would keep restarting a Pod that does not respond to probes.
+async fn serve_probes_during<T>(
     config: &Config,
     start: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
@@ -210,11 +210,11 @@ async fn answering_probes<T>(
     tokio::select! {
         biased;
         started = start => started,
-        () = probes => Err(Error::Ended { task: "health" }),
+        () = probes => Err(Error::TaskExited { task: "health" }),
     }
 }
 
-/// The authority; tried again while the API server does not answer. `None`: told to stop.
+/// Loads the CA, retrying while the API server is unavailable. Returns `None` on shutdown.
 async fn trust(
     client: &Client,
     config: &Config,
@@ -233,14 +233,14 @@ async fn trust(
         match loaded {
             Ok(trust) => return Ok(Some(trust)),
             Err(error @ authority::Error::Api { .. }) => {
-                tracing::warn!("the authority is not there yet: {}", error_chain(&error));
+                tracing::warn!("loading the CA failed, retrying: {}", error_chain(&error));
             }
             Err(error) => return Err(Error::Authority { text: error_chain(&error) }),
         }
         tokio::select! {
             biased;
             () = shutdown.cancelled() => return Ok(None),
-            () = sleep(RETRY) => {}
+            () = sleep(RETRY_DELAY) => {}
         }
     }
 }
@@ -249,14 +249,14 @@ async fn bind(address: SocketAddr) -> Result<TcpAccept, Error> {
     TcpAccept::bind(address).await.map_err(|source| Error::Listen { address, source })
 }
 
-/// Starts webhook, issuer and health, and gives what the audit of the leader needs.
+/// Starts the webhook, the issuer and the health endpoint. Returns the state for the pod audit.
 async fn serve(
-    tasks: &mut JoinSet<Outcome>,
+    tasks: &mut JoinSet<TaskResult>,
     config: &Config,
     context: &Arc<Context>,
     tls: &Tls,
     clock: &Arc<dyn Clock>,
-    stop: &Stop,
+    stop: &Shutdown,
 ) -> Result<Audit, Error> {
     let stopped = || stop.serving.clone();
     let metrics = context.metrics.clone();
@@ -264,7 +264,7 @@ async fn serve(
     let until = stopped();
     tasks.spawn(async move {
         until.run_until_cancelled(filling).await;
-        Ok("cache of Subscriptions")
+        Ok("Subscription cache")
     });
     let injections = InjectionMetrics::default();
     let template = Template::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
@@ -279,13 +279,13 @@ async fn serve(
     let filling = watch.run(context.client.clone(), stopped());
     tasks.spawn(async move {
         filling.await;
-        Ok("cache of Streams")
+        Ok("Stream cache")
     });
     let issuer = Issuer {
         client: context.client.clone(),
         trust: context.trust.clone(),
         access: access.clone(),
-        lives: context.settings.pki,
+        lifetimes: context.settings.pki,
         clock: Arc::clone(clock),
         metrics: metrics.clone(),
     };
@@ -298,34 +298,34 @@ async fn serve(
     let audit = Audit { subscriptions, metrics: AuditMetrics::default() };
     let others = (&injections, &audit.metrics);
     let registry = metrics.registry(others, tls, context.trust.clone());
-    let bundle = Filled::default();
+    let bundle = BundleReady::default();
     let filling = ca_bundle::fill(Arc::clone(context), bundle.clone(), stop.all.clone());
     tasks.spawn(async move {
         filling.await;
-        Ok("first trust bundle")
+        Ok("initial CA bundle")
     });
-    let vitals = Vitals::new(access, bundle, stop.all.clone());
-    serve_ops(tasks, config, vitals, registry, stop).await?;
+    let probes = ProbeState::new(access, bundle, stop.all.clone());
+    serve_ops(tasks, config, probes, registry, stop).await?;
     Ok(audit)
 }
 
-/// Starts health and metrics.
+/// Starts the health and metrics endpoint.
 async fn serve_ops(
-    tasks: &mut JoinSet<Outcome>,
+    tasks: &mut JoinSet<TaskResult>,
     config: &Config,
-    vitals: Vitals,
+    probes: ProbeState,
     registry: Registry,
-    stop: &Stop,
+    stop: &Shutdown,
 ) -> Result<(), Error> {
-    let vitals = Arc::new(vitals);
-    let beating = vitals.pulse().keep_beating();
+    let probes = Arc::new(probes);
+    let beating = probes.pulse().keep_beating();
     let until = stop.serving.clone();
     tasks.spawn(async move {
         until.run_until_cancelled(beating).await;
         Ok("pulse")
     });
     let accept = bind(config.ops_listen).await?.for_probes();
-    let serving = ops::serve(accept, vitals, registry, stop.serving.clone());
+    let serving = ops::serve(accept, probes, registry, stop.serving.clone());
     tasks.spawn(async move {
         serving.await;
         Ok("health and metrics")
@@ -333,14 +333,14 @@ async fn serve_ops(
     Ok(())
 }
 
-/// Starts what keeps authority and certificate fresh in this replica.
-fn keep_fresh(
-    tasks: &mut JoinSet<Outcome>,
+/// Starts the tasks that follow CA changes and renew this replica's certificate.
+fn spawn_certificate_tasks(
+    tasks: &mut JoinSet<TaskResult>,
     context: &Arc<Context>,
     sender: watch::Sender<Arc<Trust>>,
     tls: Tls,
     clock: &Arc<dyn Clock>,
-    stop: &Stop,
+    stop: &Shutdown,
 ) {
     let Context { client, settings, namespace, trust, .. } = &**context;
     let watching = authority::watch(
@@ -354,7 +354,7 @@ fn keep_fresh(
         watching.await;
         Ok("authority")
     });
-    let keeping = identity::keep(
+    let keeping = identity::renew_until_lost(
         tls,
         namespace.clone(),
         trust.clone(),
@@ -368,19 +368,17 @@ fn keep_fresh(
     });
 }
 
-// Answers to probes.
-
-/// What probes are answered from. It is made when webhook and issuer listen with a certificate.
-struct Vitals {
+/// The state behind the health probes once the webhook and the issuer are listening.
+struct ProbeState {
     access: Access,
-    bundle: Filled,
+    bundle: BundleReady,
     shutdown: CancellationToken,
     pulse: Pulse,
     monitor: Monitor,
 }
 
-impl Vitals {
-    fn new(access: Access, bundle: Filled, shutdown: CancellationToken) -> Self {
+impl ProbeState {
+    fn new(access: Access, bundle: BundleReady, shutdown: CancellationToken) -> Self {
         let pulse = Pulse::default();
         let monitor = Monitor::new(pulse.beats());
         Self { access, bundle, shutdown, pulse, monitor }
@@ -391,7 +389,7 @@ impl Vitals {
     }
 }
 
-impl Health for Vitals {
+impl Health for ProbeState {
     fn started(&self) -> ProbeResult {
         Ok(())
     }
@@ -402,19 +400,21 @@ impl Health for Vitals {
 
     fn ready(&self) -> ProbeResult {
         if self.shutdown.is_cancelled() {
-            return Err("it stops".to_owned());
+            return Err("shutting down".to_owned());
         }
         if !self.access.is_ready() {
-            return Err("Streams and Subscriptions are not read yet; are their kinds installed, and may the operator list them?".to_owned());
+            return Err("Streams and Subscriptions are not synced yet; check that the CRDs are installed \
+                 and that the operator may list them".to_owned());
         }
-        if !self.bundle.is_so() {
-            return Err("the API server is not told yet whom it has to believe; may the operator watch and patch MutatingWebhookConfiguration pyramid-sidecar-injector?".to_owned());
+        if !self.bundle.is_set() {
+            return Err("the webhook has no CA bundle yet; check that the operator may watch and patch \
+                 MutatingWebhookConfiguration pyramid-sidecar-injector".to_owned());
         }
         Ok(())
     }
 }
 
-/// Answers before there is a certificate.
+/// The health state before the operator has a certificate.
 struct Starting;
 
 impl Health for Starting {
@@ -427,16 +427,14 @@ impl Health for Starting {
     }
 
     fn ready(&self) -> ProbeResult {
-        Err("the authority is not read yet; does the API server answer?".to_owned())
+        Err("the CA is not loaded yet; check that the API server is reachable".to_owned())
     }
 }
 
-// What the leader does, and how it stops.
-
-/// Controllers have this long to end what they do.
+/// How long the controllers get to finish their work at shutdown.
 const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the pod audit needs besides the context. Clones share it.
+/// The state that the pod audit needs in addition to the context. Clones share it.
 #[derive(Clone)]
 struct Audit {
     subscriptions: Store<DeserializeGuard<Subscription>>,
@@ -444,37 +442,37 @@ struct Audit {
 }
 
 impl Audit {
-    /// Runs until `shutdown`, once the cache is full.
+    /// Waits for the cache to sync, then runs the audit until `shutdown`.
     async fn run(self, context: Arc<Context>, shutdown: CancellationToken) {
         let Self { subscriptions, metrics } = self;
         if !context.settings.pod_audit {
             shutdown.cancelled().await;
             return;
         }
-        // The cache is filled for as long as the process runs; if that ended, its task tells it.
+        // If the cache's watch exits, its own task reports that.
         let filled = shutdown.run_until_cancelled(subscriptions.wait_until_ready()).await;
         if matches!(filled, Some(Ok(()))) {
-            // Two watches and what they are told make it large.
+            // The future is boxed because it holds two watches and their events.
             Box::pin(audit::run(context, Arc::new(subscriptions), metrics, shutdown)).await;
         }
     }
 }
 
-/// Waits for the lease, then runs the controllers. The lease is given back only after they have
-/// stopped; if it is lost they stop at once, with the process.
+/// Acquires the lease and runs the controllers. The lease is released only after they have stopped.
+/// If the lease is lost, the process exits and takes them with it.
 async fn lead(
     candidate: Candidate,
     context: Arc<Context>,
     audit: Audit,
     shutdown: CancellationToken,
-) -> Outcome {
+) -> TaskResult {
     let Some(mut leadership) = candidate.acquire(&shutdown).await else {
         return Ok("leader");
     };
     let (term, transitions) = (leadership.term(), leadership.transitions());
     context.writers.lead(term);
     context.metrics.leads(true);
-    tracing::info!(transitions, %term, "this replica leads");
+    tracing::info!(transitions, %term, "acquired leadership");
     let stop = CancellationToken::new();
     let mut controllers = controllers(&context, &stop);
     let auditing = audit.run(Arc::clone(&context), stop.clone());
@@ -482,27 +480,27 @@ async fn lead(
         auditing.await;
         "pod audit"
     });
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
-        lost = leadership.keep() => Err(Error::Lost { text: error_chain(&lost) }),
+        lost = leadership.renew_until_lost() => Err(Error::LeaseLost { text: error_chain(&lost) }),
         () = shutdown.cancelled() => Ok("leader"),
-        broken = first_end(&mut controllers) => Err(broken),
+        error = first_exit(&mut controllers) => Err(error),
     };
     context.metrics.leads(false);
-    if ended.is_ok() {
+    if result.is_ok() {
         stop.cancel();
         drain(&mut controllers, &mut leadership).await?;
         leadership.release().await;
     }
-    ended
+    result
 }
 
-/// Waits for the first controller that ends, which none may.
-async fn first_end(controllers: &mut JoinSet<&'static str>) -> Error {
+/// Waits for the first controller to exit, which is always an error.
+async fn first_exit(controllers: &mut JoinSet<&'static str>) -> Error {
     match controllers.join_next().await {
-        Some(Ok(task)) => Error::Ended { task },
+        Some(Ok(task)) => Error::TaskExited { task },
         Some(Err(panicked)) => Error::Panicked(panicked),
-        None => Error::Ended { task: "controllers" },
+        None => Error::TaskExited { task: "controllers" },
     }
 }
 
@@ -516,17 +514,17 @@ fn controllers(context: &Arc<Context>, stop: &CancellationToken) -> JoinSet<&'st
     tasks
 }
 
-/// Waits for the controllers while the lease is renewed on.
+/// Waits for the controllers to stop while continuing to renew the lease.
 async fn drain(
     controllers: &mut JoinSet<&'static str>,
     leadership: &mut Leadership,
 ) -> Result<(), Error> {
-    let ended = async { while controllers.join_next().await.is_some() {} };
+    let result = async { while controllers.join_next().await.is_some() {} };
     tokio::select! {
         biased;
-        lost = leadership.keep() => return Err(Error::Lost { text: error_chain(&lost) }),
-        // What does not end in time is stopped between two of its steps.
-        _all_or_not = timeout(CONTROLLERS_TIMEOUT, ended) => {}
+        lost = leadership.renew_until_lost() => return Err(Error::LeaseLost { text: error_chain(&lost) }),
+        // Controllers that do not stop in time are aborted at their next await point.
+        _timed_out = timeout(CONTROLLERS_TIMEOUT, result) => {}
     }
     controllers.shutdown().await;
     Ok(())
@@ -540,12 +538,12 @@ mod tests {
 
     use super::*;
 
-    fn stop() -> Stop {
-        Stop { all: CancellationToken::new(), serving: CancellationToken::new() }
+    fn stop() -> Shutdown {
+        Shutdown { all: CancellationToken::new(), serving: CancellationToken::new() }
     }
 
-    /// What the program ends with when this task does, beside one that runs on.
-    async fn said(task: impl Future<Output = Outcome> + Send + 'static) -> String {
+    /// Supervises `task` next to one that never exits, and returns the resulting error text.
+    async fn exit_error(task: impl Future<Output = TaskResult> + Send + 'static) -> String {
         let mut tasks = JoinSet::new();
         tasks.spawn(pending());
         tasks.spawn(task);
@@ -553,21 +551,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_ends_ends_the_program_which_names_it() {
-        assert_eq!(said(async { Ok("webhook") }).await, "the task webhook has ended");
-        let lost = Error::Lost { text: "another replica leads".to_owned() };
-        assert_eq!(said(async { Err(lost) }).await, "another replica leads");
+    async fn task_exit_stops_the_operator() {
+        assert_eq!(exit_error(async { Ok("webhook") }).await, "task webhook exited unexpectedly");
+        let lost = Error::LeaseLost { text: "another replica leads".to_owned() };
+        assert_eq!(exit_error(async { Err(lost) }).await, "another replica leads");
     }
 
     #[tokio::test]
-    async fn a_task_that_panics_ends_the_program_which_says_why() {
-        let text = said(async { panic!("no such place") }).await;
-        assert!(text.starts_with("a task of the operator broke off: "), "{text}");
-        assert!(text.contains("no such place"), "{text}");
+    async fn task_panic_stops_the_operator() {
+        let text = exit_error(async { panic!("injected panic") }).await;
+        assert!(text.starts_with("an operator task panicked: "), "{text}");
+        assert!(text.contains("injected panic"), "{text}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_stop_tasks_may_end_and_those_that_serve_go_on_for_a_while() {
+    async fn servers_keep_running_briefly_after_shutdown() {
         let (stop, mut tasks) = (stop(), JoinSet::new());
         for (task, until) in [("leader", &stop.all), ("webhook", &stop.serving)] {
             let until = until.clone();
@@ -576,38 +574,38 @@ mod tests {
                 Ok(task)
             });
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         stop.all.cancel();
         supervise(tasks, &stop).await.unwrap();
-        assert!(begun.elapsed() >= LAME_DUCK, "{:?}", begun.elapsed());
+        assert!(started.elapsed() >= LAME_DUCK, "{:?}", started.elapsed());
     }
 
     #[tokio::test]
-    async fn a_replica_is_ready_from_its_caches_and_the_bundle_of_its_webhook_to_its_stop() {
+    async fn readiness_requires_caches_and_ca_bundle() {
         let shutdown = CancellationToken::new();
-        let bundle = Filled::default();
-        let empty = Vitals::new(Access::unread(), bundle.clone(), shutdown.clone());
+        let bundle = BundleReady::default();
+        let empty = ProbeState::new(Access::unsynced(), bundle.clone(), shutdown.clone());
         assert!(empty.ready().unwrap_err().starts_with("Streams and Subscriptions"));
         let access = Access::filled(Vec::new(), Vec::new());
-        let filled = Vitals::new(access, bundle.clone(), shutdown.clone());
-        assert!(filled.ready().unwrap_err().starts_with("the API server is not told"));
+        let filled = ProbeState::new(access, bundle.clone(), shutdown.clone());
+        assert!(filled.ready().unwrap_err().starts_with("the webhook has no CA bundle"));
         bundle.set();
         assert_eq!(filled.ready(), Ok(()));
         shutdown.cancel();
-        assert_eq!(filled.ready(), Err("it stops".to_owned()));
+        assert_eq!(filled.ready(), Err("shutting down".to_owned()));
         assert_eq!((filled.started(), filled.alive()), (Ok(()), Ok(())));
     }
 
     #[tokio::test]
-    async fn a_controller_that_ends_or_panics_is_an_error_that_says_so() {
-        let said = async |task: fn() -> &'static str| {
+    async fn controller_exit_or_panic_is_an_error() {
+        let exit_error = async |task: fn() -> &'static str| {
             let mut controllers = JoinSet::new();
             controllers.spawn(pending());
             controllers.spawn(async move { task() });
-            error_chain(&first_end(&mut controllers).await)
+            error_chain(&first_exit(&mut controllers).await)
         };
-        assert_eq!(said(|| "writers").await, "the task writers has ended");
-        let text = said(|| panic!("no such place")).await;
-        assert!(text.contains("no such place"), "{text}");
+        assert_eq!(exit_error(|| "writers").await, "task writers exited unexpectedly");
+        let text = exit_error(|| panic!("injected panic")).await;
+        assert!(text.contains("injected panic"), "{text}");
     }
 }

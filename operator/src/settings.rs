@@ -1,4 +1,4 @@
-//! [`Settings`]: what the chart decides, one YAML file, read once at the start.
+//! The operator's settings: a YAML file that the chart renders and the operator reads at startup.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,106 +6,107 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{PodSecurityContext, ResourceRequirements};
 use serde::Deserialize;
 
-/// Everything that does not come from Kubernetes objects.
+/// All configuration that does not come from Kubernetes objects.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Settings {
-    /// Trust domain of the cluster. Absent: the cluster domain and a random suffix, kept in the
-    /// Secret of the authority. It cannot be changed later.
+    /// The trust domain of the cluster, which cannot be changed later. Defaults to the cluster
+    /// domain with a random suffix, and is stored in the CA Secret.
     #[serde(default)]
     pub trust_domain: Option<String>,
-    /// DNS domain of the cluster.
+    /// The DNS domain of the cluster.
     #[serde(default = "cluster_domain")]
     pub cluster_domain: String,
-    /// Image of Writers that name none.
+    /// The image for Writers that do not specify one.
     pub writer_image: String,
-    /// Pull policy of Writers' images.
+    /// The pull policy for Writer images.
     #[serde(default = "pull_policy")]
     pub writer_pull_policy: String,
-    /// What the Pods of Writers have in their security context, beside what protects them: the
-    /// operator sets `runAsNonRoot` and `seccompProfile` itself.
+    /// The security context of Writer Pods. The operator always sets `runAsNonRoot` and
+    /// `seccompProfile` in addition.
     #[serde(default = "writer_security_context")]
     pub writer_security_context: PodSecurityContext,
-    /// Names of Secrets with which Writers' images are pulled.
+    /// The names of the pull Secrets for Writer images.
     #[serde(default)]
     pub image_pull_secrets: Vec<String>,
-    /// Namespaces in which Writers may run; `*`: all.
+    /// The namespaces in which Writers may run. `*` allows all.
     pub writer_namespaces: Vec<String>,
-    /// The Writer that bare Streams get.
+    /// The Writer for Streams that do not reference one.
     #[serde(default)]
     pub default_writer: DefaultWriter,
-    /// Namespaces in which nothing is injected, besides those of the system.
+    /// The namespaces that are excluded from injection, in addition to the system namespaces.
     #[serde(default)]
     pub excluded_namespaces: Vec<String>,
-    /// Whether the leader reports Pods without the pusher that they ask for. It watches all Pods of the
-    /// cluster for that.
+    /// Whether the leader reports Pods that request a pusher but have none. This requires a watch
+    /// on all Pods in the cluster.
     #[serde(default = "yes")]
     pub pod_audit: bool,
-    /// Whether the operator writes its trust bundle into the configuration of its webhook.
+    /// Whether the operator writes its trust bundle to the webhook configuration.
     #[serde(default = "yes")]
     pub writes_webhook_bundle: bool,
-    /// What is injected.
+    /// The injected pusher container.
     pub pusher: Pusher,
-    /// Lives of certificates.
+    /// Certificate lifetimes.
     #[serde(default)]
     pub pki: Pki,
-    /// Periods and waits.
+    /// Intervals and timeouts.
     #[serde(default)]
     pub waits: Waits,
 }
 
-/// The Writer `default` of the operator's namespace, made when the first bare Stream needs it.
+/// The Writer `default` in the operator's namespace, which is created when the first Stream without
+/// a Writer appears.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DefaultWriter {
-    /// Whether it is made.
+    /// Whether the operator creates it.
     #[serde(default)]
     pub create: bool,
-    /// Its spec. `null` or without `objectStorage`: bare Streams are told how to give one.
+    /// The Writer's spec. If it is `null` or lacks `objectStorage`, the status of unbound Streams
+    /// explains how to set it.
     #[serde(default)]
     pub spec: Option<serde_json::Value>,
 }
 
-/// The injected container.
+/// The settings of the injected pusher container.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Pusher {
-    /// Its image.
+    /// The container image.
     pub image: String,
-    /// Its pull policy.
+    /// The image pull policy.
     #[serde(default = "pull_policy")]
     pub pull_policy: String,
-    /// Its log filter.
+    /// The log filter.
     #[serde(default = "log_level")]
     pub log_level: String,
-    /// Its resources, where a pod's annotations say nothing else.
+    /// The default resources, which Pod annotations can override.
     #[serde(default)]
     pub resources: ResourceRequirements,
-    /// Secrets added to the pod's `imagePullSecrets`; empty: the pod's are left alone.
+    /// The Secrets to add to the Pod's `imagePullSecrets`.
     #[serde(default)]
     pub image_pull_secrets: Vec<String>,
 }
 
-/// Shortest life of a certificate but the root's: a certificate is renewed after half of it, and the
-/// other half has to outlast a restart of the operator. Unit: seconds.
+/// The minimum lifetime of a leaf certificate. Renewal starts after half of the lifetime, and the
+/// other half has to outlast an operator restart.
 pub const LIFE_SECONDS_MIN: u32 = 360;
-/// Shortest life of a root: what it signs ends an hour before it. Unit: seconds.
+/// The minimum lifetime of the root. Leaf certificates expire at least an hour before their root.
 pub const ROOT_LIFE_SECONDS_MIN: u32 = 3_600 + LIFE_SECONDS_MIN;
 
-/// How long certificates live. All but the root's are renewed after half of their life. Unit of all:
-/// seconds.
+/// Certificate lifetimes. Leaf certificates are renewed after half of their lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Pki {
-    /// The root.
+    /// The lifetime of the root certificate.
     pub root_life_seconds: u32,
-    /// Writers.
+    /// The lifetime of Writer certificates.
     pub writer_life_seconds: u32,
-    /// The operator's own.
+    /// The lifetime of the operator's own certificate.
     pub operator_life_seconds: u32,
-    /// Pods, by a token that is bound to one.
+    /// The lifetime of certificates issued for a Pod-bound token.
     pub pod_life_seconds: u32,
-    /// People and programs, by a token that is not bound to a pod.
+    /// The lifetime of certificates issued to users and programs whose token is not bound to a Pod.
     pub unbound_life_seconds: u32,
 }
 
@@ -122,7 +123,7 @@ impl Default for Pki {
 }
 
 impl Pki {
-    /// The first of the lives that is too short.
+    /// Returns an error for the first lifetime that is below its minimum.
     fn too_short(self) -> Option<Error> {
         [
             ("rootLifeSeconds", self.root_life_seconds, ROOT_LIFE_SECONDS_MIN),
@@ -132,28 +133,28 @@ impl Pki {
             ("unboundLifeSeconds", self.unbound_life_seconds, LIFE_SECONDS_MIN),
         ]
         .into_iter()
-        .find(|(_, seconds, least)| seconds < least)
-        .map(|(name, seconds, least)| Error::Life { name, seconds, least })
+        .find(|(_, seconds, min)| seconds < min)
+        .map(|(name, seconds, min)| Error::Lifetime { name, seconds, min })
     }
 }
 
-/// Periods and waits. Unit of all: seconds.
+/// The operator's intervals and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Waits {
-    /// A stable object is looked at again after this long.
+    /// The interval at which a stable object is reconciled again.
     pub resync_seconds: u32,
-    /// One that makes progress.
+    /// The interval at which an object that is making progress is reconciled again.
     pub progress_seconds: u32,
-    /// Numbers in status are written at most this often for one object, and a stable Writer is asked
-    /// how it is.
+    /// The minimum interval between updates of the statistics in an object's status, and the
+    /// interval at which a stable Writer is polled.
     pub stats_seconds: u32,
-    /// What is configured in Writers is compared this often.
+    /// The interval at which the configuration of Writers is checked for drift.
     pub drift_seconds: u32,
-    /// The lease of the leading operator.
+    /// The duration of the leader lease.
     pub lease_seconds: u32,
-    /// How long the URL of a chunk works that a Writer gives out. It waits twice as long before it
-    /// erases the chunks of a deleted Stream.
+    /// How long a chunk URL from a Writer is valid. The Writer waits twice this long before it
+    /// deletes the chunks of a deleted Stream.
     pub chunk_url_seconds: u32,
 }
 
@@ -171,19 +172,19 @@ impl Default for Waits {
 }
 
 impl Waits {
-    /// As a duration.
+    /// Returns `resync_seconds` as a duration.
     #[must_use]
     pub fn resync(self) -> Duration {
         Duration::from_secs(self.resync_seconds.into())
     }
 
-    /// As a duration.
+    /// Returns `stats_seconds` as a duration.
     #[must_use]
     pub fn stats(self) -> Duration {
         Duration::from_secs(self.stats_seconds.into())
     }
 
-    /// As a duration.
+    /// Returns `progress_seconds` as a duration.
     #[must_use]
     pub fn progress(self) -> Duration {
         Duration::from_secs(self.progress_seconds.into())
@@ -194,12 +195,12 @@ fn cluster_domain() -> String {
     "cluster.local".to_owned()
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
-/// The group of the image may read and write the volume. Unless the mode is given, each start walks
-/// all files of the log to change their group.
+/// Gives the image's group access to the volume. Without `OnRootMismatch`, the kubelet would change
+/// the group of every WAL file on each start.
 fn writer_security_context() -> PodSecurityContext {
     PodSecurityContext {
         fs_group: Some(65_532),
@@ -216,46 +217,46 @@ fn log_level() -> String {
     "info".to_owned()
 }
 
-/// The file cannot be used. Mend the chart's values.
+/// The settings file is unusable. Fix the chart's values.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// See the text.
+    /// The file could not be read.
     #[error("read {}", .path.display())]
     Read {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// See the text.
-    #[error("{} is not of the form of settings", .path.display())]
+    /// The file does not match the settings schema.
+    #[error("parse {}", .path.display())]
     Parse {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Where and why.
+        /// The parse error, with its location.
         source: Box<serde_saphyr::Error>,
     },
-    /// See the text.
-    #[error("pki.{name} is {seconds}; the shortest life is {least} seconds")]
-    Life {
-        /// As the chart calls it.
+    /// A certificate lifetime is too short.
+    #[error("pki.{name} is {seconds}, but must be at least {min} seconds")]
+    Lifetime {
+        /// The name of the chart value.
         name: &'static str,
-        /// What it says.
+        /// The configured lifetime.
         seconds: u32,
-        /// What it has to say at least.
-        least: u32,
+        /// The minimum lifetime.
+        min: u32,
     },
 }
 
 impl Settings {
-    /// The least that a chart can say.
+    /// Returns settings with only the required fields set.
     #[cfg(test)]
     pub(crate) fn for_tests() -> Self {
         let text = "writerImage: 'writer:1'\nwriterNamespaces: ['*']\npusher: {image: 'pusher:1'}";
         serde_saphyr::from_str(text).unwrap()
     }
 
-    /// Reads the file.
+    /// Reads and validates the settings file.
     ///
     /// # Errors
     ///
@@ -268,7 +269,7 @@ impl Settings {
         settings.pki.too_short().map_or(Ok(settings), Err)
     }
 
-    /// Whether Writers may run there.
+    /// Returns whether Writers may run in `namespace`.
     #[must_use]
     pub fn enables(&self, namespace: &str) -> bool {
         self.writer_namespaces.iter().any(|name| name == "*" || name == namespace)
@@ -290,7 +291,7 @@ mod tests {
         Settings::read(file.path())
     }
 
-    const LEAST: &str = "
+    const MINIMAL: &str = "
     writerImage: writer:1
     writerNamespaces: [pyramid-system]
     pusher:
@@ -298,7 +299,7 @@ mod tests {
     ";
 
     #[test]
-    fn what_is_left_out_has_the_documented_values() {
+    fn omitted_fields_have_documented_defaults() {
         let expected = Settings {
             trust_domain: None,
             cluster_domain: "cluster.local".to_owned(),
@@ -338,11 +339,11 @@ mod tests {
                 chunk_url_seconds: 300,
             },
         };
-        assert_eq!(read(LEAST).unwrap(), expected);
+        assert_eq!(read(MINIMAL).unwrap(), expected);
     }
 
     #[test]
-    fn everything_can_be_said() {
+    fn every_field_can_be_set() {
         let text = "
     trustDomain: prod.example
     clusterDomain: corp.example
@@ -415,60 +416,60 @@ mod tests {
     }
 
     #[test]
-    fn a_part_may_be_said_in_part() {
-        let settings = read(&format!("{LEAST}waits: {{leaseSeconds: 3}}\npki: {{}}\n")).unwrap();
+    fn sections_can_be_set_partially() {
+        let settings = read(&format!("{MINIMAL}waits: {{leaseSeconds: 3}}\npki: {{}}\n")).unwrap();
         let expected = Settings {
             waits: Waits { lease_seconds: 3, ..Waits::default() },
-            ..read(LEAST).unwrap()
+            ..read(MINIMAL).unwrap()
         };
         assert_eq!(settings, expected);
     }
 
     #[test]
-    fn a_name_that_means_nothing_is_an_error() {
+    fn unknown_field_is_an_error() {
         for line in [
             "leaseSecond: 3",
             "waits: {leaseSecond: 3}",
             "pki: {life: 3}",
             "defaultWriter: {created: true}",
         ] {
-            let error = read(&format!("{LEAST}{line}\n")).unwrap_err();
+            let error = read(&format!("{MINIMAL}{line}\n")).unwrap_err();
             assert!(matches!(error, Error::Parse { .. }), "{line}: {error}");
         }
-        assert!(read(&format!("{LEAST}waits: {{leaseSeconds: 3}}\n")).is_ok());
+        assert!(read(&format!("{MINIMAL}waits: {{leaseSeconds: 3}}\n")).is_ok());
     }
 
     #[test]
-    fn a_certificate_that_would_be_due_at_once_is_an_error() {
-        let root_alone = u64::from(ROOT_LIFE_SECONDS_MIN - LIFE_SECONDS_MIN);
-        assert_eq!(root_alone, pyramid_tls::authority::BEFORE_ROOT.as_secs());
-        let with = |life: &str| read(&format!("{LEAST}pki: {{{life}}}\n"));
-        for (name, least) in [
+    fn too_short_lifetime_is_an_error() {
+        let root_margin = u64::from(ROOT_LIFE_SECONDS_MIN - LIFE_SECONDS_MIN);
+        assert_eq!(root_margin, pyramid_tls::authority::BEFORE_ROOT.as_secs());
+        let with = |life: &str| read(&format!("{MINIMAL}pki: {{{life}}}\n"));
+        for (name, min) in [
             ("rootLifeSeconds", ROOT_LIFE_SECONDS_MIN),
             ("writerLifeSeconds", LIFE_SECONDS_MIN),
             ("operatorLifeSeconds", LIFE_SECONDS_MIN),
             ("podLifeSeconds", LIFE_SECONDS_MIN),
             ("unboundLifeSeconds", LIFE_SECONDS_MIN),
         ] {
-            assert!(with(&format!("{name}: {least}")).is_ok(), "{name}");
-            let short = least - 1;
+            assert!(with(&format!("{name}: {min}")).is_ok(), "{name}");
+            let short = min - 1;
             let error = with(&format!("{name}: {short}")).unwrap_err().to_string();
             assert_eq!(
                 error,
-                format!("pki.{name} is {short}; the shortest life is {least} seconds")
+                format!("pki.{name} is {short}, but must be at least {min} seconds")
             );
         }
     }
 
     #[test]
-    fn what_has_no_sensible_default_must_be_said() {
+    fn required_fields_must_be_set() {
         for part in [
             "writerImage: writer:1\n",
             "writerNamespaces: [pyramid-system]\n",
             "  image: pusher:1\n",
         ] {
-            let rest = LEAST.replace(part, "");
-            assert_ne!(rest, LEAST, "{part}");
+            let rest = MINIMAL.replace(part, "");
+            assert_ne!(rest, MINIMAL, "{part}");
             assert!(matches!(read(&rest), Err(Error::Parse { .. })), "{part}");
         }
         let missing = Settings::read(Path::new("/nonexistent/settings.yaml"));
@@ -476,8 +477,8 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_enabled_by_its_name_or_by_a_star() {
-        let named = read(LEAST).unwrap();
+    fn namespace_is_enabled_by_name_or_wildcard() {
+        let named = read(MINIMAL).unwrap();
         assert!(named.enables("pyramid-system"));
         assert!(!named.enables("shop"));
         let all = Settings { writer_namespaces: vec!["*".to_owned()], ..named };

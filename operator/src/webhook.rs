@@ -1,8 +1,8 @@
-//! The webhook server: HTTPS, and nothing that a request does ends it.
+//! The HTTPS server of the admission webhook. No request can bring it down.
 //!
-//! The API server has no certificate of ours, so connections are [`Protocols::Http`] of anybody; the
-//! router decides what it answers to whom. A request that panics is answered with 500, a request that
-//! does not end is cut off, and a connection that is old is told to end.
+//! The API server has no Pyramid certificate, so the listener accepts anonymous [`Protocols::Http`]
+//! connections. A request that panics gets a 500 response, a request that hangs times out, and old
+//! connections are shut down gracefully.
 //!
 //! [`Protocols::Http`]: pyramid_tls::Protocols::Http
 
@@ -33,19 +33,21 @@ use tower::ServiceExt as _;
 
 use crate::metrics::Metrics;
 
-/// The head of a request must have come by then, on a new connection that of the first one.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// From a request's head to its answer. Longer than the API server waits.
+/// The timeout for request headers. A new connection must also send its first request within this
+/// time.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for handling a request, which is longer than the API server's own timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Answers that are on their way at a stop have this long.
-const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections at once. Each API server needs a few. Together with the next limit this bounds the memory
-/// for answers that clients do not read: about 80 MiB.
+/// How long requests in flight may take to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The connection limit; each API server needs only a few. Together with the next limit, this
+/// bounds the memory for unread responses to about 80 MiB.
 const CONNECTIONS_MAX: usize = 128;
-/// Requests that one connection may have at once. An API server sends up to 100 before it knows the limit.
+/// The limit of concurrent requests per connection. An API server sends up to 100 before it learns
+/// the limit.
 const REQUESTS_PER_CONNECTION_MAX: u32 = 100;
 
-/// Serves until `shutdown`; then requests under way are answered.
+/// Serves the webhook until `shutdown`, then finishes the requests in flight.
 pub(crate) async fn serve(
     accept: impl Accept,
     router: Router,
@@ -59,19 +61,19 @@ pub(crate) async fn serve(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            // How a connection ended is of no interest to anybody here.
-            Some(_ended) = connections.join_next() => {}
+            // Reap finished connections. Their result does not matter.
+            Some(_result) = connections.join_next() => {}
             Some(accepted) = incoming.next() => match accepted {
                 Ok(connection) => {
                     let service = Service { router: router.clone(), metrics: metrics.clone() };
-                    connections.spawn(connection_of(connection, service, age.max, shutdown.clone()));
+                    connections.spawn(serve_connection(connection, service, age.max, shutdown.clone()));
                 }
-                Err(error) => tracing::debug!(%error, "a connection to the webhook was not taken"),
+                Err(error) => tracing::debug!(%error, "accepting a webhook connection failed"),
             },
         }
     }
     let drained = async { while connections.join_next().await.is_some() {} };
-    if timeout(LAST_ANSWERS_TIMEOUT, drained).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         connections.shutdown().await;
     }
 }
@@ -82,14 +84,14 @@ struct Service {
     metrics: Metrics,
 }
 
-async fn connection_of(
+async fn serve_connection(
     connection: Accepted,
     service: Service,
     max_age: Duration,
     shutdown: CancellationToken,
 ) {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(REQUESTS_PER_CONNECTION_MAX);
     let peer = connection.peer().clone();
     let has_request = Arc::new(AtomicBool::new(false));
@@ -98,45 +100,45 @@ async fn connection_of(
         seen.store(true, Ordering::Relaxed);
         request.extensions_mut().insert(peer.clone());
         let service = service.clone();
-        async move { Ok::<_, Infallible>(service.answer(request.map(Body::new)).await) }
+        async move { Ok::<_, Infallible>(service.handled(request.map(Body::new)).await) }
     });
     let serving = builder.serve_connection(TokioIo::new(connection), service);
     let mut serving = std::pin::pin!(serving);
     tokio::select! {
         biased;
-        _ended = &mut serving => return,
-        // The limit for a head does not hold for HTTP/2, nor while the server waits for the version.
-        () = without_request(&has_request) => return,
+        _result = &mut serving => return,
+        // The header timeout applies neither to HTTP/2 nor to protocol detection.
+        () = first_request_timeout(&has_request) => return,
         () = shutdown.cancelled() => {}
         () = sleep(max_age) => {}
     }
     serving.as_mut().graceful_shutdown();
     if let Err(error) = serving.await {
-        tracing::debug!(error, "a connection to the webhook broke");
+        tracing::debug!(error, "webhook connection failed");
     }
 }
 
-/// Returns when a new connection has no request in time.
-async fn without_request(has_request: &AtomicBool) {
-    sleep(HEAD_TIMEOUT).await;
+/// Completes only if a new connection fails to send a request in time.
+async fn first_request_timeout(has_request: &AtomicBool) {
+    sleep(HEADER_TIMEOUT).await;
     if has_request.load(Ordering::Relaxed) {
         pending::<()>().await;
     }
 }
 
 impl Service {
-    async fn answer(self, request: Request<Body>) -> Response {
-        let answer = AssertUnwindSafe(self.router.oneshot(request)).catch_unwind();
-        match timeout(REQUEST_TIMEOUT, answer).await {
+    async fn handled(self, request: Request<Body>) -> Response {
+        let handled = AssertUnwindSafe(self.router.oneshot(request)).catch_unwind();
+        match timeout(REQUEST_TIMEOUT, handled).await {
             Ok(Ok(Ok(response))) => response,
             Ok(Ok(Err(never))) => match never {},
-            // The hook has logged it.
+            // The panic hook has already logged the panic.
             Ok(Err(_panic)) => {
                 self.metrics.panicked();
-                let text = "a bug in the operator; its log has the details\n";
+                let text = "internal error; see the operator's log\n";
                 (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
             }
-            Err(_elapsed) => (StatusCode::SERVICE_UNAVAILABLE, "too slow\n").into_response(),
+            Err(_elapsed) => (StatusCode::SERVICE_UNAVAILABLE, "request timed out\n").into_response(),
         }
     }
 }
@@ -175,48 +177,48 @@ mod tests {
         Running { address, metrics, shutdown, tasks }
     }
 
-    /// The answer to one request on a connection of its own.
-    async fn ask(address: SocketAddr, path: &str) -> io::Result<String> {
+    /// Sends one request on a new connection and returns the response.
+    async fn send_request(address: SocketAddr, path: &str) -> io::Result<String> {
         let mut tcp = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
         tcp.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        timeout(DEADLINE, tcp.read_to_string(&mut answer)).await??;
-        Ok(answer)
+        let mut handled = String::new();
+        timeout(DEADLINE, tcp.read_to_string(&mut handled)).await??;
+        Ok(handled)
     }
 
     #[tokio::test]
-    async fn a_panic_ends_its_request_and_nothing_else() {
+    async fn panic_only_fails_its_own_request() {
         let mut running = start().await;
         for _ in 0..2 {
-            let answer = ask(running.address, "/panic").await.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 500 "), "{answer}");
-            let answer = ask(running.address, "/ok").await.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("fine"), "{answer}");
+            let handled = send_request(running.address, "/panic").await.unwrap();
+            assert!(handled.starts_with("HTTP/1.1 500 "), "{handled}");
+            let handled = send_request(running.address, "/ok").await.unwrap();
+            assert!(handled.starts_with("HTTP/1.1 200 ") && handled.ends_with("fine"), "{handled}");
         }
         assert_eq!(running.metrics.panics(), 2);
         running.shutdown.cancel();
         timeout(DEADLINE, running.tasks.join_next()).await.unwrap().unwrap().unwrap();
-        assert!(ask(running.address, "/ok").await.is_err(), "it goes on after the stop");
+        assert!(send_request(running.address, "/ok").await.is_err(), "the server still runs after shutdown");
     }
 
-    /// Otherwise 128 Pods could have all connections for an hour.
+    /// Otherwise 128 idle clients could occupy all connections for an hour.
     #[tokio::test(start_paused = true)]
-    async fn a_connection_without_a_request_is_closed() {
+    async fn idle_connection_is_closed() {
         let running = start().await;
         let settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         for sent in [&b""[..], b"GET /ok", settings] {
             let start = Instant::now();
             let mut tcp = TcpStream::connect(running.address).await.unwrap();
             tcp.write_all(sent).await.unwrap();
-            // How it ends does not matter.
+            // A clean close and a reset are both acceptable.
             drop(tcp.read_to_end(&mut Vec::new()).await);
             assert!(start.elapsed() < Duration::from_secs(60), "{sent:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_does_not_end_is_cut_off() {
+    async fn hanging_request_times_out() {
         let service = Service {
             router: Router::new()
                 .route("/hang", get(|| async { pending::<&'static str>().await }))
@@ -226,7 +228,7 @@ mod tests {
         for (path, status) in [("/ok", StatusCode::OK), ("/hang", StatusCode::SERVICE_UNAVAILABLE)]
         {
             let request = Request::get(path).body(Body::empty()).unwrap();
-            assert_eq!(service.clone().answer(request).await.status(), status, "{path}");
+            assert_eq!(service.clone().handled(request).await.status(), status, "{path}");
         }
         assert_eq!(service.metrics.panics(), 0);
     }

@@ -1,4 +1,4 @@
-//! [`TlsAccept`]: the server's side.
+//! The server side of TLS connections.
 
 use std::fmt;
 use std::io;
@@ -19,40 +19,40 @@ use crate::leaf;
 use crate::tls::{self, Tls};
 use crate::verifier::Reason;
 
-/// What a server speaks with clients that show no certificate.
+/// The application protocols that a server offers to anonymous clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocols {
     /// HTTP/2 only.
     Grpc,
-    /// HTTP/2, or HTTP/1.1 with a client that asks for it or for nothing.
+    /// HTTP/2, or HTTP/1.1 if the client requests it or does not use ALPN.
     Http,
 }
 
-/// Who may connect.
+/// The clients that a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Clients {
-    /// Who proves an identity of our trust domain.
-    Proven,
-    /// Anybody. A certificate is not asked for, and [`Peer::identity`] stays empty.
-    Anybody(Protocols),
+    /// Clients with a certificate from the server's trust domain.
+    Authenticated,
+    /// Any client. No certificate is requested, and `Peer::identity` stays empty.
+    Anonymous(Protocols),
 }
 
-/// Handshakes under way at once, with refused clients that have not closed yet; one more ends the
-/// oldest of the address that has most.
+/// The limit of concurrent handshakes, including refused clients that have not closed yet. One more
+/// evicts the oldest handshake of the address with the most.
 pub const HANDSHAKES_MAX: usize = 256;
-/// A client that does not finish its handshake in this time is dropped.
+/// The time that a client gets to complete its handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A refused client has this long to read why, and to close the connection.
-const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A refused client that sends more than this is cut off. Unit: bytes.
-const GOODBYE_BYTES_MAX: u64 = 64 << 10;
+/// How long a refused client gets to read the alert and close the connection.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A refused client that sends more than this is disconnected.
+const LINGER_BYTES_MAX: u64 = 64 << 10;
 
-/// Takes connections that another [`Accept`] takes, after a handshake that proves who the client
-/// is: its [`Peer::identity`] is set, always; never if it was made by [`Tls::accept_anybody`].
+/// Wraps an [`Accept`] with a TLS handshake. [`Peer::identity`] is always set for a listener from
+/// [`Tls::accept`], and never for one from [`Tls::accept_anybody`].
 ///
-/// Handshakes run side by side, so a silent client holds up nobody, and neither does a crowd of them:
-/// one handshake more than [`HANDSHAKES_MAX`] ends the oldest of the address that has most. A handshake
-/// that fails is no error of [`Accept::accept`]: it is counted and the next connection is taken.
+/// Handshakes run concurrently, so idle clients do not block others. Above [`HANDSHAKES_MAX`], the
+/// oldest handshake of the address with the most is evicted. A failed handshake is counted and
+/// skipped rather than returned as an error of [`Accept::accept`].
 pub struct TlsAccept<A> {
     tls: Tls,
     clients: Clients,
@@ -63,12 +63,12 @@ pub struct TlsAccept<A> {
 
 struct State {
     handshakes: JoinSet<Option<Accepted>>,
-    /// Waits for the next connection. Kept between calls, so that none is lost when a call of
-    /// `accept` is given up.
-    next: Option<Next>,
+    /// The pending accept on the inner listener. It is kept between calls so that cancelling
+    /// `accept` does not lose a connection.
+    next: Option<PendingAccept>,
 }
 
-type Next = Pin<Box<dyn Future<Output = io::Result<Accepted>> + Send>>;
+type PendingAccept = Pin<Box<dyn Future<Output = io::Result<Accepted>> + Send>>;
 
 impl<A: fmt::Debug> fmt::Debug for TlsAccept<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -82,7 +82,7 @@ impl<A> TlsAccept<A> {
         Self { tls, clients, inner: Arc::new(inner), limit: FairLimit::new(HANDSHAKES_MAX), state }
     }
 
-    /// What takes the connections below.
+    /// Returns the underlying listener.
     pub fn inner(&self) -> &A {
         &self.inner
     }
@@ -92,13 +92,13 @@ impl<A> TlsAccept<A> {
 impl<A: Accept> Accept for TlsAccept<A> {
     /// # Cancel safety
     ///
-    /// Safe: handshakes and the wait for the next connection outlive the call.
+    /// This method is cancel safe: the handshakes and the pending accept outlive the call.
     async fn accept(&self) -> io::Result<Accepted> {
         let mut state = self.state.lock().await;
         let State { handshakes, next } = &mut *state;
         loop {
-            // A handshake whose permit was revoked needs a moment to end; there is never more than one.
-            let has_room = handshakes.len() <= HANDSHAKES_MAX;
+            // An evicted handshake takes a moment to finish, so allow one above the limit.
+            let has_capacity = handshakes.len() <= HANDSHAKES_MAX;
             let waiting = next.get_or_insert_with(|| {
                 let inner = Arc::clone(&self.inner);
                 Box::pin(async move { inner.accept().await })
@@ -114,7 +114,7 @@ impl<A: Accept> Accept for TlsAccept<A> {
                         }
                     }
                 },
-                accepted = waiting, if has_room => {
+                accepted = waiting, if has_capacity => {
                     *next = None;
                     let accepted = accepted?;
                     let permit = self.limit.grant(accepted.peer().source(), 1);
@@ -126,7 +126,7 @@ impl<A: Accept> Accept for TlsAccept<A> {
     }
 }
 
-/// Ends a handshake when another client needs its place.
+/// Runs a handshake, and aborts it if its permit is revoked in favor of another client.
 async fn unless_revoked(
     mut permit: Permit,
     tls: Tls,
@@ -135,7 +135,7 @@ async fn unless_revoked(
     tokio::select! {
         biased;
         () = permit.revoked() => {
-            tls.count_refusal(Reason::Crowded);
+            tls.count_refusal(Reason::Overloaded);
             None
         }
         accepted = handshake => accepted,
@@ -147,10 +147,10 @@ async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<A
     let acceptor = TlsAcceptor::from(tls.server_config(clients));
     let accepting = acceptor.accept(connection).into_fallible();
     let (reason, cause, connection) = match timeout(HANDSHAKE_TIMEOUT, accepting).await {
-        Ok(Ok(stream)) => match proved(&stream, clients) {
-            Ok(proved) => {
+        Ok(Ok(stream)) => match authenticate(&stream, clients) {
+            Ok(authenticate) => {
                 tls.count_handshake();
-                let peer = Peer { address: peer, ..proved };
+                let peer = Peer { address: peer, ..authenticate };
                 return Some(Accepted::new(Box::new(stream), peer));
             }
             Err(reason) => {
@@ -165,40 +165,41 @@ async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<A
         Err(_elapsed) => (Reason::Timeout, String::new(), None),
     };
     tls.count_refusal(reason);
-    // A line for each would let anybody fill the log; the counter is there for alerts.
+    // A higher level would let any client flood the log. Alerts use the counter.
     tracing::debug!(peer, reason = reason.as_str(), "connection refused: {cause}");
     if let Some(connection) = connection {
-        say_goodbye(connection).await;
+        close_gracefully(connection).await;
     }
     None
 }
 
-/// Closes a connection so that the client can read the alert that says why.
+/// Closes a connection so that the client can still read the TLS alert.
 ///
-/// In TLS 1.3 a client without a certificate takes the handshake for done and sends its first request
-/// before it reads. If the server closed the connection at once, that would fail with "broken pipe",
-/// and the client would not get to the alert. So the server reads until the client closes.
-async fn say_goodbye(mut connection: BoxIo) {
-    let goodbye = async move {
+/// In TLS 1.3, a client without a certificate considers the handshake complete and sends its first
+/// request before reading. If the server closed immediately, that write would fail with "broken
+/// pipe" and the client would never see the alert. The server therefore reads until the client
+/// closes.
+async fn close_gracefully(mut connection: BoxIo) {
+    let linger = async move {
         connection.shutdown().await?;
-        copy(&mut connection.take(GOODBYE_BYTES_MAX), &mut sink()).await
+        copy(&mut connection.take(LINGER_BYTES_MAX), &mut sink()).await
     };
-    // The client is refused, also if it does not close in time.
-    drop(timeout(GOODBYE_TIMEOUT, goodbye).await);
+    // The client is refused whether or not it closes in time.
+    drop(timeout(LINGER_TIMEOUT, linger).await);
 }
 
-/// Who the client is, without its address, if it has to prove that. The verifier has accepted its certificate
-/// already.
-fn proved<IO>(stream: &TlsStream<IO>, clients: Clients) -> Result<Peer, Reason> {
+/// Checks the negotiated protocol and extracts the client's identity, if one is required. The
+/// verifier has already accepted the certificate. The caller fills in the address.
+fn authenticate<IO>(stream: &TlsStream<IO>, clients: Clients) -> Result<Peer, Reason> {
     let (_, session) = stream.get_ref();
     let is_http2 = session.alpn_protocol() == Some(tls::ALPN);
     match clients {
-        Clients::Anybody(Protocols::Http) => return Ok(Peer::default()),
-        Clients::Proven | Clients::Anybody(Protocols::Grpc) if !is_http2 => {
+        Clients::Anonymous(Protocols::Http) => return Ok(Peer::default()),
+        Clients::Authenticated | Clients::Anonymous(Protocols::Grpc) if !is_http2 => {
             return Err(Reason::Protocol);
         }
-        Clients::Anybody(Protocols::Grpc) => return Ok(Peer::default()),
-        Clients::Proven => {}
+        Clients::Anonymous(Protocols::Grpc) => return Ok(Peer::default()),
+        Clients::Authenticated => {}
     }
     let leaf = session.peer_certificates().and_then(<[_]>::first).ok_or(Reason::NoCertificate)?;
     let leaf = leaf::read(leaf).map_err(|_unreadable| Reason::Identity)?;

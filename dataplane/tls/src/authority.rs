@@ -1,13 +1,14 @@
-//! The authority of one trust domain: it makes the certificates of Writers and of their callers.
+//! The certificate authority (CA) of one trust domain, which issues the certificates of Writers and
+//! their clients.
 //!
-//! ECDSA P-256 throughout. The root signs leaves directly (path length 0); its only name is the
-//! trust domain, `spiffe://<trust domain>`. A leaf has exactly one URI, the identity, and the names
-//! at which its server is reached; it never outlives its root, and begins [`BACKDATED`] in the past
-//! because clocks differ. What a certificate request asks for is ignored, except its key.
+//! All keys are ECDSA P-256. The root signs leaves directly (path length 0), and its only name is
+//! `spiffe://<trust domain>`. A leaf has exactly one URI, which is its identity, plus the host
+//! names of its server. It never outlives its root, and its validity starts [`BACKDATED`] in the
+//! past to tolerate clock skew. Only the public key of a certificate signing request (CSR) is used.
 //!
-//! The clock may be ahead when a root is made, and right when it signs. So a root begins
-//! [`ROOT_BACKDATED`] in the past, and a leaf may begin before its root: our own programs do not check
-//! when a root begins.
+//! The clock may be ahead when a root is created and correct when it signs. A root is therefore
+//! backdated by [`ROOT_BACKDATED`], and a leaf may become valid before its root: Pyramid's own
+//! programs do not check a root's `notBefore`.
 
 use std::fmt;
 use std::fs;
@@ -36,134 +37,135 @@ mod pem;
 pub use crate::leaf::{BACKDATED, namespace_uid_name};
 pub use pem::{Damaged, Recognized};
 
-/// How far in the past a root begins. Other programs, such as the API server that calls the operator's
-/// webhook, refuse a root that is not valid yet, and a root cannot be renewed like a leaf. Its key did not
-/// exist before, so the early start allows nothing.
+/// How far a root is backdated. Other programs, such as the API server when it calls the webhook,
+/// reject a root that is not valid yet, and a root cannot be renewed like a leaf. Backdating is
+/// harmless because the key did not exist earlier.
 pub const ROOT_BACKDATED: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// How long before its root a leaf ends at the latest.
+/// The minimum time between the expiry of a leaf and the expiry of its root.
 pub const BEFORE_ROOT: Duration = Duration::from_secs(3600);
-/// Longest certificate request. Unit: bytes of PEM.
+/// The size limit of a CSR in PEM.
 pub const CSR_BYTES_MAX: usize = 16 << 10;
 
 const KEY_FILE: &str = "ca.key";
 const CERTIFICATE_FILE: &str = "ca.crt";
-/// Serial numbers are random, so that nobody can tell the next one. Unit: bytes.
+/// Serial numbers are random so that they cannot be predicted.
 const SERIAL_BYTES: usize = 16;
-/// An uncompressed point of P-256. Unit: bytes.
+/// The length of an uncompressed P-256 point.
 const P256_POINT_BYTES: usize = 65;
 const SCHEME: &str = "spiffe://";
 
-/// Why the authority did not do what was asked.
+/// An error from a CA operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// There is no authority in this directory: generate one, unless there ever was one.
-    #[error("there is no authority in {}", .directory.display())]
+    /// The directory holds no CA. Generate one only if none existed before.
+    #[error("no CA found in {}", .directory.display())]
     Missing {
-        /// Where it was looked for.
+        /// The directory that was searched.
         directory: PathBuf,
     },
-    /// An authority lies there already. Load it, or choose another directory.
-    #[error("an authority lies in {} already; it is never replaced", .directory.display())]
+    /// The directory already holds a CA. Load it, or choose another directory.
+    #[error("a CA already exists in {}; refusing to overwrite it", .directory.display())]
     Exists {
-        /// Where.
+        /// The directory of the existing CA.
         directory: PathBuf,
     },
-    /// Files cannot be read or written. Nobody may take that for [`Error::Missing`] and make a new
-    /// authority: that would cut off every holder of a certificate.
+    /// A file could not be read or written. Callers must not treat this like [`Error::Missing`],
+    /// because a new CA would lock out every certificate holder.
     #[error("{}", .path.display())]
     File {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The files do not belong together. Restore them from a copy.
-    #[error("the authority in {} is damaged: {fact}; restore it from a copy", .directory.display())]
+    /// The files are invalid or do not match. Restore them from a backup.
+    #[error("the CA in {} is damaged: {reason}; restore it from a backup", .directory.display())]
     Damaged {
-        /// Where.
+        /// The directory of the CA.
         directory: PathBuf,
-        /// What is wrong.
-        fact: &'static str,
+        /// A description of the damage.
+        reason: &'static str,
     },
-    /// Not a trust domain. Choose another.
+    /// The trust domain is invalid.
     #[error(
-        "{trust_domain:?} is no trust domain; use lower-case letters, digits, '.', '-' and '_'"
+        "invalid trust domain {trust_domain:?}; use lower-case letters, digits, '.', '-' and '_'"
     )]
     TrustDomain {
-        /// What was given.
+        /// The invalid trust domain.
         trust_domain: String,
     },
-    /// The identity is of another trust domain. Ask its authority.
-    #[error("{identity} is not of the trust domain {trust_domain}")]
-    Foreign {
-        /// What was asked for.
+    /// The identity belongs to another trust domain and needs that domain's CA.
+    #[error("{identity} does not belong to trust domain {trust_domain}")]
+    WrongTrustDomain {
+        /// The requested identity.
         identity: SpiffeId,
-        /// Ours.
+        /// The trust domain of this CA.
         trust_domain: String,
     },
-    /// The root has ended, or ends too soon for any leaf. Make a new one and rotate.
-    #[error("the authority ends at {not_after}; it cannot issue any more, rotate to a new one")]
-    Ended {
-        /// When the root ends.
+    /// The root has expired or expires too soon to issue a leaf. Rotate to a new root.
+    #[error("the CA expires at {not_after} and can no longer issue certificates; rotate to a new CA")]
+    Expired {
+        /// The expiry of the root.
         not_after: Moment,
     },
-    /// More names than others accept.
+    /// The request has more names than peers accept.
     #[error(
-        "{names} names are too many for one certificate; at most {NAMES_MAX} with the identity"
+        "{names} names are too many for one certificate; the limit is {NAMES_MAX}, including the \
+         identity"
     )]
     Names {
-        /// What was asked for, with the identity.
+        /// The number of names, including the identity.
         names: usize,
     },
-    /// Not a name of a host.
-    #[error("{name:?} is no DNS name")]
+    /// A DNS name is invalid.
+    #[error("invalid DNS name {name:?}")]
     DnsName {
-        /// What was given.
+        /// The invalid name.
         name: String,
     },
-    /// The request for a certificate cannot be used. Its sender makes another.
-    #[error("the certificate request {fact}")]
+    /// The CSR is unusable, and the client has to send a new one.
+    #[error("the certificate request {reason}")]
     Request {
-        /// What is wrong with it.
-        fact: &'static str,
+        /// A description of the problem.
+        reason: &'static str,
     },
-    /// The library refused; nothing that a caller can give should lead here.
-    #[error("make a certificate")]
-    Make(#[source] rcgen::Error),
+    /// `rcgen` failed. No caller input should cause this.
+    #[error("generate a certificate")]
+    Generate(#[source] rcgen::Error),
 }
 
-/// What a leaf is for.
+/// The extended key usage of a leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// A Writer: serves, and calls other replicas of its Writer.
+    /// For Writers, which serve clients and connect to other replicas.
     ServerAndClient,
-    /// Everybody else: only calls.
+    /// For programs that only connect to servers.
     Client,
 }
 
-/// What to put into a leaf.
+/// The content of a leaf certificate to issue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Who the holder is.
+    /// The identity of the holder.
     pub identity: SpiffeId,
-    /// What it may be used for.
+    /// The purposes that the certificate is valid for.
     pub usage: Usage,
-    /// Where its server is reached; a first label `*` stands for any. Empty for clients.
+    /// The DNS names of the server, empty for clients. The first label may be the wildcard `*`.
     pub dns_names: Vec<String>,
-    /// As `dns_names`.
+    /// The IP addresses of the server, empty for clients.
     pub ip_addresses: Vec<IpAddr>,
-    /// How long it shall hold; less if the root ends sooner.
+    /// The lifetime, which is shortened if the root expires sooner.
     pub life: Duration,
 }
 
-/// A leaf and its key. Not printable: it holds the key.
+/// A leaf certificate and its private key. The `Debug` output omits the key.
 pub struct Issued {
-    /// PKCS#8 PEM.
+    /// The private key in PKCS#8 PEM.
     pub key_pem: String,
-    /// The leaf, PEM. The root is in the bundle.
+    /// The leaf in PEM. The root is distributed in the bundle.
     pub chain_pem: String,
-    /// When it ends. Unit: milliseconds since 1970 UTC.
+    /// The expiry in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
 
@@ -173,23 +175,21 @@ impl fmt::Debug for Issued {
     }
 }
 
-/// A leaf for a key that never left its holder.
+/// A leaf certificate for a private key that stays with its holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedChain {
-    /// The leaf, PEM.
+    /// The leaf in PEM.
     pub chain_pem: String,
-    /// When it ends. Unit: milliseconds since 1970 UTC.
+    /// The expiry in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
 
-/// The authority: root certificate and its key.
+/// A certificate authority: a root certificate and its private key.
 pub struct Authority {
     trust_domain: String,
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
-    /// Unit: milliseconds since 1970 UTC.
     not_before_ms: u64,
-    /// Unit: milliseconds since 1970 UTC.
     not_after_ms: u64,
 }
 
@@ -203,24 +203,24 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Makes a new root, in memory only.
+    /// Generates a new root in memory.
     ///
     /// # Errors
     ///
-    /// [`Error::TrustDomain`], [`Error::Make`].
+    /// Returns [`Error::TrustDomain`] or [`Error::Generate`].
     ///
     /// # Panics
     ///
-    /// Never: it reads what it has just written.
+    /// Panics only if the generated certificate cannot be parsed, which would be a bug.
     pub fn generate(trust_domain: &str, life: Duration, clock: &dyn Clock) -> Result<Self, Error> {
         if SpiffeId::operator(trust_domain).is_err() {
             return Err(Error::TrustDomain { trust_domain: trust_domain.to_owned() });
         }
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Make)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Generate)?;
         let now_ms = clock.wall_ms();
         let serial = serial();
         let mut name = DistinguishedName::new();
-        // Names of roots differ, so that a chain leads to one of them only.
+        // Roots get distinct names so that a chain leads to exactly one of them.
         let short = crate::bundle::hex(serial.get(..4).unwrap_or_default());
         name.push(DnType::CommonName, format!("pyramid-ca {short}"));
         let uri = format!("{SCHEME}{trust_domain}");
@@ -228,41 +228,41 @@ impl Authority {
         params.not_before = moment(now_ms.saturating_sub(millis(ROOT_BACKDATED)))?;
         params.not_after = moment(now_ms.saturating_add(millis(life)))?;
         params.serial_number = Some(SerialNumber::from(serial));
-        params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(Error::Make)?)];
+        params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(Error::Generate)?)];
         params.distinguished_name = name;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.self_signed(&key).map_err(Error::Make)?;
-        Ok(Self::new(&certificate.pem(), key).expect("a root that was just made can be read"))
+        let certificate = params.self_signed(&key).map_err(Error::Generate)?;
+        Ok(Self::new(&certificate.pem(), key).expect("a freshly generated root parses"))
     }
 
     fn new(certificate_pem: &str, key: KeyPair) -> Result<Self, &'static str> {
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|_damaged| "its certificate is not PEM")?;
         let (_rest, root) = X509Certificate::from_der(&der)
-            .map_err(|_damaged| "its certificate is no certificate")?;
+            .map_err(|_damaged| "its certificate is not valid X.509")?;
         if !root.is_ca() {
-            return Err("its certificate is not of an authority");
+            return Err("its certificate is not a CA certificate");
         }
         if root.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
-            return Err("its key is not that of its certificate");
+            return Err("its key does not match its certificate");
         }
         let trust_domain = trust_domain_of(&root).ok_or("its certificate names no trust domain")?;
         let not_before_ms = leaf::milliseconds(root.validity().not_before.timestamp());
         let not_after_ms = leaf::milliseconds(root.validity().not_after.timestamp());
         let issuer = Issuer::from_ca_cert_der(&der, key)
-            .map_err(|_unusual| "its certificate has unusual parts")?;
+            .map_err(|_unusual| "its certificate has unsupported fields")?;
         let certificate_pem = certificate_pem.to_owned();
         Ok(Self { trust_domain, issuer, certificate_pem, not_before_ms, not_after_ms })
     }
 
-    /// Reads what [`Authority::save`] wrote.
+    /// Loads a CA that [`Authority::save`] wrote.
     ///
     /// # Errors
     ///
-    /// [`Error::Missing`] only if the directory or both files are certainly not there;
-    /// [`Error::File`], [`Error::Damaged`].
+    /// Returns [`Error::Missing`] only if both files are known not to exist, and otherwise
+    /// [`Error::File`] or [`Error::Damaged`].
     pub fn load(directory: &Path) -> Result<Self, Error> {
         let read = |name: &str| -> Result<Option<String>, Error> {
             let path = directory.join(name);
@@ -272,7 +272,7 @@ impl Authority {
                 Err(source) => Err(Error::File { path, source }),
             }
         };
-        let damaged = |fact| Error::Damaged { directory: directory.to_owned(), fact };
+        let damaged = |reason| Error::Damaged { directory: directory.to_owned(), reason };
         let (key, certificate) = match (read(KEY_FILE)?, read(CERTIFICATE_FILE)?) {
             (Some(key), Some(certificate)) => (key, certificate),
             (None, None) => return Err(Error::Missing { directory: directory.to_owned() }),
@@ -284,17 +284,17 @@ impl Authority {
         Self::new(&certificate, key).map_err(damaged)
     }
 
-    /// Writes key (mode 0600) and certificate, both or none. Blocks.
+    /// Atomically writes the key (mode 0600) and the certificate. Blocks on file I/O.
     ///
     /// # Errors
     ///
-    /// [`Error::Exists`]: an authority is never overwritten. [`Error::File`].
+    /// Returns [`Error::Exists`] rather than overwriting a CA, or [`Error::File`].
     pub fn save(&self, directory: &Path) -> Result<(), Error> {
         let in_directory = |source| Error::File { path: directory.to_owned(), source };
         let mut temporary = directory.as_os_str().to_owned();
         temporary.push(".new");
         let temporary = PathBuf::from(temporary);
-        // Left by a crash before the rename.
+        // Remove the leftovers of a crash before the rename.
         match fs::remove_dir_all(&temporary) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -311,7 +311,7 @@ impl Authority {
                 .map_err(|source| Error::File { path, source })?;
         }
         sync_directory(&temporary).map_err(in_directory)?;
-        // Fails if the directory is there and not empty.
+        // The rename fails if the directory exists and is not empty.
         fs::rename(&temporary, directory).map_err(|source| {
             let is_there = [io::ErrorKind::DirectoryNotEmpty, io::ErrorKind::AlreadyExists];
             if is_there.contains(&source.kind()) {
@@ -323,49 +323,49 @@ impl Authority {
         directory.parent().map_or(Ok(()), sync_directory).map_err(in_directory)
     }
 
-    /// Whose certificates it makes.
+    /// Returns the trust domain that this CA issues certificates for.
     #[must_use]
     pub fn trust_domain(&self) -> &str {
         &self.trust_domain
     }
 
-    /// The root, as a trust bundle of one.
+    /// Returns the root as a trust bundle with one certificate.
     #[must_use]
     pub fn bundle_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// When the root ends. Unit: milliseconds since 1970 UTC.
+    /// Returns the expiry of the root in milliseconds since the Unix epoch.
     #[must_use]
     pub fn not_after_ms(&self) -> u64 {
         self.not_after_ms
     }
 
-    /// When the root becomes valid, if it is not valid yet: the clock was more than [`ROOT_BACKDATED`] ahead
-    /// when it was made. Until then other programs refuse it, and our own use it.
+    /// Returns when the root becomes valid, or `None` if it already is. A root is not valid yet if
+    /// the clock was more than [`ROOT_BACKDATED`] ahead at its creation. Pyramid's programs accept
+    /// such a root, but others reject it.
     #[must_use]
     pub fn valid_from(&self, clock: &dyn Clock) -> Option<Moment> {
         (clock.wall_ms() < self.not_before_ms).then_some(Moment { ms: self.not_before_ms })
     }
 
-    /// Makes a new key and a leaf for it.
+    /// Generates a key and issues a leaf for it.
     ///
     /// # Errors
     ///
-    /// [`Error::Foreign`], [`Error::Ended`], [`Error::Names`], [`Error::DnsName`],
-    /// [`Error::Make`].
+    /// Fails if the identity or the names are not acceptable, or if the root is about to expire.
     pub fn issue(&self, request: &Request, clock: &dyn Clock) -> Result<Issued, Error> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Make)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Generate)?;
         let IssuedChain { chain_pem, not_after_ms } = self.sign(&key, request, clock)?;
         Ok(Issued { key_pem: key.serialize_pem(), chain_pem, not_after_ms })
     }
 
-    /// Makes a leaf for the key of a certificate request, if its sender has proved to hold that
-    /// key. Everything else in it is ignored: the leaf has what `request` says.
+    /// Issues a leaf for the key in a CSR, after verifying the CSR's signature. The rest of the CSR
+    /// is ignored, and the leaf's content comes from `request`.
     ///
     /// # Errors
     ///
-    /// [`Error::Request`], and as [`Authority::issue`].
+    /// Returns [`Error::Request`] for an unusable CSR, or any error of [`Authority::issue`].
     pub fn issue_csr(
         &self,
         csr_pem: &str,
@@ -373,21 +373,21 @@ impl Authority {
         clock: &dyn Clock,
     ) -> Result<IssuedChain, Error> {
         if csr_pem.len() > CSR_BYTES_MAX {
-            return Err(Error::Request { fact: "is too long" });
+            return Err(Error::Request { reason: "is too long" });
         }
         let csr = CertificateSigningRequestParams::from_pem(csr_pem).map_err(|error| {
-            let fact = if matches!(error, rcgen::Error::InvalidCertificationRequestSignature) {
-                "is not signed by the key that it names"
+            let reason = if matches!(error, rcgen::Error::InvalidCertificationRequestSignature) {
+                "has an invalid signature"
             } else {
                 "cannot be read; send PEM with a P-256 key and no special extensions"
             };
-            Error::Request { fact }
+            Error::Request { reason }
         })?;
-        // The signature algorithm does not say the curve, the length of the point does.
+        // The signature algorithm does not identify the curve, so check the length of the point.
         let is_p256 = csr.public_key.algorithm() == &PKCS_ECDSA_P256_SHA256
             && csr.public_key.der_bytes().len() == P256_POINT_BYTES;
         if !is_p256 {
-            return Err(Error::Request { fact: "has a key that is not ECDSA P-256" });
+            return Err(Error::Request { reason: "has a key that is not ECDSA P-256" });
         }
         self.sign(&csr.public_key, request, clock)
     }
@@ -401,7 +401,7 @@ impl Authority {
         let Request { identity, usage, dns_names, ip_addresses, life } = request;
         if identity.trust_domain() != self.trust_domain {
             let (identity, trust_domain) = (identity.clone(), self.trust_domain.clone());
-            return Err(Error::Foreign { identity, trust_domain });
+            return Err(Error::WrongTrustDomain { identity, trust_domain });
         }
         let names = 1 + dns_names.len() + ip_addresses.len();
         if names > NAMES_MAX {
@@ -410,7 +410,7 @@ impl Authority {
         let now_ms = clock.wall_ms();
         let last_ms = self.not_after_ms.saturating_sub(millis(BEFORE_ROOT));
         if now_ms >= last_ms {
-            return Err(Error::Ended { not_after: Moment { ms: self.not_after_ms } });
+            return Err(Error::Expired { not_after: Moment { ms: self.not_after_ms } });
         }
         let not_after_ms = now_ms.saturating_add(millis(*life)).min(last_ms);
         let mut params = CertificateParams::default();
@@ -428,8 +428,8 @@ impl Authority {
             Usage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(key, &self.issuer).map_err(Error::Make)?;
-        // Certificates know whole seconds only.
+        let certificate = params.signed_by(key, &self.issuer).map_err(Error::Generate)?;
+        // Certificate times have a resolution of one second.
         let not_after_ms = not_after_ms / 1000 * 1000;
         Ok(IssuedChain { chain_pem: certificate.pem(), not_after_ms })
     }
@@ -440,7 +440,7 @@ fn alternative_names(
     dns_names: &[String],
     ip_addresses: &[IpAddr],
 ) -> Result<Vec<SanType>, Error> {
-    let mut names = vec![SanType::URI(identity.as_str().try_into().map_err(Error::Make)?)];
+    let mut names = vec![SanType::URI(identity.as_str().try_into().map_err(Error::Generate)?)];
     for name in dns_names {
         let dns = || Error::DnsName { name: name.clone() };
         let host = name.strip_prefix("*.").unwrap_or(name);
@@ -462,7 +462,7 @@ fn trust_domain_of(root: &X509Certificate<'_>) -> Option<String> {
     SpiffeId::operator(domain).ok().map(|_valid| domain.to_owned())
 }
 
-/// Positive and without a leading zero, as DER wants it.
+/// Returns a random serial number that is positive and has no leading zero, as DER requires.
 fn serial() -> Vec<u8> {
     let mut serial = [0; SERIAL_BYTES];
     SystemEntropy.fill(&mut serial);
@@ -476,7 +476,7 @@ fn millis(duration: Duration) -> u64 {
 
 fn moment(ms: u64) -> Result<OffsetDateTime, Error> {
     let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_range| Error::Make(rcgen::Error::Time))
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_range| Error::Generate(rcgen::Error::Time))
 }
 
 #[cfg(test)]

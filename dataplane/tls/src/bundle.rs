@@ -1,7 +1,7 @@
-//! Trust bundles: the roots that are believed, one or several during a rotation.
+//! Trust bundles: the trusted root certificates, usually one and several during a rotation.
 //!
-//! A bundle is PEM text. Its digest says which roots it holds and nothing else: neither their order
-//! nor comments between them change it, so an operator can compare what replicas report.
+//! A bundle is PEM text. Its digest depends only on the set of roots, not on their order or on
+//! comments, so the operator can compare the digests that replicas report.
 
 use std::fmt::Write as _;
 
@@ -12,30 +12,30 @@ use rustls::pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Roots that one bundle may hold.
+/// The maximum number of roots in a bundle.
 pub const ROOTS_MAX: usize = 16;
 
-/// Characters of base64 in a line of PEM, as RFC 7468 wants it.
+/// The length of a base64 line in PEM, per RFC 7468.
 const PEM_LINE_CHARS: usize = 64;
 
-/// Why a text is no trust bundle. Get the `ca.crt` of the cluster again.
+/// The text is not a valid trust bundle. Fetch the cluster's `ca.crt` again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The text is damaged.
-    #[error("is not PEM; it has to hold certificates between BEGIN and END lines")]
+    /// The text is not valid PEM.
+    #[error("is not valid PEM; expected certificates between BEGIN and END lines")]
     NotPem,
-    /// There is no certificate in it.
-    #[error("holds no certificate")]
+    /// The text contains no certificate.
+    #[error("contains no certificate")]
     Empty,
-    /// More than anybody needs.
-    #[error("holds more than {ROOTS_MAX} certificates; take old ones out")]
+    /// The text contains more than [`ROOTS_MAX`] certificates.
+    #[error("contains more than {ROOTS_MAX} certificates; remove old ones")]
     TooMany,
-    /// A certificate that must not vouch for others, most likely a leaf.
-    #[error("holds a certificate that is not of an authority; put the root there, not a leaf")]
+    /// One certificate is not a CA certificate; it is most likely a leaf.
+    #[error("contains a certificate that is not a CA; use the root certificate, not a leaf")]
     NotAuthority,
 }
 
-/// The roots in `pem`, in their order, without repetitions, at least one.
+/// Returns the distinct roots in `pem` in their original order. There is at least one.
 ///
 /// # Errors
 ///
@@ -64,29 +64,29 @@ fn is_authority(certificate: &CertificateDer<'_>) -> Result<bool, Error> {
     Ok(parsed.is_ca())
 }
 
-/// One bundle with the roots of all, each once.
+/// Merges bundles and removes duplicate roots.
 ///
 /// # Errors
 ///
-/// One of them is no bundle, or there are too many roots.
+/// Fails if a bundle is invalid or the result has too many roots.
 pub fn join(bundles: &[&str]) -> Result<String, Error> {
     Ok(parse(bundles.join("\n").as_bytes())?.iter().map(|root| certificate_pem(root)).collect())
 }
 
-/// The SHA-256 of each root, in their order.
+/// Returns the SHA-256 of each root, in bundle order.
 ///
 /// # Errors
 ///
-/// It is no bundle.
+/// Fails if the bundle is invalid.
 pub fn fingerprints(bundle_pem: &str) -> Result<Vec<[u8; 32]>, Error> {
     Ok(fingerprints_of(&parse(bundle_pem.as_bytes())?))
 }
 
-/// What tells one bundle from another: the SHA-256 of the sorted fingerprints.
+/// Returns the digest that identifies a bundle: the SHA-256 of its sorted fingerprints.
 ///
 /// # Errors
 ///
-/// It is no bundle.
+/// Fails if the bundle is invalid.
 pub fn digest(bundle_pem: &str) -> Result<[u8; 32], Error> {
     Ok(digest_of(&parse(bundle_pem.as_bytes())?))
 }
@@ -101,7 +101,7 @@ pub(crate) fn digest_of(roots: &[CertificateDer<'_>]) -> [u8; 32] {
     Sha256::digest(fingerprints.concat()).into()
 }
 
-/// Lower-case hexadecimal, as logs and metrics show digests.
+/// Formats a digest in lowercase hexadecimal, as it appears in logs and metrics.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
@@ -110,7 +110,7 @@ pub fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// One certificate as PEM.
+/// Encodes a DER certificate as PEM.
 pub(crate) fn certificate_pem(certificate: &[u8]) -> String {
     let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
     for (at, character) in STANDARD.encode(certificate).chars().enumerate() {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_keeps_each_root_once() {
+    fn join_removes_duplicate_roots() {
         let (a, b) = (root(), root());
         let both = join(&[&a, &b]).unwrap();
         assert_eq!(join(&[&both, &a, &b, &b]), Ok(both.clone()));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_tells_roots_and_nothing_else() {
+    fn digest_depends_only_on_the_set_of_roots() {
         let (a, b) = (root(), root());
         let (ab, ba) = (format!("{a}{b}"), format!("# roots\n\n{b}\n# old\n{a}"));
         assert_eq!(digest(&ab), digest(&ba));
@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_has_at_most_16_roots() {
+    fn bundle_has_at_most_16_roots() {
         let roots: Vec<String> = (0..=ROOTS_MAX).map(|_| root()).collect();
         assert_eq!(parse(roots[..ROOTS_MAX].concat().as_bytes()).unwrap().len(), ROOTS_MAX);
         assert_eq!(parse(roots.concat().as_bytes()), Err(Error::TooMany));
     }
 
     #[test]
-    fn what_is_written_as_pem_is_read() {
+    fn pem_encoding_round_trips() {
         for len in [0, 1, 47, 48, 49, 700] {
             let content = vec![0xa5; len];
             let pem = certificate_pem(&content);

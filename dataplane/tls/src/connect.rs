@@ -1,4 +1,4 @@
-//! [`TlsConnect`]: the client's side.
+//! The client side of TLS connections.
 
 use std::fmt;
 use std::io;
@@ -19,42 +19,42 @@ use crate::leaf::Moment;
 use crate::tls::{self, Tls};
 use crate::verifier::Refused;
 
-/// A server that does not finish the handshake in this time is given up. Shorter than the 5 s that
-/// callers give to a call, or these would end it with a text that says less.
+/// The timeout for the handshake. It is shorter than the callers' 5 s call timeout, so that they
+/// see this more specific error.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Enough to see that the server has begun to speak HTTP/2. Longer reads go past this buffer.
+/// The size of the buffer for the server's first HTTP/2 bytes. Larger reads bypass it.
 const FIRST_BYTES: usize = 64;
-/// Names of the server that an error tells.
-const NAMES_TOLD_MAX: usize = 8;
+/// The maximum number of server names listed in an error.
+const NAMES_LISTED_MAX: usize = 8;
 
-/// Opens connections over TLS on those of another [`Connect`]. The server must be a Writer of our
-/// trust domain, and its certificate must be for the host of the address.
+/// Wraps a [`Connect`] with TLS. The server must be a Writer in the client's trust domain, and its
+/// certificate must match the host of the address.
 ///
-/// In TLS 1.3 a server refuses a client's certificate after the client thinks that all is well. So
-/// [`Connect::connect`] waits until the server has said something (in HTTP/2 it does so unasked),
-/// and then says why it was refused.
+/// In TLS 1.3, the server rejects a client certificate only after the client considers the
+/// handshake complete. [`Connect::connect`] therefore waits for the server's first bytes, which
+/// HTTP/2 sends unprompted, so that it can report a rejection.
 #[derive(Clone)]
 pub struct TlsConnect {
-    proof: Proof,
+    credentials: Credentials,
     inner: Arc<dyn Connect>,
     expected: Option<SpiffeId>,
 }
 
-/// What a client shows, and whom it believes.
+/// The certificate that a client presents and the roots that it trusts.
 #[derive(Clone)]
-enum Proof {
-    /// The certificate of a directory, and its bundle.
+enum Credentials {
+    /// The certificate and the bundle from a TLS directory.
     Directory(Tls),
-    /// Nothing; see [`connect_without_identity`].
-    Nothing { config: Arc<ClientConfig>, bundle: Arc<Path> },
+    /// No certificate; see [`connect_without_identity`].
+    Anonymous { config: Arc<ClientConfig>, bundle: Arc<Path> },
 }
 
-impl fmt::Debug for Proof {
+impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(tls) => tls.fmt(f),
-            Self::Nothing { bundle, .. } => write!(f, "only {}", bundle.display()),
+            Self::Anonymous { bundle, .. } => write!(f, "only {}", bundle.display()),
         }
     }
 }
@@ -62,19 +62,19 @@ impl fmt::Debug for Proof {
 impl fmt::Debug for TlsConnect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TlsConnect")
-            .field("proof", &self.proof)
+            .field("proof", &self.credentials)
             .field("expected", &self.expected)
             .finish_non_exhaustive()
     }
 }
 
-/// Opens connections over TLS on those of `inner` for a client that has no certificate yet. The
-/// server must be exactly `server`, vouched for by `bundle_pem`, and its certificate must be for the
-/// host of the address. `bundle_path` is where the bundle came from, for texts of errors.
+/// Wraps `inner` with TLS for a client that has no certificate yet. The server must have the
+/// identity `server`, chain to `bundle_pem` and match the host of the address. `bundle_path` names
+/// the source of the bundle in error messages.
 ///
 /// # Errors
 ///
-/// It is no bundle.
+/// Fails if the bundle is invalid.
 pub fn connect_without_identity(
     bundle_pem: &str,
     bundle_path: &Path,
@@ -87,116 +87,124 @@ pub fn connect_without_identity(
         roots.add(root).map_err(|_damaged| bundle::Error::NotPem)?;
     }
     let config = tls::anonymous_config(Arc::new(roots), server, clock);
-    let proof = Proof::Nothing { config: Arc::new(config), bundle: bundle_path.into() };
-    Ok(TlsConnect { proof, inner, expected: None })
+    let credentials = Credentials::Anonymous { config: Arc::new(config), bundle: bundle_path.into() };
+    Ok(TlsConnect { credentials, inner, expected: None })
 }
 
-/// Why there is no connection. It is inside of the [`io::Error`] of [`Connect::connect`].
+/// The reason why a connection failed. [`Connect::connect`] wraps it in an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Give `host:port`.
+    /// The address is not of the form `host:port`.
     #[error("{address:?} is not host:port")]
     Address {
-        /// What was given.
+        /// The invalid address.
         address: String,
     },
-    /// Another program listens there, or the same without TLS.
+    /// The port belongs to another program, or the server runs without TLS.
     #[error(
-        "the server does not speak TLS; is it the right port, and was the server started with a TLS directory?"
+        "the server does not speak TLS; check the port and that the server was started with a TLS \
+         directory"
     )]
     NotTls,
-    /// An old or foreign server.
-    #[error("the server speaks TLS but not version 1.3 with HTTP/2; is it the right port?")]
+    /// The server does not support TLS 1.3 with HTTP/2.
+    #[error("the server does not support TLS 1.3 with HTTP/2; check the port")]
     Incompatible,
-    /// Its authority is not ours.
+    /// The server's certificate is from an untrusted CA.
     #[error(
-        "the server's certificate is of another authority than {}; take the ca.crt of that server's cluster",
+        "the server's certificate is not signed by a CA in {}; use the ca.crt of the server's \
+         cluster",
         .bundle.display()
     )]
     Untrusted {
-        /// What we believe.
+        /// The path of the client's trust bundle.
         bundle: PathBuf,
     },
-    /// The address is another server's, or the certificate lacks this name.
+    /// The address belongs to another server, or the certificate lacks this name.
     #[error(
-        "the server's certificate is not for {expected} but for {}; use one of these names",
+        "the server's certificate is not valid for {expected}, only for {}; use one of these names",
         .presented.join(", ")
     )]
     Name {
-        /// The host of the address.
+        /// The host in the address.
         expected: String,
-        /// What the certificate is for, the first few.
+        /// The first few names in the certificate.
         presented: Vec<String>,
     },
-    /// By our clock.
+    /// The server's certificate has expired according to the local clock.
     #[error(
-        "the server's certificate expired at {not_after}, now it is {now}; renew it, or is this machine's clock wrong?"
+        "the server's certificate expired at {not_after} and the local time is {now}; renew it or \
+         check this machine's clock"
     )]
     Expired {
-        /// Its end.
+        /// The expiry of the certificate.
         not_after: Moment,
-        /// Our clock.
+        /// The local time.
         now: Moment,
     },
-    /// By our clock.
+    /// The server's certificate is not valid yet according to the local clock.
     #[error(
-        "the server's certificate is not valid before {not_before}, now it is {now}; is this machine's clock wrong?"
+        "the server's certificate is not valid before {not_before} and the local time is {now}; \
+         check this machine's clock"
     )]
     NotYetValid {
-        /// Its begin.
+        /// The start of the certificate's validity.
         not_before: Moment,
-        /// Our clock.
+        /// The local time.
         now: Moment,
     },
-    /// A client's certificate.
+    /// The server presented a client certificate.
     #[error(
-        "the server's certificate is not for servers; was the server started with the TLS directory of a client?"
+        "the server's certificate is not valid for servers; check that the server was not started \
+         with a client's TLS directory"
     )]
     Purpose,
-    /// Not the one that was wanted.
-    #[error("the server is not believed: {source}")]
+    /// The server's identity is not acceptable.
+    #[error("the server is not trusted: {source}")]
     Refused {
-        /// Why.
+        /// The check that failed.
         source: Refused,
     },
-    /// The server does not know our authority.
+    /// The server does not trust the client's CA.
     #[error(
-        "the server refused the certificate of {identity}: it is of an authority that the server does not believe; get tls.crt from the authority of that cluster"
+        "the server refused the certificate of {identity}: it does not trust the issuing CA; get \
+         tls.crt from that cluster's CA"
     )]
-    OursUntrusted {
-        /// We.
+    ClientCertUntrusted {
+        /// The client's identity.
         identity: SpiffeId,
     },
-    /// By the server's clock.
+    /// The client's certificate is not valid according to the server's clock.
     #[error(
-        "the server refused the certificate of {identity}: not valid now by the server's clock, by ours until {not_after}; renew it, or is one of the clocks wrong?"
+        "the server refused the certificate of {identity}: it is not valid by the server's clock \
+         and expires at {not_after}; renew it or check both clocks"
     )]
-    OursExpired {
-        /// We.
+    ClientCertExpired {
+        /// The client's identity.
         identity: SpiffeId,
-        /// Our end.
+        /// The expiry of the client's certificate.
         not_after: Moment,
     },
-    /// The certificate is not for clients, has no or a foreign identity.
+    /// The client's certificate lacks client usage or an identity in the server's trust domain.
     #[error(
         "the server refused the certificate of {identity}: not a client of the server's trust domain; use the TLS directory of that cluster"
     )]
-    OursRefused {
-        /// We.
+    ClientCertRefused {
+        /// The client's identity.
         identity: SpiffeId,
     },
-    /// The server wants one and did not see ours.
-    #[error("the server asks for a client certificate and did not get ours")]
-    OursMissing,
-    /// No more is known.
+    /// The server requires a client certificate and received none.
+    #[error("the server requires a client certificate and did not receive one")]
+    ClientCertMissing,
+    /// The connection was closed without a TLS alert.
     #[error(
-        "the server closed the connection during the handshake; if it has just stopped, try again, else look whether it speaks TLS and believes our certificate"
+        "the server closed the connection during the handshake; if it has just stopped, try \
+         again, otherwise check that it speaks TLS and trusts the client certificate"
     )]
     Closed,
-    /// It is overloaded, or something else that waits for us to speak.
-    #[error("the server did not finish the handshake within {0:?}; does it speak TLS?")]
+    /// The server is overloaded, or it is another program that waits for the client to speak first.
+    #[error("the server did not finish the handshake within {0:?}; check that it speaks TLS")]
     Timeout(Duration),
-    /// Anything else.
+    /// Any other TLS error.
     #[error("TLS: {0}")]
     Tls(rustls::Error),
 }
@@ -214,10 +222,10 @@ impl From<Error> for io::Error {
             | Error::Purpose
             | Error::Refused { .. }
             | Error::Tls(_) => io::ErrorKind::InvalidData,
-            Error::OursUntrusted { .. }
-            | Error::OursExpired { .. }
-            | Error::OursRefused { .. }
-            | Error::OursMissing => io::ErrorKind::PermissionDenied,
+            Error::ClientCertUntrusted { .. }
+            | Error::ClientCertExpired { .. }
+            | Error::ClientCertRefused { .. }
+            | Error::ClientCertMissing => io::ErrorKind::PermissionDenied,
             Error::Closed => io::ErrorKind::ConnectionAborted,
             Error::Timeout(_) => io::ErrorKind::TimedOut,
         };
@@ -227,27 +235,27 @@ impl From<Error> for io::Error {
 
 impl TlsConnect {
     pub(crate) fn new(tls: Tls, inner: Arc<dyn Connect>) -> Self {
-        Self { proof: Proof::Directory(tls), inner, expected: None }
+        Self { credentials: Credentials::Directory(tls), inner, expected: None }
     }
 
-    /// Takes only a server of exactly this identity.
+    /// Restricts connections to a server with exactly this identity.
     #[must_use]
     pub fn expecting(self, identity: SpiffeId) -> Self {
         Self { expected: Some(identity), ..self }
     }
 
     async fn handshake(&self, name: ServerName<'static>, io: BoxIo) -> Result<BoxIo, Error> {
-        let config = match &self.proof {
-            Proof::Directory(tls) => tls.client_config(self.expected.clone()),
-            Proof::Nothing { config, .. } => Arc::clone(config),
+        let config = match &self.credentials {
+            Credentials::Directory(tls) => tls.client_config(self.expected.clone()),
+            Credentials::Anonymous { config, .. } => Arc::clone(config),
         };
         let connector = TlsConnector::from(config);
         let stream = connector.connect(name, io).await.map_err(|error| self.explain(&error))?;
         if stream.get_ref().1.alpn_protocol() != Some(tls::ALPN) {
             return Err(Error::Incompatible);
         }
-        if matches!(self.proof, Proof::Nothing { .. }) {
-            // There is no certificate of ours that could still be refused.
+        if matches!(self.credentials, Credentials::Anonymous { .. }) {
+            // Without a client certificate, there is no late rejection to wait for.
             return Ok(Box::new(stream));
         }
         let mut stream = BufReader::with_capacity(FIRST_BYTES, stream);
@@ -255,7 +263,7 @@ impl TlsConnect {
         if is_closed { Err(Error::Closed) } else { Ok(Box::new(stream)) }
     }
 
-    /// What an error means to whoever wants the connection.
+    /// Translates a handshake error into an actionable [`Error`].
     fn explain(&self, error: &io::Error) -> Error {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         let Some(error) = inner else {
@@ -281,14 +289,14 @@ impl TlsConnect {
             return Error::Refused { source: refused.clone() };
         }
         if let CertificateError::ExpiredContext { time, not_after } = error {
-            return Error::Expired { not_after: moment(*not_after), now: moment(*time) };
+            return Error::Expired { not_after: timestamp(*not_after), now: timestamp(*time) };
         }
         if let CertificateError::NotValidYetContext { time, not_before } = error {
-            return Error::NotYetValid { not_before: moment(*not_before), now: moment(*time) };
+            return Error::NotYetValid { not_before: timestamp(*not_before), now: timestamp(*time) };
         }
         if let CertificateError::NotValidForNameContext { expected, presented } = error {
             let expected = expected.to_str().into_owned();
-            let presented = presented.iter().take(NAMES_TOLD_MAX).cloned().collect();
+            let presented = presented.iter().take(NAMES_LISTED_MAX).cloned().collect();
             return Error::Name { expected, presented };
         }
         if matches!(error, CertificateError::InvalidPurposeContext { .. }) {
@@ -296,9 +304,9 @@ impl TlsConnect {
         }
         if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
             return Error::Untrusted {
-                bundle: match &self.proof {
-                    Proof::Directory(tls) => tls.directory().join(crate::directory::BUNDLE_FILE),
-                    Proof::Nothing { bundle, .. } => bundle.to_path_buf(),
+                bundle: match &self.credentials {
+                    Credentials::Directory(tls) => tls.directory().join(crate::directory::BUNDLE_FILE),
+                    Credentials::Anonymous { bundle, .. } => bundle.to_path_buf(),
                 },
             };
         }
@@ -307,14 +315,14 @@ impl TlsConnect {
 
     fn explain_alert(&self, alert: AlertDescription) -> Error {
         use AlertDescription as A;
-        // Who shows no certificate hears nothing about one.
-        if let Proof::Directory(tls) = &self.proof
+        // Alerts about the client certificate only make sense if one was presented.
+        if let Credentials::Directory(tls) = &self.credentials
             && let Some(error) = explain_refusal(tls, alert)
         {
             return error;
         }
         if matches!(alert, A::CertificateRequired) {
-            return Error::OursMissing;
+            return Error::ClientCertMissing;
         }
         if matches!(alert, A::ProtocolVersion | A::NoApplicationProtocol | A::HandshakeFailure) {
             return Error::Incompatible;
@@ -323,22 +331,22 @@ impl TlsConnect {
     }
 }
 
-/// What an alert says about our certificate, if it is about that.
+/// Translates an alert if it concerns the client's certificate.
 fn explain_refusal(tls: &Tls, alert: AlertDescription) -> Option<Error> {
     use AlertDescription as A;
     let identity = tls.identity().clone();
     if matches!(alert, A::UnknownCA | A::DecryptError) {
-        return Some(Error::OursUntrusted { identity });
+        return Some(Error::ClientCertUntrusted { identity });
     }
     if matches!(alert, A::CertificateExpired) {
         let not_after = Moment { ms: tls.status().not_after_ms };
-        return Some(Error::OursExpired { identity, not_after });
+        return Some(Error::ClientCertExpired { identity, not_after });
     }
     let is_refusal = matches!(
         alert,
         A::BadCertificate | A::UnsupportedCertificate | A::CertificateUnknown | A::AccessDenied
     );
-    is_refusal.then_some(Error::OursRefused { identity })
+    is_refusal.then_some(Error::ClientCertRefused { identity })
 }
 
 #[async_trait::async_trait]
@@ -354,13 +362,13 @@ impl Connect for TlsConnect {
     }
 }
 
-/// The host of `host:port`, a DNS name or an address of IP; one of IPv6 is in brackets.
+/// Extracts the DNS name or IP address from `host:port`. IPv6 addresses are in brackets.
 fn server_name(address: &str) -> Option<ServerName<'static>> {
     let (host, _port) = address.rsplit_once(':')?;
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     ServerName::try_from(host.to_owned()).ok()
 }
 
-fn moment(time: UnixTime) -> Moment {
+fn timestamp(time: UnixTime) -> Moment {
     Moment { ms: time.as_secs().saturating_mul(1000) }
 }

@@ -1,15 +1,25 @@
-//! The directory that proves who a program is: `tls.key`, `tls.crt`, `ca.crt`.
+//! Reads, validates and writes TLS directories.
 //!
-//! | file | holds |
+//! | file | content |
 //! | --- | --- |
-//! | `tls.key` | the private key, PKCS#8 PEM |
-//! | `tls.crt` | the leaf, then its intermediates, PEM |
-//! | `ca.crt` | the trust bundle: one root, or several during a rotation, PEM |
+//! | `tls.key` | the private key in PKCS#8 PEM |
+//! | `tls.crt` | the leaf followed by its intermediates, in PEM |
+//! | `ca.crt` | the trust bundle in PEM: one root, or several during a rotation |
 //!
-//! It is the form of a Kubernetes Secret of type `kubernetes.io/tls`. All three are read, bounded,
-//! and believed only together: key and leaf match, the leaf is valid now and leads to a root of the
-//! bundle, and it has one identity. So a reader who comes in the middle of a change sees an error
-//! and not a mixture.
+//! This is the layout of a Kubernetes Secret of type `kubernetes.io/tls`. The three files are read
+//! with a size limit and validated together: the key matches the leaf, and the leaf is currently
+//! valid, chains to a root in the bundle and has one identity. A reader that races with an update
+//! therefore gets an error rather than a mix of old and new files.
+//!
+//! Updates are atomic and use the same symlinks as the kubelet:
+//!
+//! ```text
+//! tls.key -> ..data/tls.key          the names that readers use never change
+//! tls.crt -> ..data/tls.crt
+//! ca.crt  -> ..data/ca.crt
+//! ..data  -> ..<random>              one rename switches all three files
+//! ..<random>/tls.key, tls.crt, ca.crt
+//! ```
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -36,132 +46,133 @@ use crate::{bundle, verifier};
 pub(crate) const KEY_FILE: &str = "tls.key";
 pub(crate) const CHAIN_FILE: &str = "tls.crt";
 pub(crate) const BUNDLE_FILE: &str = "ca.crt";
-/// The link that leads to the version in force, where there are versions.
+/// The symlink to the current version, in directories that are versioned.
 const VERSION_LINK: &str = "..data";
-/// How often files that change while they are read are read.
+/// The number of attempts to read files that change during the read.
 const READS_MAX: usize = 10;
 
-/// Why a directory cannot be used.
+/// The reason why a TLS directory is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Name the right directory, or have its files made.
-    #[error("{} is missing; a TLS directory holds tls.key, tls.crt and ca.crt", .path.display())]
+    /// A file is missing, or the path points to the wrong directory.
+    #[error("{} is missing; a TLS directory must contain tls.key, tls.crt and ca.crt", .path.display())]
     Missing {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
     },
-    /// Look at owner, mode and disk.
-    #[error("{} cannot be read; may this user read it?", .path.display())]
+    /// A file could not be read. Check its owner and mode, and the disk.
+    #[error("{} cannot be read; check its permissions", .path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system says, or that the file is too long.
+        /// The underlying I/O error, which also reports a file that is too large.
         #[source]
         source: io::Error,
     },
-    /// Look at owner, mode and room of the disk.
-    #[error("{} cannot be written; may this user write it, and is there room?", .directory.display())]
+    /// The directory could not be written. Check its owner and mode, and the free space.
+    #[error("{} cannot be written; check its permissions and the free disk space", .directory.display())]
     Unwritable {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The key file is damaged or of another form.
-    #[error("{} is no private key in PEM (PKCS#8); get it anew together with tls.crt", .path.display())]
+    /// The key file is damaged or has an unsupported format.
+    #[error("{} is not a PKCS#8 PEM private key; reissue it together with tls.crt", .path.display())]
     NotKey {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
     },
     /// The certificate file is damaged or empty.
-    #[error("{} is no certificate in PEM; get it anew together with tls.key", .path.display())]
+    #[error("{} is not a PEM certificate; reissue it together with tls.key", .path.display())]
     NotCertificate {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
     },
-    /// The bundle is unusable.
+    /// The trust bundle is invalid.
     #[error("{} {source}", .path.display())]
     Bundle {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// What is wrong with the bundle.
         source: bundle::Error,
     },
-    /// The two are not a pair: one is old, or a change is under way.
-    #[error("{}: tls.key does not belong to tls.crt; get both anew", .directory.display())]
+    /// The key and the certificate do not match: one is stale, or an update is in progress.
+    #[error("{}: tls.key does not match tls.crt; reissue both", .directory.display())]
     KeyMismatch {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
     },
-    /// Others with this bundle would not believe the certificate either.
+    /// The certificate does not chain to the bundle, so peers with this bundle would reject it too.
     #[error(
-        "{}: tls.crt does not lead to a root in ca.crt; get both from the same authority",
+        "{}: tls.crt does not chain to a root in ca.crt; get both from the same CA",
         .directory.display()
     )]
     Untrusted {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// What the check says.
+        /// The verification error.
         #[source]
         source: rustls::Error,
     },
-    /// The certificate names nobody.
+    /// The certificate has no usable identity.
     #[error("{}: tls.crt cannot be used", .directory.display())]
     Identity {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// Why.
+        /// What is wrong with the certificate.
         #[source]
         source: leaf::Error,
     },
-    /// Renew the certificate.
+    /// The certificate has expired.
     #[error("{}: tls.crt expired at {not_after}; renew it", .directory.display())]
     Expired {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// When.
+        /// The expiry of the certificate.
         not_after: Moment,
     },
-    /// The certificate is of the future.
+    /// The certificate is not valid yet.
     #[error(
-        "{}: tls.crt is not valid before {not_before}; wait, or is this machine's clock wrong?",
+        "{}: tls.crt is not valid before {not_before}; wait or check this machine's clock",
         .directory.display()
     )]
     NotYetValid {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// When it begins.
+        /// The start of the certificate's validity.
         not_before: Moment,
     },
-    /// Name the directory of the Writer: no client would believe this one.
+    /// The certificate is not a Writer's server certificate, so clients would reject it.
     #[error(
-        "{}: tls.crt of {identity} is not that of a Writer that serves; give the Writer's own \
+        "{}: tls.crt of {identity} is not a Writer's server certificate; use the Writer's own TLS \
          directory",
         .directory.display()
     )]
     NotWriter {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// Whose it is.
+        /// The identity in the certificate.
         identity: SpiffeId,
     },
-    /// Only a new process may be somebody else.
+    /// A reload found another identity. Changing the identity requires a restart.
     #[error(
-        "{}: tls.crt is of {found} and this process is {expected}; restart it to change that",
+        "{}: tls.crt is for {found}, but this process runs as {expected}; restart it to change \
+         its identity",
         .directory.display()
     )]
     IdentityChanged {
-        /// The directory.
+        /// The TLS directory.
         directory: PathBuf,
-        /// In the new certificate.
+        /// The identity in the new certificate.
         found: SpiffeId,
-        /// In the one in use.
+        /// The identity that the process started with.
         expected: SpiffeId,
     },
 }
 
-/// The three files as they were read. The key is in it, so it is not printable.
+/// The raw content of the three files. It has no `Debug` implementation because it holds the key.
 pub(crate) struct Content {
     pub(super) key: Vec<u8>,
     pub(super) chain: Vec<u8>,
@@ -169,20 +180,19 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    /// Content that is in memory already.
     pub(crate) fn new(key: &[u8], chain: &[u8], bundle: &[u8]) -> Self {
         Self { key: key.to_vec(), chain: chain.to_vec(), bundle: bundle.to_vec() }
     }
 
-    /// Reads the files, all of one version if they are changed as the kubelet and
-    /// [`write_directory`] do it. Blocks.
+    /// Reads the files. They are all from one version if the directory is updated by the kubelet or
+    /// by [`write_directory`]. Blocks on file I/O.
     ///
     /// # Errors
     ///
-    /// [`Error::Missing`], [`Error::Unreadable`].
+    /// Returns [`Error::Missing`] or [`Error::Unreadable`].
     pub(crate) fn read(directory: &Path) -> Result<Self, Error> {
-        // All three names lead through this link. If it is the same before and after, nothing has
-        // changed between the first file and the last.
+        // All three names resolve through this symlink. If it is unchanged after the read, the
+        // files belong to one version.
         let version = || fs::read_link(directory.join(VERSION_LINK)).ok();
         let mut reads = 0;
         loop {
@@ -209,7 +219,7 @@ impl Content {
         Ok(Self { key: read(KEY_FILE)?, chain: read(CHAIN_FILE)?, bundle: read(BUNDLE_FILE)? })
     }
 
-    /// Tells one content from another without keeping the key.
+    /// Returns a digest for detecting changes without keeping a copy of the key.
     pub(crate) fn digest(&self) -> [u8; 32] {
         let mut hash = Sha256::new();
         for file in [&self.key, &self.chain, &self.bundle] {
@@ -219,7 +229,7 @@ impl Content {
     }
 }
 
-/// What a directory says, checked.
+/// The parsed and validated content of a TLS directory.
 pub(crate) struct Material {
     pub(crate) leaf: Leaf,
     pub(crate) pair: Arc<CertifiedKey>,
@@ -228,21 +238,21 @@ pub(crate) struct Material {
     pub(crate) bundle_sha256: [u8; 32],
 }
 
-/// What a directory is for.
+/// The role that a TLS directory must be valid for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Only to call others.
+    /// The holder only connects to servers.
     Client,
-    /// To be called as a Writer, too.
+    /// The holder also serves as a Writer.
     Writer,
 }
 
 impl Material {
-    /// Checks that all belongs together and holds now.
+    /// Checks that the files match each other and are currently valid.
     ///
     /// # Errors
     ///
-    /// Those of [`Error`] that are not about reading.
+    /// Returns any [`Error`] that is not an I/O error.
     pub(crate) fn check(
         content: &Content,
         purpose: Purpose,
@@ -301,7 +311,7 @@ impl Material {
 }
 
 fn chain(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
-    // One more than allowed is enough to see that there are too many.
+    // Parsing one more than allowed is enough to detect a chain that is too long.
     CertificateDer::pem_slice_iter(pem).take(INTERMEDIATES_MAX + 2).collect::<Result<_, _>>().ok()
 }
 
@@ -314,37 +324,27 @@ fn pair(
     Ok(pair)
 }
 
-// Writing a TLS directory, the way the kubelet does it.
-//
-// ```text
-// tls.key -> ..data/tls.key          the names that readers use never change
-// tls.crt -> ..data/tls.crt
-// ca.crt  -> ..data/ca.crt
-// ..data  -> ..<random>              one rename changes all three
-// ..<random>/tls.key, tls.crt, ca.crt
-// ```
+const NEXT_LINK: &str = "..data_next";
+/// The prefix of the entries that readers do not use directly.
+const HIDDEN_PREFIX: &str = "..";
 
-const NEXT: &str = "..data_next";
-/// Begins the names of all that readers do not look at.
-const HIDDEN: &str = "..";
-
-/// Writes key (mode 0600), chain and bundle into `directory`, which is made if it is not there. A
-/// reader, and whoever starts after a crash, sees all of the old or all of the new. One writer at a
-/// time. Blocks.
+/// Writes the key (mode 0600), the chain and the bundle to `directory`, creating it if necessary.
+/// The update is atomic for readers and across crashes. Concurrent writers are not supported.
+/// Blocks on file I/O.
 ///
 /// # Errors
 ///
-/// As the file system says; the old content is still in place.
+/// Returns any I/O error. The old content stays in place.
 pub fn write_directory(directory: &Path, issued: &Issued, bundle_pem: &str) -> io::Result<()> {
     write(directory, &content(issued, bundle_pem))
 }
 
-/// The same for what somebody else has issued: it is written only if a client can use it. Returns
-/// whose it is.
+/// Like [`write_directory`], but first checks that a client could use the content, which may come
+/// from a remote issuer. Returns the identity in the certificate.
 ///
 /// # Errors
 ///
-/// As [`Error`] says; the old content is still in place.
+/// Fails if the content is invalid or cannot be written. The old content stays in place.
 pub fn write_checked_directory(
     directory: &Path,
     issued: &Issued,
@@ -354,13 +354,13 @@ pub fn write_checked_directory(
     write_checked(directory, &content(issued, bundle_pem), clock)
 }
 
-/// Puts another bundle into `directory` and leaves key and certificate as they are, if they can be
-/// used with it. One writer at a time. Blocks.
+/// Replaces the bundle in `directory` and keeps the key and the certificate. Concurrent writers are
+/// not supported. Blocks on file I/O.
 ///
 /// # Errors
 ///
-/// As [`Error`] says, [`Error::Untrusted`] if the bundle does not vouch for the certificate; the old
-/// content is still in place.
+/// Returns [`Error::Untrusted`] if the certificate does not chain to the new bundle, or any other
+/// [`Error`]. The old content stays in place.
 pub fn replace_bundle(directory: &Path, bundle_pem: &str, clock: &dyn Clock) -> Result<(), Error> {
     let bundle = bundle_pem.as_bytes().to_vec();
     let content = Content { bundle, ..Content::read(directory)? };
@@ -388,26 +388,26 @@ fn write_checked(
 
 fn write(directory: &Path, content: &Content) -> io::Result<()> {
     create_directory(directory, DIRECTORY_MODE)?;
-    let version = format!("{HIDDEN}{:016x}", SystemEntropy.u64());
+    let version = format!("{HIDDEN_PREFIX}{:016x}", SystemEntropy.u64());
     let target = directory.join(&version);
     DirBuilder::new().mode(DIRECTORY_MODE).create(&target)?;
     files::write_new(&target.join(KEY_FILE), &content.key, Mode::Private)?;
     files::write_new(&target.join(CHAIN_FILE), &content.chain, Mode::Public)?;
     files::write_new(&target.join(BUNDLE_FILE), &content.bundle, Mode::Public)?;
     sync_directory(&target)?;
-    replace_link(directory, NEXT, Path::new(&version), VERSION_LINK)?;
+    replace_link(directory, NEXT_LINK, Path::new(&version), VERSION_LINK)?;
     for name in [KEY_FILE, CHAIN_FILE, BUNDLE_FILE] {
         let link = PathBuf::from(VERSION_LINK).join(name);
-        let is_there = fs::read_link(directory.join(name)).is_ok_and(|target| target == link);
-        if !is_there {
-            replace_link(directory, NEXT, &link, name)?;
+        let is_linked = fs::read_link(directory.join(name)).is_ok_and(|target| target == link);
+        if !is_linked {
+            replace_link(directory, NEXT_LINK, &link, name)?;
         }
     }
     sync_directory(directory)?;
     remove_old(directory, &version)
 }
 
-/// Makes `name` a link to `target`, by way of `temporary`.
+/// Atomically points the symlink `name` at `target` by renaming `temporary` over it.
 fn replace_link(directory: &Path, temporary: &str, target: &Path, name: &str) -> io::Result<()> {
     let temporary = directory.join(temporary);
     match fs::remove_file(&temporary) {
@@ -418,12 +418,12 @@ fn replace_link(directory: &Path, temporary: &str, target: &Path, name: &str) ->
     fs::rename(&temporary, directory.join(name))
 }
 
-/// Removes versions that nobody reads any more, also those that a crash left.
+/// Removes all versions but the current one, including those left by a crash.
 fn remove_old(directory: &Path, version: &str) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_old = name.to_str().is_some_and(|name| name.starts_with(HIDDEN) && name != version);
+        let is_old = name.to_str().is_some_and(|name| name.starts_with(HIDDEN_PREFIX) && name != version);
         if is_old && entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
         }

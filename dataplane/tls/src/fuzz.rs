@@ -1,7 +1,6 @@
-//! Decoders that see foreign bytes, as functions that break if the bytes can break them.
+//! Fuzz targets for the decoders that handle untrusted input.
 //!
-//! `make fuzz` looks for such bytes. The test here runs each function over what is kept in
-//! `tests/corpus`, so that what was found stays found.
+//! `make fuzz` runs them. The test below replays `tests/corpus` to catch regressions.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -12,10 +11,10 @@ use rustls::pki_types::CertificateDer;
 use crate::authority::{Request, Usage};
 use crate::{Authority, NAMES_MAX, bundle, leaf};
 
-/// Takes any bytes. Panics if they break something.
+/// A fuzz target. It accepts arbitrary bytes and panics if an invariant is violated.
 pub type Target = fn(&[u8]);
 
-/// All of this crate, by the names of their folders.
+/// The fuzz targets of this crate, named after their corpus directories.
 pub const TARGETS: [(&str, Target); 3] =
     [("certificate", certificate), ("roots", roots), ("request", request)];
 
@@ -24,24 +23,24 @@ static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| {
     Authority::generate("td", life, &SystemClock).expect("td is a trust domain")
 });
 
-/// What a peer shows in a handshake, DER.
+/// Parses the input as a peer's DER certificate.
 fn certificate(bytes: &[u8]) {
     let Ok(leaf) = leaf::read(&CertificateDer::from(bytes)) else { return };
-    assert!(leaf.dns_names.len() < NAMES_MAX, "more names than are read");
+    assert!(leaf.dns_names.len() < NAMES_MAX, "the name limit was not enforced");
 }
 
-/// The file `ca.crt`.
+/// Parses the input as a `ca.crt` file.
 fn roots(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     let Ok(joined) = bundle::join(&[text]) else { return };
-    assert_eq!(bundle::digest(&joined), bundle::digest(text), "another bundle was written");
+    assert_eq!(bundle::digest(&joined), bundle::digest(text), "re-encoding changed the bundle");
 }
 
-/// What a pod sends to the issuer, PEM.
+/// Parses the input as a PEM CSR, as the issuer does.
 fn request(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     let request = Request {
-        identity: SpiffeId::service_account("td", "a", "b").expect("it is one"),
+        identity: SpiffeId::service_account("td", "a", "b").expect("the identity is valid"),
         usage: Usage::Client,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),

@@ -1,4 +1,4 @@
-//! [`Issuer`]: a token of a service account for a certificate.
+//! The client of the operator's issuer, which exchanges a service account token for a certificate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,65 +13,65 @@ use tokio::time::timeout;
 use crate::directory::{self, write_checked_directory};
 use crate::{CertificateRequest, RequestError, bundle, connect_without_identity};
 
-/// How long the issuer may take: it asks the API server.
+/// The timeout of a request, which includes the issuer's calls to the API server.
 const ISSUE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The operator's issuer, and whom to believe there.
+/// The address and the trust settings of the operator's issuer.
 #[derive(Clone)]
 pub struct Issuer {
-    /// `host:port`.
+    /// The address as `host:port`.
     pub address: String,
-    /// That of the cluster.
+    /// The trust domain of the cluster.
     pub trust_domain: String,
-    /// The roots that vouch for the issuer and for everybody else, PEM.
+    /// The trusted roots in PEM, for the issuer and for all other peers.
     pub bundle_pem: String,
-    /// Where they came from, for texts.
+    /// The source of the bundle, for error messages.
     pub bundle: PathBuf,
-    /// The way to it.
+    /// The transport for connections to the issuer.
     pub connect: Arc<dyn Connect>,
-    /// The time of certificates.
+    /// The clock for certificate validity.
     pub clock: Arc<dyn Clock>,
 }
 
-/// Why there is no certificate. None of the texts has the token in it.
+/// The reason why no certificate was obtained. Messages never contain the token.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It says itself whether and when to ask again.
+    /// The issuer refused the request. The refusal states whether and when to retry.
     #[error("the issuer at {address}: {}", .refusal.message)]
     Refused {
-        /// Who was asked.
+        /// The address of the issuer.
         address: String,
-        /// What it said.
+        /// The issuer's response.
         refusal: Box<Refusal>,
     },
-    /// Ask again.
-    #[error("the issuer at {address} did not answer in time")]
+    /// The request timed out and can be retried.
+    #[error("the issuer at {address} did not respond in time")]
     Silent {
-        /// Who was asked.
+        /// The address of the issuer.
         address: String,
     },
-    /// The address cannot be used.
-    #[error("{address:?} is no address of an issuer; it must be host:port")]
+    /// The address is not of the form `host:port`.
+    #[error("invalid issuer address {address:?}; expected host:port")]
     Address {
-        /// What was given.
+        /// The invalid address.
         address: String,
     },
-    /// The trust domain is none.
-    #[error("the identity of the issuer")]
+    /// The trust domain is invalid.
+    #[error("build the issuer's identity")]
     TrustDomain(#[from] ParseSpiffeIdError),
-    /// The bundle is none.
+    /// The trust bundle is invalid.
     #[error("the trust bundle")]
     Bundle(#[from] bundle::Error),
-    /// Nothing that a caller gives leads here.
+    /// The key or the CSR could not be generated. No caller input causes this.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// What was issued cannot be used, or not be kept.
+    /// The issued certificate is unusable or could not be stored.
     #[error(transparent)]
     Directory(#[from] directory::Error),
 }
 
 impl Error {
-    /// As the issuer advises; else nothing.
+    /// Returns the retry delay that the issuer advised, or zero.
     #[must_use]
     pub fn retry_after(&self) -> Duration {
         if let Self::Refused { refusal, .. } = self {
@@ -82,20 +82,20 @@ impl Error {
 }
 
 impl Issuer {
-    /// Gets a certificate for a new key, and puts both with the bundle into `directory`. Returns
-    /// whose it is.
+    /// Obtains a certificate for a new key and writes both, with the bundle, to `directory`.
+    /// Returns the identity in the certificate.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says; the old content is still in place.
+    /// See [`Error`]. The old content stays in place.
     ///
     /// # Panics
     ///
-    /// Never: writing a directory does not panic.
+    /// Panics only if the blocking task that writes the directory panics.
     pub async fn issue_into(&self, directory: &Path, token: String) -> Result<SpiffeId, Error> {
         let request = CertificateRequest::generate()?;
-        let answer = self.ask(token, request.csr_pem().to_owned()).await?;
-        let issued = request.into_issued(answer.certificate_pem, answer.not_after_ms);
+        let response = self.call(token, request.csr_pem().to_owned()).await?;
+        let issued = request.into_issued(response.certificate_pem, response.not_after_ms);
         let (directory, bundle) = (directory.to_owned(), self.bundle_pem.clone());
         let clock = Arc::clone(&self.clock);
         let written = tokio::task::spawn_blocking(move || {
@@ -104,7 +104,7 @@ impl Issuer {
         Ok(written.await.expect("writing a directory does not panic")?)
     }
 
-    async fn ask(&self, token: String, csr_pem: String) -> Result<IssueResponse, Error> {
+    async fn call(&self, token: String, csr_pem: String) -> Result<IssueResponse, Error> {
         let operator = SpiffeId::operator(&self.trust_domain)?;
         let connect = Arc::clone(&self.connect);
         let (bundle_pem, bundle) = (&self.bundle_pem, &self.bundle);
@@ -113,9 +113,9 @@ impl Issuer {
         let Ok(channel) = net::channel(Arc::new(connect), &address) else {
             return Err(Error::Address { address });
         };
-        let mut calls = IssuerClient::new(channel);
-        match timeout(ISSUE_TIMEOUT, calls.issue(IssueRequest { token, csr_pem })).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        let mut client = IssuerClient::new(channel);
+        match timeout(ISSUE_TIMEOUT, client.issue(IssueRequest { token, csr_pem })).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
                 let refusal = Box::new(Refusal::from_status(&status));
                 Err(Error::Refused { address, refusal })

@@ -1,4 +1,4 @@
-//! What a certificate says about its holder: exactly one SPIFFE identity, and what it is for.
+//! Parses leaf certificates: exactly one SPIFFE identity, the validity period and the key usage.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,120 +10,121 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::bundle;
 
-/// Longest leaf. Ours have about 700 bytes. Unit: bytes of DER.
+/// The size limit of a leaf in DER. Pyramid's own leaves have about 700 bytes.
 pub const LEAF_BYTES_MAX: usize = 16 << 10;
-/// Names that a leaf may have: its identity and where its server can be reached.
+/// The maximum number of subject alternative names, including the identity.
 pub const NAMES_MAX: usize = 64;
-/// Certificates between a leaf and its root.
+/// The maximum number of certificates between a leaf and its root.
 pub const INTERMEDIATES_MAX: usize = 4;
 
-/// End of the DNS name with which the leaf of a service account has the uid of its namespace. No host has
-/// such a name: the domain `invalid` is reserved.
+/// The suffix of the DNS name that carries the namespace UID in a service account's leaf. It cannot
+/// collide with a host name because the `invalid` domain is reserved.
 const NAMESPACE_UID_SUFFIX: &str = ".namespace-uid.invalid";
 
-/// How far in the past a leaf begins, because clocks differ.
+/// How far a leaf is backdated to tolerate clock skew.
 pub const BACKDATED: Duration = Duration::from_secs(300);
 
-/// Why a certificate does not say who its holder is. Whoever issued it has to issue another.
+/// The certificate has no usable identity and must be reissued.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Nobody needs one as large.
-    #[error("the certificate has {bytes} bytes; {LEAF_BYTES_MAX} are enough")]
+    /// The certificate exceeds [`LEAF_BYTES_MAX`].
+    #[error("the certificate has {bytes} bytes; the limit is {LEAF_BYTES_MAX}")]
     Size {
-        /// What it has.
+        /// The size of the certificate.
         bytes: usize,
     },
-    /// A long chain only costs time.
+    /// The chain exceeds [`INTERMEDIATES_MAX`].
     #[error(
-        "the certificate comes with {intermediates} intermediates; at most {INTERMEDIATES_MAX}"
+        "the certificate chain has {intermediates} intermediates; the limit is {INTERMEDIATES_MAX}"
     )]
     Chain {
-        /// What came with it.
+        /// The number of intermediates.
         intermediates: usize,
     },
-    /// It cannot be read.
+    /// The certificate cannot be parsed.
     #[error("the certificate is damaged")]
     Damaged,
-    /// More than any server has.
-    #[error("the certificate has {names} names; {NAMES_MAX} are enough")]
+    /// The certificate exceeds [`NAMES_MAX`].
+    #[error("the certificate has {names} names; the limit is {NAMES_MAX}")]
     Names {
-        /// What it has.
+        /// The number of names.
         names: usize,
     },
-    /// A certificate of something else.
+    /// The certificate has no URI name.
     #[error("the certificate has no identity: it needs one URI spiffe://... among its names")]
     NoUri,
-    /// It could be read as either.
+    /// The certificate has several URI names, so its identity is ambiguous.
     #[error("the certificate has {uris} URIs among its names; it must have exactly one")]
     SeveralUris {
-        /// What it has.
+        /// The number of URI names.
         uris: usize,
     },
-    /// The one URI is something else.
-    #[error("the URI in the certificate is no identity")]
+    /// The URI is not a SPIFFE ID.
+    #[error("the URI in the certificate is not a valid SPIFFE ID")]
     NotSpiffe(#[source] ParseSpiffeIdError),
 }
 
-/// The parts of a leaf that we use.
+/// The fields of a leaf certificate that Pyramid uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Leaf {
     pub(crate) identity: SpiffeId,
-    /// Lower-case hexadecimal.
+    /// The serial number in lowercase hexadecimal.
     pub(crate) serial: String,
     pub(crate) validity: Validity,
-    /// Where its server is reached, in the order of the certificate.
+    /// The DNS names, in certificate order.
     pub(crate) dns_names: Vec<String>,
     pub(crate) is_for_servers: bool,
     pub(crate) is_for_clients: bool,
 }
 
 impl Leaf {
-    /// The uid of the namespace of a service account.
+    /// Returns the namespace UID in a service account's certificate.
     pub(crate) fn namespace_uid(&self) -> Option<&str> {
         self.dns_names.iter().find_map(|name| name.strip_suffix(NAMESPACE_UID_SUFFIX))
     }
 }
 
-/// The DNS name with which the leaf of a service account has the uid of its namespace. It is compared with
-/// that of a stream: the names of a namespace and of its service accounts may belong to a new owner.
+/// Returns the DNS name that carries a namespace UID in a service account's leaf. Writers compare
+/// the UID with that of a stream, because a namespace and its service accounts can be recreated
+/// under the same names by a new owner.
 #[must_use]
 pub fn namespace_uid_name(uid: &str) -> String {
     format!("{uid}{NAMESPACE_UID_SUFFIX}")
 }
 
-/// When a certificate is valid. Unit: milliseconds since 1970 UTC.
+/// The validity period of a certificate, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The first moment.
+    /// The start of the period, inclusive.
     pub not_before_ms: u64,
-    /// The last moment.
+    /// The end of the period, inclusive.
     pub not_after_ms: u64,
 }
 
 impl Validity {
-    /// When the certificate is renewed: in the middle of its life, so that its issuer may be away for
-    /// the other half. [`BACKDATED`] does not count as life. Unit: milliseconds since 1970 UTC.
+    /// Returns the renewal time: halfway through the lifetime, not counting [`BACKDATED`]. The
+    /// issuer may then be unavailable for the whole second half.
     #[must_use]
     pub fn renewal_ms(self) -> u64 {
         let backdated_ms = u64::try_from(BACKDATED.as_millis()).unwrap_or(u64::MAX);
-        let begin_ms = self.not_before_ms.saturating_add(backdated_ms).min(self.not_after_ms);
-        begin_ms + (self.not_after_ms - begin_ms) / 2
+        let start_ms = self.not_before_ms.saturating_add(backdated_ms).min(self.not_after_ms);
+        start_ms + (self.not_after_ms - start_ms) / 2
     }
 
-    /// Whether the certificate has to be renewed at `now_ms`, if `renewal_ms` is its time. A certificate
-    /// that is not valid yet has to be renewed as well: the clock was ahead when it was issued, and until
-    /// it is valid its holder could not connect to any program.
+    /// Returns whether the certificate needs renewal at `now_ms`, given its renewal time. A
+    /// certificate that is not valid yet also needs renewal: it was issued while the clock was
+    /// ahead, and its holder cannot connect anywhere with it.
     #[must_use]
     pub fn is_due(self, renewal_ms: u64, now_ms: u64) -> bool {
         now_ms < self.not_before_ms || now_ms >= renewal_ms
     }
 }
 
-/// Refuses what costs more to check than it can be worth, before anything is checked.
+/// Rejects an oversized certificate or chain before any expensive verification.
 ///
 /// # Errors
 ///
-/// [`Error::Size`], [`Error::Chain`].
+/// Returns [`Error::Size`] or [`Error::Chain`].
 pub(crate) fn check_size(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -137,7 +138,7 @@ pub(crate) fn check_size(
     Ok(())
 }
 
-/// Reads a leaf. Says nothing about who vouches for it.
+/// Parses a leaf without verifying its signature.
 ///
 /// # Errors
 ///
@@ -159,7 +160,7 @@ pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
         } else if let GeneralName::DNSName(name) = name {
             dns_names.push((*name).to_owned());
         } else if matches!(name, GeneralName::Invalid(..)) {
-            // It may be meant as a second URI.
+            // Another parser might read this name as a second URI.
             return Err(Error::Damaged);
         }
     }
@@ -183,15 +184,15 @@ pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
     })
 }
 
-/// Times before 1970 are as good as 1970.
+/// Converts Unix seconds to milliseconds, clamping negative times to zero.
 pub(crate) fn milliseconds(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }
 
-/// A time, as texts for people show it: `2026-01-31T23:59:59Z`.
+/// A point in time that is displayed in RFC 3339 format: `2026-01-31T23:59:59Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
-    /// Unit: milliseconds since 1970 UTC.
+    /// The time in milliseconds since the Unix epoch.
     pub ms: u64,
 }
 
@@ -213,8 +214,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_renewed_in_the_middle_of_its_life_and_before_it_is_valid() {
-        // It begins at 1,000,000 ms, is dated back by 300,000 and lives for 100,000.
+    fn renewal_is_due_at_half_life_or_before_validity() {
+        // Issued at 1,000,000 ms, backdated by 300,000 ms, with a lifetime of 100,000 ms.
         let validity = Validity { not_before_ms: 700_000, not_after_ms: 1_100_000 };
         assert_eq!(validity.renewal_ms(), 1_050_000);
         for (now_ms, is_due) in [
@@ -228,13 +229,13 @@ mod tests {
         ] {
             assert_eq!(validity.is_due(validity.renewal_ms(), now_ms), is_due, "{now_ms}");
         }
-        // One that lives shorter than it is dated back is renewed at its end.
+        // A certificate with a validity shorter than the backdating is renewed at its expiry.
         let short = Validity { not_before_ms: 1_000, not_after_ms: 2_000 };
         assert_eq!(short.renewal_ms(), 2_000);
     }
 
     #[test]
-    fn a_moment_is_shown_to_the_second() {
+    fn timestamp_is_displayed_in_whole_seconds() {
         let shown = |ms: u64| Moment { ms }.to_string();
         assert_eq!(shown(0), "1970-01-01T00:00:00Z");
         assert_eq!(shown(1_785_542_400_000 - 1), "2026-07-31T23:59:59Z");

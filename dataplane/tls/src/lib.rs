@@ -1,39 +1,38 @@
-//! Mutual TLS from a directory, with identities.
+//! Mutual TLS with SPIFFE identities, configured from a directory.
 //!
-//! A program that is given a directory ([`Tls::open`]) with its key, its certificate and the roots
-//! that it believes gets two things from it that fit into `pyramid_protocol::net`:
+//! [`Tls::open`] loads a key, a certificate and the trusted roots. The result plugs into
+//! `pyramid_protocol::net` on both sides:
 //!
-//! - [`Tls::accept`] wraps what takes connections. After the handshake the peer's identity is the
-//!   one SPIFFE URI of its certificate, and every request carries it (`net::Peer`).
-//!   [`Tls::accept_anybody`] is for ports whose callers cannot have a certificate yet.
-//! - [`Tls::connect`] wraps what opens connections. The server must be a Writer of our trust domain
-//!   and its certificate must be for the host that was asked for; why there is no connection is
-//!   said in a text that tells what to do ([`ConnectError`]).
+//! - [`Tls::accept`] wraps a listener. The peer's identity is the single SPIFFE URI in its
+//!   certificate, and every request carries it in `net::Peer`. [`Tls::accept_anybody`] is for ports
+//!   whose clients cannot have a certificate yet.
+//! - [`Tls::connect`] wraps a connector. The server must be a Writer in the same trust domain, with
+//!   a certificate for the requested host. A [`ConnectError`] explains each failure and its fix.
 //!
-//! [`Tls::watch`] looks for new files and takes them into use for new connections; files that
-//! cannot be used change nothing. A bundle may hold two roots, so that an authority can be
-//! exchanged without a gap: first the new root is added everywhere, then the leaves are made anew,
-//! then the old root is taken out. What a removed root vouched for is refused from then on; a
-//! connection that is open already goes on until it ends of age (`net::Age`).
+//! [`Tls::watch`] polls the directory and uses new files for new connections. Invalid files are
+//! ignored. A bundle may hold two roots, which allows CA rotation without downtime: add the new
+//! root everywhere, reissue the leaves, then remove the old root. From then on, certificates from
+//! the old root are refused, but open connections continue until their maximum age (`net::Age`).
 //!
-//! [`authority`] makes roots and leaves, for `pyramid dev`, for tests and for an operator;
-//! [`write_directory`] writes a directory so that readers see all of the old or all of the new.
-//! Who has no certificate yet gets one from the [`Issuer`] for a token: it makes a
-//! [`CertificateRequest`] and takes it there through [`connect_without_identity`].
+//! [`authority`] creates roots and leaves for the operator, `pyramid dev` and tests.
+//! [`write_directory`] updates a directory atomically. A client without a certificate obtains one
+//! from the [`Issuer`] with a token, by sending a [`CertificateRequest`] over
+//! [`connect_without_identity`].
 //!
-//! # One version
+//! # Protocol
 //!
-//! TLS 1.3 only, HTTP/2 only: both ends of every connection are ours. The cryptography is ring's.
-//! The time is that of a `Clock`: a machine whose clock is wrong by more than five minutes in the
-//! past refuses new certificates, and says so.
+//! Only TLS 1.3 and HTTP/2 are supported, because Pyramid controls both ends of each connection.
+//! The cryptography comes from `ring`. Time comes from a `Clock`. A machine whose clock is more
+//! than five minutes slow refuses new certificates with an error that points to the clock.
 //!
-//! # Absent on purpose
+//! # Deliberately unsupported
 //!
-//! - Session resumption: it would skip the check of a certificate that has ended or lost its root
-//!   since.
-//! - Revocation lists: certificates live for a day or a month, and rights are checked for each call.
-//! - The subject of a certificate: only the URI says who somebody is.
-//! - The path length of a root: rustls takes a root as it is. That of intermediates is checked.
+//! - Session resumption, which would skip the check of a certificate that has since expired or lost
+//!   its root.
+//! - Revocation lists. Certificates are valid for a day or a month, and permissions are checked on
+//!   every call.
+//! - Certificate subjects. Only the URI identifies a peer.
+//! - The path length of a root, which rustls ignores. The path length of intermediates is enforced.
 
 mod accept;
 pub mod authority;

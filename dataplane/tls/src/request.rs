@@ -1,4 +1,4 @@
-//! [`CertificateRequest`]: a new key, and what an authority needs to make a certificate for it.
+//! Generates a private key and a certificate signing request (CSR) for it.
 
 use std::fmt;
 
@@ -6,14 +6,14 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA25
 
 use crate::authority::Issued;
 
-/// The library could not make a key or sign with it. Nothing that a caller gives leads here.
+/// `rcgen` could not generate the key or sign the CSR. No caller input causes this.
 #[derive(Debug, thiserror::Error)]
-#[error("make a key and a request for its certificate")]
+#[error("generate a key and a certificate request")]
 pub struct Error(#[source] rcgen::Error);
 
-/// A new ECDSA P-256 key and its certificate request. Not printable: it holds the key.
+/// A new ECDSA P-256 key and its CSR. The `Debug` output omits the key.
 ///
-/// The request names nobody: the authority says who its sender is.
+/// The CSR contains no names, because the CA determines the identity.
 pub struct CertificateRequest {
     key_pem: String,
     csr_pem: String,
@@ -26,11 +26,11 @@ impl fmt::Debug for CertificateRequest {
 }
 
 impl CertificateRequest {
-    /// Makes both.
+    /// Generates a key and its CSR.
     ///
     /// # Errors
     ///
-    /// [`Error`].
+    /// Fails if key generation or signing fails.
     pub fn generate() -> Result<Self, Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error)?;
         let mut params = CertificateParams::default();
@@ -39,13 +39,13 @@ impl CertificateRequest {
         Ok(Self { key_pem: key.serialize_pem(), csr_pem: csr.pem().map_err(Error)? })
     }
 
-    /// PKCS#10 PEM, for the authority.
+    /// Returns the CSR in PKCS#10 PEM.
     #[must_use]
     pub fn csr_pem(&self) -> &str {
         &self.csr_pem
     }
 
-    /// The key with the certificate that the authority made for it.
+    /// Combines the key with the certificate that the CA issued for it.
     #[must_use]
     pub fn into_issued(self, chain_pem: String, not_after_ms: u64) -> Issued {
         Issued { key_pem: self.key_pem, chain_pem, not_after_ms }
@@ -63,7 +63,7 @@ mod tests {
     use crate::{Authority, Tls, write_checked_directory};
 
     #[test]
-    fn an_authority_makes_a_certificate_for_a_request() {
+    fn issued_certificate_matches_only_its_own_key() {
         let clock = SystemClock;
         let life = Duration::from_secs(86_400);
         let authority = Authority::generate("test.local", life, &clock).unwrap();
@@ -78,14 +78,14 @@ mod tests {
         let (request, other) =
             (CertificateRequest::generate().unwrap(), CertificateRequest::generate().unwrap());
         let issued = authority.issue_csr(request.csr_pem(), &wanted, &clock).unwrap();
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let write = |request: CertificateRequest| {
             let issued = request.into_issued(issued.chain_pem.clone(), issued.not_after_ms);
-            write_checked_directory(folder.path(), &issued, authority.bundle_pem(), &clock)
+            write_checked_directory(temp_dir.path(), &issued, authority.bundle_pem(), &clock)
         };
         assert!(matches!(write(other), Err(crate::Error::KeyMismatch { .. })));
         assert_eq!(write(request).unwrap(), identity);
-        let tls = Tls::open(folder.path(), std::sync::Arc::new(clock)).unwrap();
+        let tls = Tls::open(temp_dir.path(), std::sync::Arc::new(clock)).unwrap();
         assert_eq!(*tls.identity(), identity);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Tls`]: one program's proof of who it is, and whom it believes; kept fresh while it runs.
+//! A program's certificate and trusted roots, reloaded at runtime.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -22,20 +22,20 @@ use crate::bundle;
 use crate::connect::TlsConnect;
 use crate::directory::{Content, Error, Material, Purpose};
 use crate::leaf::{Moment, Validity};
-use crate::verifier::{self, Servers, Time};
-use crate::verifier::{Reason, Refusals};
+use crate::verifier::{self, ServerVerifier, Time};
+use crate::verifier::{Reason, RefusalCounters};
 
-/// How often a program looks for new files, if it has no reason for something else.
+/// The default interval at which programs poll their TLS directory.
 pub const WATCH_EVERY: Duration = Duration::from_secs(5);
-/// A certificate is near its end in the last of this many parts of its life.
-const LAST_PART: u64 = 5;
+/// A certificate counts as expiring soon during the last `1 / N` of its lifetime.
+const EXPIRY_WARNING_DIVISOR: u64 = 5;
 
-/// All our ports speak it.
+/// The ALPN identifier of HTTP/2, which all Pyramid ports speak.
 pub(crate) const ALPN: &[u8] = b"h2";
-/// Some that are called by others speak it, too.
+/// Ports that third-party clients call also speak HTTP/1.1.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// A TLS directory in use. Clones share it.
+/// A loaded TLS directory. Clones share the same state.
 #[derive(Clone)]
 pub struct Tls {
     shared: Arc<Shared>,
@@ -46,49 +46,49 @@ struct Shared {
     purpose: Purpose,
     clock: Arc<dyn Clock>,
     identity: SpiffeId,
-    current: ArcSwap<Current>,
+    current: ArcSwap<ActiveConfig>,
     reloads: AtomicU64,
     reload_failures: AtomicU64,
     handshakes: AtomicU64,
-    refusals: Refusals,
+    refusals: RefusalCounters,
 }
 
-/// What new connections use.
-struct Current {
+/// The configuration for new connections.
+struct ActiveConfig {
     content_sha256: [u8; 32],
     material: Material,
-    proven: Arc<ServerConfig>,
-    /// For [`Protocols::Grpc`].
+    mutual: Arc<ServerConfig>,
+    /// The server configuration for [`Protocols::Grpc`].
     grpc: Arc<ServerConfig>,
-    /// For [`Protocols::Http`].
+    /// The server configuration for [`Protocols::Http`].
     http: Arc<ServerConfig>,
 }
 
-/// What metrics and other programs want to know.
+/// A snapshot of the TLS state, for metrics and status reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Whose certificate is in use.
+    /// The identity in the current certificate.
     pub identity: SpiffeId,
-    /// When the certificate in use begins. Unit: milliseconds since 1970 UTC.
+    /// The start of the certificate's validity, in milliseconds since the Unix epoch.
     pub not_before_ms: u64,
-    /// When it ends. Unit: milliseconds since 1970 UTC.
+    /// The certificate's expiry, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
-    /// Its serial number, in lower-case hexadecimal.
+    /// The certificate's serial number in lowercase hexadecimal.
     pub serial: String,
-    /// The digest of the bundle in use, as [`bundle::digest`] makes it, in hexadecimal.
+    /// The [`bundle::digest`] of the current bundle, in hexadecimal.
     pub bundle_sha256: String,
-    /// New files taken into use since the start.
+    /// The number of successful reloads since startup.
     pub reloads: u64,
-    /// New files that were not taken, each content counted once.
+    /// The number of failed reloads. A repeated failure is counted once.
     pub reload_failures: u64,
-    /// Connections taken by our servers.
+    /// The number of completed server handshakes.
     pub handshakes: u64,
-    /// Connections that our servers refused, for each reason.
+    /// The number of refused server handshakes, by reason.
     pub refused: Vec<(Reason, u64)>,
 }
 
 impl Status {
-    /// When the certificate in use is valid.
+    /// Returns the validity period of the current certificate.
     #[must_use]
     pub fn validity(&self) -> Validity {
         Validity { not_before_ms: self.not_before_ms, not_after_ms: self.not_after_ms }
@@ -105,7 +105,7 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads a directory. Blocks for the time of three small files.
+    /// Loads a TLS directory. Blocks while reading three small files.
     ///
     /// # Errors
     ///
@@ -114,11 +114,11 @@ impl Tls {
         Self::open_for(Purpose::Client, directory, clock)
     }
 
-    /// The same for a Writer, which also shows its certificate to clients.
+    /// Loads the TLS directory of a Writer, which also needs a valid server certificate.
     ///
     /// # Errors
     ///
-    /// As [`Tls::open`], and [`Error::NotWriter`].
+    /// Returns [`Error::NotWriter`] or any error of [`Tls::open`].
     pub fn open_writer(directory: &Path, clock: Arc<dyn Clock>) -> Result<Self, Error> {
         Self::open_for(Purpose::Writer, directory, clock)
     }
@@ -127,7 +127,7 @@ impl Tls {
         let content = Content::read(directory)?;
         let material = Material::check(&content, purpose, directory, &*clock)?;
         let identity = material.leaf.identity.clone();
-        let current = Current::new(&content, material, &clock);
+        let current = ActiveConfig::new(&content, material, &clock);
         let shared = Shared {
             directory: directory.to_owned(),
             purpose,
@@ -137,24 +137,24 @@ impl Tls {
             reloads: AtomicU64::new(0),
             reload_failures: AtomicU64::new(0),
             handshakes: AtomicU64::new(0),
-            refusals: Refusals::default(),
+            refusals: RefusalCounters::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Who we are.
+    /// Returns the identity in this program's certificate.
     #[must_use]
     pub fn identity(&self) -> &SpiffeId {
         &self.shared.identity
     }
 
-    /// Where the files are.
+    /// Returns the path of the TLS directory.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.shared.directory
     }
 
-    /// What is in use, and what became of it.
+    /// Returns the details of the current certificate and the counters.
     #[must_use]
     pub fn status(&self) -> Status {
         let shared = &*self.shared;
@@ -173,32 +173,32 @@ impl Tls {
         }
     }
 
-    /// Takes connections over TLS from those of `inner`.
+    /// Wraps `inner` with mutual TLS.
     pub fn accept<A: Accept>(&self, inner: A) -> TlsAccept<A> {
-        TlsAccept::new(self.clone(), Clients::Proven, inner)
+        TlsAccept::new(self.clone(), Clients::Authenticated, inner)
     }
 
-    /// The same for clients that have no certificate: only we prove who we are. They are told apart
-    /// by what they send, or not at all.
+    /// Wraps `inner` with server-only TLS, for clients without a certificate. Any client
+    /// authentication is up to the application protocol.
     pub fn accept_anybody<A: Accept>(&self, inner: A, protocols: Protocols) -> TlsAccept<A> {
-        TlsAccept::new(self.clone(), Clients::Anybody(protocols), inner)
+        TlsAccept::new(self.clone(), Clients::Anonymous(protocols), inner)
     }
 
-    /// Opens connections over TLS on those of `inner`.
+    /// Wraps `inner` with mutual TLS for outgoing connections.
     #[must_use]
     pub fn connect(&self, inner: Arc<dyn Connect>) -> TlsConnect {
         TlsConnect::new(self.clone(), inner)
     }
 
-    /// Takes what the directory holds now into use for new connections, at once.
+    /// Reloads the directory immediately for new connections. Returns whether its content changed.
     ///
     /// # Errors
     ///
-    /// As [`Error`] says; what was in use stays in use.
+    /// Fails if the new content is unusable. The current certificate stays in use.
     ///
     /// # Panics
     ///
-    /// Never: reading a directory does not panic.
+    /// Panics only if the blocking task that reads the directory panics.
     pub async fn reload(&self) -> Result<bool, Error> {
         let tls = self.clone();
         tokio::task::spawn_blocking(move || tls.reload_blocking())
@@ -206,25 +206,25 @@ impl Tls {
             .expect("reading a directory does not panic")
     }
 
-    /// Looks for new files until `shutdown`, and takes them into use for new connections. Files that
-    /// cannot be used change nothing; they are counted and logged once.
-    pub async fn watch(&self, every: Duration, shutdown: CancellationToken) {
-        let mut watch = Watch::default();
+    /// Polls the directory until `shutdown` and uses new files for new connections. Invalid files
+    /// are ignored, and each failure is counted and logged once.
+    pub async fn watch(&self, interval: Duration, shutdown: CancellationToken) {
+        let mut watch = WatchState::default();
         loop {
-            self.warn_of_end(&mut watch);
+            self.log_expiry(&mut watch);
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
-                () = sleep(every) => {}
+                () = sleep(interval) => {}
             }
-            self.look(&mut watch).await;
+            self.poll(&mut watch).await;
         }
     }
 
-    async fn look(&self, watch: &mut Watch) {
+    async fn poll(&self, watch: &mut WatchState) {
         let mut result = self.reload().await;
         if result.is_err() {
-            // Perhaps we came in the middle of a change of plain files, one after another.
+            // The read may have raced with a non-atomic update of plain files, so try once more.
             result = self.reload().await;
         }
         match result {
@@ -242,7 +242,7 @@ impl Tls {
                     return;
                 }
                 self.shared.reload_failures.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!("the certificate in use is kept: {failure}");
+                tracing::warn!("certificate reload failed, keeping the current certificate: {failure}");
                 watch.failure = Some(failure);
             }
         }
@@ -263,37 +263,37 @@ impl Tls {
                 expected: shared.identity.clone(),
             });
         }
-        let current = Current::new(&content, material, &shared.clock);
+        let current = ActiveConfig::new(&content, material, &shared.clock);
         shared.current.store(Arc::new(current));
         shared.reloads.fetch_add(1, Ordering::Relaxed);
         Ok(true)
     }
 
-    fn warn_of_end(&self, watch: &mut Watch) {
+    fn log_expiry(&self, watch: &mut WatchState) {
         let leaf = &self.shared.current.load().material.leaf;
-        let end = End::of(leaf.validity, self.shared.clock.wall_ms());
-        let warned = (leaf.serial.clone(), end);
+        let expiry = Expiry::of(leaf.validity, self.shared.clock.wall_ms());
+        let warned = (leaf.serial.clone(), expiry);
         if watch.warned.as_ref() == Some(&warned) {
             return;
         }
         let not_after = Moment { ms: leaf.validity.not_after_ms };
         let directory = self.shared.directory.display();
-        match end {
-            End::Far => {}
-            End::Near => {
-                tracing::warn!(%not_after, "the certificate in {directory} ends soon; renew it");
+        match expiry {
+            Expiry::Valid => {}
+            Expiry::Soon => {
+                tracing::warn!(%not_after, "the certificate in {directory} expires soon; renew it");
             }
-            End::Over => {
+            Expiry::Expired => {
                 tracing::error!(
                     %not_after,
-                    "the certificate in {directory} has expired; nobody believes it, renew it"
+                    "the certificate in {directory} has expired and peers will refuse it; renew it"
                 );
             }
-            End::NotBegun => {
+            Expiry::NotYetValid => {
                 let not_before = Moment { ms: leaf.validity.not_before_ms };
                 tracing::error!(
                     %not_before,
-                    "the certificate in {directory} is not valid yet; renew it, or set this \
+                    "the certificate in {directory} is not valid yet; renew it or check this \
                      machine's clock"
                 );
             }
@@ -304,9 +304,9 @@ impl Tls {
     pub(crate) fn server_config(&self, clients: Clients) -> Arc<ServerConfig> {
         let current = self.shared.current.load();
         Arc::clone(match clients {
-            Clients::Proven => &current.proven,
-            Clients::Anybody(Protocols::Grpc) => &current.grpc,
-            Clients::Anybody(Protocols::Http) => &current.http,
+            Clients::Authenticated => &current.mutual,
+            Clients::Anonymous(Protocols::Grpc) => &current.grpc,
+            Clients::Anonymous(Protocols::Http) => &current.http,
         })
     }
 
@@ -324,40 +324,40 @@ impl Tls {
     }
 }
 
-/// What the watching task remembers, so that it says each thing once.
+/// The state that lets the watch task log each event only once.
 #[derive(Default)]
-struct Watch {
-    /// Why the files there now are not in use.
+struct WatchState {
+    /// The error of the last reload, if it failed.
     failure: Option<String>,
-    /// Of which certificate it was told how near its end is.
-    warned: Option<(String, End)>,
+    /// The serial number and the expiry state that were last logged.
+    warned: Option<(String, Expiry)>,
 }
 
-/// How near the end of a certificate is.
+/// How close a certificate is to its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    Far,
-    Near,
-    Over,
-    /// A clock was ahead when it was issued, or is behind now.
-    NotBegun,
+enum Expiry {
+    Valid,
+    Soon,
+    Expired,
+    /// The issuer's clock was ahead, or the local clock is slow.
+    NotYetValid,
 }
 
-impl End {
+impl Expiry {
     fn of(Validity { not_before_ms, not_after_ms }: Validity, now_ms: u64) -> Self {
         if now_ms < not_before_ms {
-            return Self::NotBegun;
+            return Self::NotYetValid;
         }
         let life_ms = not_after_ms.saturating_sub(not_before_ms);
         match not_after_ms.checked_sub(now_ms) {
-            None => Self::Over,
-            Some(left_ms) if left_ms < life_ms / LAST_PART => Self::Near,
-            Some(_) => Self::Far,
+            None => Self::Expired,
+            Some(left_ms) if left_ms < life_ms / EXPIRY_WARNING_DIVISOR => Self::Soon,
+            Some(_) => Self::Valid,
         }
     }
 }
 
-impl Current {
+impl ActiveConfig {
     fn new(content: &Content, material: Material, clock: &Arc<dyn Clock>) -> Self {
         let clients = verifier::Clients {
             chain: Arc::clone(&material.clients),
@@ -367,37 +367,37 @@ impl Current {
             let provider = Arc::new(verifier::provider());
             only_tls13(ServerConfig::builder_with_details(provider, time(clock)))
         };
-        let proven = builder().with_client_cert_verifier(Arc::new(clients));
+        let mutual = builder().with_client_cert_verifier(Arc::new(clients));
         let complete = |builder: ConfigBuilder<ServerConfig, WantsServerCert>,
                         protocols: &[&[u8]]| {
             let pair = SingleCertAndKey::from((*material.pair).clone());
             let mut server = builder.with_cert_resolver(Arc::new(pair));
             server.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-            // A resumed session would skip the check of a certificate that has ended since.
+            // A resumed session would skip the check of a certificate that has since expired.
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
             Arc::new(server)
         };
-        let proven = complete(proven, &[ALPN]);
+        let mutual = complete(mutual, &[ALPN]);
         let grpc = complete(builder().with_no_client_auth(), &[ALPN]);
         let http = complete(builder().with_no_client_auth(), &[ALPN, ALPN_HTTP1]);
-        Self { content_sha256: content.digest(), material, proven, grpc, http }
+        Self { content_sha256: content.digest(), material, mutual, grpc, http }
     }
 
     fn client_config(&self, clock: &Arc<dyn Clock>, expected: Option<SpiffeId>) -> ClientConfig {
         let Material { leaf, pair, servers, .. } = &self.material;
-        let servers = Servers {
+        let servers = ServerVerifier {
             chain: Arc::clone(servers),
             trust_domain: leaf.identity.trust_domain().to_owned(),
             expected,
         };
-        let client = believing(servers, clock)
+        let client = client_builder(servers, clock)
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from((**pair).clone())));
-        of_ours(client)
+        with_client_defaults(client)
     }
 }
 
-/// A client without a certificate that takes only this server.
+/// Returns the configuration of a client without a certificate that only accepts `server`.
 pub(crate) fn anonymous_config(
     roots: Arc<RootCertStore>,
     server: SpiffeId,
@@ -405,20 +405,20 @@ pub(crate) fn anonymous_config(
 ) -> ClientConfig {
     let (_clients, chain) = verifier::of(roots);
     let trust_domain = server.trust_domain().to_owned();
-    let servers = Servers { chain, trust_domain, expected: Some(server) };
-    of_ours(believing(servers, clock).with_no_client_auth())
+    let servers = ServerVerifier { chain, trust_domain, expected: Some(server) };
+    with_client_defaults(client_builder(servers, clock).with_no_client_auth())
 }
 
-fn believing(
-    servers: Servers,
+fn client_builder(
+    servers: ServerVerifier,
     clock: &Arc<dyn Clock>,
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder = ClientConfig::builder_with_details(Arc::new(verifier::provider()), time(clock));
     only_tls13(builder).dangerous().with_custom_certificate_verifier(Arc::new(servers))
 }
 
-/// What all our clients have in common.
-fn of_ours(mut client: ClientConfig) -> ClientConfig {
+/// Applies the settings that all Pyramid clients share.
+fn with_client_defaults(mut client: ClientConfig) -> ClientConfig {
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
     client
@@ -455,17 +455,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_near_its_end_in_the_last_fifth_of_its_life() {
+    fn certificate_expires_soon_in_last_fifth_of_lifetime() {
         let validity = Validity { not_before_ms: 1000, not_after_ms: 2000 };
-        for (now_ms, end) in [
-            (999, End::NotBegun),
-            (1000, End::Far),
-            (1800, End::Far),
-            (1801, End::Near),
-            (2000, End::Near),
-            (2001, End::Over),
+        for (now_ms, expiry) in [
+            (999, Expiry::NotYetValid),
+            (1000, Expiry::Valid),
+            (1800, Expiry::Valid),
+            (1801, Expiry::Soon),
+            (2000, Expiry::Soon),
+            (2001, Expiry::Expired),
         ] {
-            assert_eq!(End::of(validity, now_ms), end, "{now_ms}");
+            assert_eq!(Expiry::of(validity, now_ms), expiry, "{now_ms}");
         }
     }
 

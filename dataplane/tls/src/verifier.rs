@@ -1,5 +1,8 @@
-//! Who is believed: chain, purpose and time as rustls checks them, then the identity, all inside
-//! the handshake, so that a refused peer gets an alert and not just a closed connection.
+//! Peer verification and the classification of handshake failures.
+//!
+//! rustls checks the chain, the key usage and the validity period, and this module then checks the
+//! identity. All of it happens during the handshake, so that a refused peer receives an alert
+//! rather than just a closed connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,51 +23,51 @@ use rustls::{
 
 use crate::leaf;
 
-/// Why a peer with a believed certificate is refused all the same.
+/// The reason why a peer is refused although its certificate chain is trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// Its certificate does not name it.
+    /// The certificate has no usable identity.
     #[error(transparent)]
     Leaf(#[from] leaf::Error),
-    /// Its certificate does not say that it is for this.
-    #[error("the certificate of {identity} is not for {purpose}")]
+    /// The certificate lacks the required extended key usage.
+    #[error("the certificate of {identity} is not valid for {purpose}")]
     Purpose {
-        /// Whose.
+        /// The identity of the peer.
         identity: SpiffeId,
-        /// `servers` or `clients`.
+        /// Either `servers` or `clients`.
         purpose: &'static str,
     },
-    /// Another trust domain whose root got into the bundle.
-    #[error("{identity} is not of the trust domain {trust_domain}")]
+    /// The peer is from another trust domain whose root is in the bundle.
+    #[error("{identity} does not belong to trust domain {trust_domain}")]
     TrustDomain {
-        /// The peer.
+        /// The identity of the peer.
         identity: SpiffeId,
-        /// Ours.
+        /// The local trust domain.
         trust_domain: String,
     },
-    /// A client of ours that pretends to be a server.
+    /// The server's identity is not that of a Writer.
     #[error("{identity} is not a Writer")]
     NotWriter {
-        /// The peer.
+        /// The identity of the peer.
         identity: SpiffeId,
     },
-    /// Another server than the one that was wanted.
-    #[error("it is {identity} and not {expected}")]
+    /// The server is not the one that the client expects.
+    #[error("its identity is {identity}, expected {expected}")]
     Unexpected {
-        /// The peer.
+        /// The identity of the peer.
         identity: SpiffeId,
-        /// Who was wanted.
+        /// The expected identity.
         expected: SpiffeId,
     },
 }
 
 impl Refused {
-    /// In the form in which rustls carries it.
+    /// Wraps the error so that it can pass through rustls.
     fn into_rustls(self) -> rustls::Error {
         CertificateError::Other(OtherError(Arc::new(self))).into()
     }
 
-    /// What [`Refused::into_rustls`] put in.
+    /// Extracts an error that [`Refused::into_rustls`] has wrapped.
     pub(crate) fn in_rustls(error: &CertificateError) -> Option<&Self> {
         if let CertificateError::Other(OtherError(inner)) = error {
             inner.downcast_ref()
@@ -78,7 +81,11 @@ pub(crate) fn provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// The checks of chain, purpose and time.
+/// Builds the rustls verifiers, which check the chain, the key usage and the validity period.
+///
+/// # Panics
+///
+/// Panics if `roots` is empty.
 ///
 /// # Panics
 ///
@@ -109,7 +116,7 @@ pub(crate) fn is_not_yet_valid(error: &CertificateError) -> bool {
     matches!(error, CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. })
 }
 
-/// rustls asks our clock.
+/// Adapts a [`Clock`] for rustls.
 pub(crate) struct Time(pub(crate) Arc<dyn Clock>);
 
 impl fmt::Debug for Time {
@@ -124,14 +131,14 @@ impl TimeProvider for Time {
     }
 }
 
-/// The clients of our servers: anybody of our trust domain.
+/// Accepts any client in the trust domain.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) chain: Arc<dyn ClientCertVerifier>,
     pub(crate) trust_domain: String,
 }
 
-/// Reads who it is, of our trust domain or nobody.
+/// Returns the peer's identity if its key usage and trust domain are acceptable.
 fn identity(
     end_entity: &CertificateDer<'_>,
     trust_domain: &str,
@@ -164,7 +171,7 @@ impl ClientCertVerifier for Clients {
         leaf::check_size(end_entity, intermediates)
             .map_err(|error| Refused::Leaf(error).into_rustls())?;
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
-        // A certificate without any purpose passes the check above.
+        // rustls accepts a certificate that has no extended key usage at all.
         identity(end_entity, &self.trust_domain, "clients", |leaf| leaf.is_for_clients)
             .map_err(Refused::into_rustls)?;
         Ok(verified)
@@ -193,16 +200,16 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// The servers that we call: Writers of our trust domain, or one of them.
+/// Accepts any Writer in the trust domain, or one specific server.
 #[derive(Debug)]
-pub(crate) struct Servers {
+pub(crate) struct ServerVerifier {
     pub(crate) chain: Arc<dyn ServerCertVerifier>,
     pub(crate) trust_domain: String,
-    /// `None`: any Writer.
+    /// The required identity, or `None` for any Writer.
     pub(crate) expected: Option<SpiffeId>,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -255,41 +262,39 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-// Why handshakes did not lead to a connection, counted.
-
-/// Why a server did not take a connection.
+/// The reason why a server refused a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// Something else than TLS, most likely a program that was not given its TLS directory.
+    /// The client does not speak TLS, most likely because it has no TLS directory configured.
     NotTls,
-    /// TLS, but nothing in common: an older version than 1.3, other algorithms.
+    /// The client supports no compatible TLS version or algorithm.
     Incompatible,
-    /// Not HTTP/2.
+    /// The client did not negotiate HTTP/2.
     Protocol,
-    /// No client certificate.
+    /// The client sent no certificate.
     NoCertificate,
-    /// Of an authority that is not in the bundle, or not properly signed.
+    /// The certificate is from an untrusted CA or has a bad signature.
     Untrusted,
-    /// The client's certificate has ended, by our clock.
+    /// The certificate has expired according to the server's clock.
     Expired,
-    /// The client's certificate has not begun, by our clock.
+    /// The certificate is not valid yet according to the server's clock.
     NotYetValid,
-    /// A certificate that is not for clients.
+    /// The certificate is not valid for clients.
     Purpose,
-    /// Not exactly one identity, or a certificate out of all proportion.
+    /// The certificate does not have exactly one identity, or exceeds a size limit.
     Identity,
-    /// Another trust domain.
+    /// The client is from another trust domain.
     TrustDomain,
-    /// The client gave up: it refused our certificate, or went away.
-    ByPeer,
-    /// The client took too long.
+    /// The client refused the server's certificate or disconnected.
+    PeerAborted,
+    /// The client did not complete the handshake in time.
     Timeout,
-    /// It was the oldest unfinished one when there were too many.
-    Crowded,
+    /// The handshake was evicted because too many were in progress.
+    Overloaded,
 }
 
 impl Reason {
-    /// All of them, in the order of their declaration.
+    /// All reasons, in declaration order.
     pub const ALL: [Self; 13] = [
         Self::NotTls,
         Self::Incompatible,
@@ -301,12 +306,12 @@ impl Reason {
         Self::Purpose,
         Self::Identity,
         Self::TrustDomain,
-        Self::ByPeer,
+        Self::PeerAborted,
         Self::Timeout,
-        Self::Crowded,
+        Self::Overloaded,
     ];
 
-    /// As a metric's label.
+    /// Returns the value of the metric label.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -320,15 +325,15 @@ impl Reason {
             Self::Purpose => "purpose",
             Self::Identity => "identity",
             Self::TrustDomain => "trust_domain",
-            Self::ByPeer => "by_peer",
+            Self::PeerAborted => "peer_aborted",
             Self::Timeout => "timeout",
-            Self::Crowded => "crowded",
+            Self::Overloaded => "overloaded",
         }
     }
 
-    /// What a failed handshake says.
+    /// Classifies the error of a failed handshake.
     pub(crate) fn of(error: &io::Error) -> Self {
-        error.get_ref().and_then(|inner| inner.downcast_ref()).map_or(Self::ByPeer, Self::of_rustls)
+        error.get_ref().and_then(|inner| inner.downcast_ref()).map_or(Self::PeerAborted, Self::of_rustls)
     }
 
     fn of_rustls(error: &rustls::Error) -> Self {
@@ -343,7 +348,7 @@ impl Reason {
             return Self::Protocol;
         }
         if matches!(error, E::AlertReceived(_)) {
-            return Self::ByPeer;
+            return Self::PeerAborted;
         }
         let is_too_large = matches!(
             error,
@@ -392,11 +397,11 @@ impl Reason {
 
 /// A counter for each [`Reason`].
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
+pub(crate) struct RefusalCounters {
     counts: [AtomicU64; Reason::ALL.len()],
 }
 
-impl Refusals {
+impl RefusalCounters {
     pub(crate) fn count(&self, reason: Reason) {
         let all = Reason::ALL.iter().zip(&self.counts);
         for (_, count) in all.filter(|(counted, _)| **counted == reason) {

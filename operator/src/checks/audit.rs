@@ -1,15 +1,15 @@
-//! The pod audit: says which pods ask for a pusher and have none, and which name a Subscription that
-//! does not exist.
+//! The pod audit reports Pods that request a pusher but have none, and Pods that reference a
+//! missing Subscription.
 //!
-//! The webhook refuses or injects every pod that asks, so the first are pods from before the
-//! installation, or from a time at which the webhook was not configured. The second are let in with
-//! a warning that nobody sees if a controller makes the pod.
+//! The webhook either injects or refuses every Pod that requests a pusher, so a Pod without one was
+//! created before the installation or while the webhook was not configured. A Pod with a missing
+//! Subscription is admitted with a warning, which is lost if a controller created the Pod.
 //!
-//! Only metadata of pods is watched: the annotation that injection leaves tells enough. Pods without
-//! annotations of ours are forgotten as they come.
+//! The audit only watches Pod metadata, because injection leaves an annotation. Pods without
+//! Pyramid annotations are not tracked.
 //!
-//! Absent on purpose: doing something about it. A pod that is deleted while injection is broken comes
-//! back the same.
+//! The audit deliberately does not repair anything: a Pod that is deleted while injection is broken
+//! would be recreated without a pusher.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -35,47 +35,47 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::kubernetes::pages;
-use crate::webhook::inject::{Standing, Subscriptions};
+use crate::webhook::inject::{SubscriptionAccess, Subscriptions};
 
-/// How often pods are compared with Subscriptions.
+/// The interval between audit passes.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Findings told in one period; what is beyond waits for the next.
+/// The maximum number of findings reported per pass. The rest wait for the next pass.
 const FINDINGS_MAX: usize = 20;
-/// Where the webhook is never asked, besides the operator's own namespace and those of the chart's
-/// `injector.excludedNamespaces`.
+/// The system namespaces that the webhook skips. It also skips the operator's namespace and the
+/// chart's `injector.excludedNamespaces`.
 const EXCLUDED: [&str; 2] = ["kube-system", "kube-node-lease"];
 
-/// What the audit counts. Clones share it.
+/// The metrics of the audit. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AuditMetrics {
     missing: Gauge,
 }
 
 impl AuditMetrics {
-    /// Adds all to a registry with the prefix `pyramid`.
+    /// Registers the metrics. The registry must have the prefix `pyramid`.
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "pods_missing_sidecar",
-            "Pods that ask for a pusher and have none; counted by the replica that leads",
+            "Pods that request a pusher but have none; reported by the leader only",
             self.missing.clone(),
         );
     }
 }
 
-/// Runs until `shutdown`. `subscriptions` is a full cache.
+/// Runs the audit until `shutdown`. The `subscriptions` cache must already be synced.
 pub(crate) async fn run(
     context: Arc<Context>,
     subscriptions: Arc<dyn Subscriptions>,
     metrics: AuditMetrics,
     shutdown: CancellationToken,
 ) {
-    // Whoever leads next counts them.
+    // The gauge is reset afterwards because the next leader takes over counting.
     shutdown.run_until_cancelled(audit(&context, &*subscriptions, &metrics).boxed()).await;
     metrics.missing.set(0);
 }
 
 async fn audit(context: &Context, subscriptions: &dyn Subscriptions, metrics: &AuditMetrics) {
-    // A pod that has ended needs no pusher any more.
+    // A finished Pod no longer needs a pusher.
     let running = pages().fields("status.phase!=Succeeded,status.phase!=Failed");
     let disabled = pages().labels(&format!("{INJECTION}={DISABLED}"));
     let api = Api::<PartialObjectMeta<Pod>>::all(context.client.clone());
@@ -84,7 +84,7 @@ async fn audit(context: &Context, subscriptions: &dyn Subscriptions, metrics: &A
     let mut namespace_events = pin!(watcher(api, disabled).default_backoff());
     let by_chart = context.settings.excluded_namespaces.iter().map(String::as_str);
     let excluded = EXCLUDED.into_iter().chain([context.namespace.as_str()]).chain(by_chart);
-    let mut namespaces = Namespaces::excluding(excluded.map(str::to_owned));
+    let mut namespaces = ExcludedNamespaces::excluding(excluded.map(str::to_owned));
     let mut pods = Pods::default();
     let mut period = tokio::time::interval(PERIOD);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -92,132 +92,126 @@ async fn audit(context: &Context, subscriptions: &dyn Subscriptions, metrics: &A
         tokio::select! {
             biased;
             _ = period.tick() => {
-                if pods.is_complete() && namespaces.is_complete() {
+                if pods.is_synced() && namespaces.is_synced() {
                     metrics.missing.set(pods.missing_sidecar(&namespaces));
                     let now = Instant::now();
                     for finding in pods.findings(&namespaces, subscriptions, now, FINDINGS_MAX) {
-                        tell(context, &finding).await;
+                        publish(context, &finding).await;
                     }
                 }
             }
             Some(event) = pod_events.next() => match event {
                 Ok(event) => pods.apply(event, Instant::now()),
-                Err(error) => broken("pods", &error),
+                Err(error) => log_watch_error("pods", &error),
             },
             Some(event) = namespace_events.next() => match event {
                 Ok(event) => namespaces.apply(event),
-                Err(error) => broken("namespaces", &error),
+                Err(error) => log_watch_error("namespaces", &error),
             },
         }
     }
 }
 
-fn broken(what: &str, error: &watcher::Error) {
+fn log_watch_error(what: &str, error: &watcher::Error) {
     let error = error as &dyn std::error::Error;
-    tracing::warn!(what, error, "a watch of the pod audit broke and is taken up again");
+    tracing::warn!(what, error, "pod audit watch failed, retrying");
 }
 
-/// Tells of the pod and of what made it. One that is lost is still counted by the gauge.
-async fn tell(context: &Context, finding: &Finding) {
+/// Publishes an event on the Pod and on its controller. The gauge still counts the Pod if an event
+/// is lost.
+async fn publish(context: &Context, finding: &Finding) {
     for object in finding.objects() {
         let (reason, related) = (finding.reason(), finding.related());
         context.publish_event(object, related, EventType::Warning, reason, finding.note()).await;
     }
 }
 
-// [`Pods`]: the pods that ask for a pusher, and what is the matter with them. No I/O.
-
-/// Pod and Subscription are often created together, in either order.
-const SUBSCRIPTION_WAIT: Duration = Duration::from_secs(30);
-/// What a pod may name; the webhook lets no more in.
+/// The grace period for a missing Subscription. A Pod and its Subscription are often created
+/// together, in either order.
+const SUBSCRIPTION_GRACE: Duration = Duration::from_secs(30);
+/// The webhook refuses Pods that list more Subscriptions than this.
 const SUBSCRIPTIONS_MAX: usize = 16;
 
-/// What is the matter, and with what.
+/// A problem with one Pod.
 #[derive(Clone, Debug, PartialEq)]
 struct Finding {
-    matter: Matter,
+    problem: Problem,
     pod: ObjectReference,
     owner: Option<ObjectReference>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Matter {
+enum Problem {
     SidecarMissing,
-    /// The one with this name.
     SubscriptionMissing(String),
 }
 
 impl Finding {
-    /// As events name it.
     fn reason(&self) -> &'static str {
-        match &self.matter {
-            Matter::SidecarMissing => "SidecarMissing",
-            Matter::SubscriptionMissing(_) => "SubscriptionMissing",
+        match &self.problem {
+            Problem::SidecarMissing => "SidecarMissing",
+            Problem::SubscriptionMissing(_) => "SubscriptionMissing",
         }
     }
 
-    /// What to do.
     fn note(&self) -> String {
         let pod = self.pod.name.as_deref().unwrap_or_default();
-        match &self.matter {
-            Matter::SidecarMissing => format!(
-                "pod {pod} asks for Pyramid and has no pusher, since it was created while the \
-                 webhook was not there; delete the pod, or restart what made it"
+        match &self.problem {
+            Problem::SidecarMissing => format!(
+                "pod {pod} requests a pusher but has none because the webhook was unavailable \
+                 when it was created; delete the pod or restart its workload"
             ),
-            Matter::SubscriptionMissing(name) => {
-                format!("pod {pod} names Subscription {name}, which does not exist; create it")
+            Problem::SubscriptionMissing(name) => {
+                format!("pod {pod} references Subscription {name}, which does not exist; create it")
             }
         }
     }
 
-    /// What the events of one Pod differ in: without it, the second Subscription that is missing
-    /// would be counted as the first.
+    /// Returns the related object of the event. Without it, the events for two missing
+    /// Subscriptions of one Pod would be deduplicated.
     fn related(&self) -> Option<ObjectReference> {
-        match &self.matter {
-            Matter::SidecarMissing => None,
-            Matter::SubscriptionMissing(name) => {
+        match &self.problem {
+            Problem::SidecarMissing => None,
+            Problem::SubscriptionMissing(name) => {
                 let namespace = self.pod.namespace.as_deref().unwrap_or_default();
                 Some(ObjectRef::<Subscription>::new(name).within(namespace).into())
             }
         }
     }
 
-    /// Who is told.
     fn objects(&self) -> impl Iterator<Item = &ObjectReference> {
         [&self.pod].into_iter().chain(&self.owner)
     }
 }
 
-/// Namespaces in which the webhook is not asked.
+/// The namespaces that are excluded from injection.
 #[derive(Debug)]
-struct Namespaces {
+struct ExcludedNamespaces {
     always: BTreeSet<String>,
     disabled: BTreeSet<String>,
-    is_complete: bool,
+    is_synced: bool,
 }
 
-impl Namespaces {
-    /// These, and those that are labelled so.
+impl ExcludedNamespaces {
+    /// Excludes `always`, plus any namespace that the watch reports as disabled.
     fn excluding(always: impl Iterator<Item = String>) -> Self {
-        Self { always: always.collect(), disabled: BTreeSet::new(), is_complete: false }
+        Self { always: always.collect(), disabled: BTreeSet::new(), is_synced: false }
     }
 
-    /// Whether all have been seen once.
-    fn is_complete(&self) -> bool {
-        self.is_complete
+    fn is_synced(&self) -> bool {
+        self.is_synced
     }
 
-    /// Takes in what the watch of labelled namespaces says.
     fn apply(&mut self, event: Event<PartialObjectMeta<Namespace>>) {
         match event {
             Event::Init => {
                 self.disabled.clear();
-                self.is_complete = false;
+                self.is_synced = false;
             }
             Event::InitApply(namespace) | Event::Apply(namespace) => {
                 self.disabled.extend(namespace.metadata.name);
             }
-            Event::InitDone => self.is_complete = true,
+            Event::InitDone => self.is_synced = true,
             Event::Delete(namespace) => {
                 self.disabled.remove(&namespace.metadata.name.unwrap_or_default());
             }
@@ -229,78 +223,76 @@ impl Namespaces {
     }
 }
 
-/// The pods that ask, by uid.
+/// The Pods that request a pusher, by UID.
 #[derive(Debug, Default)]
 struct Pods {
-    noted: BTreeMap<String, Noted>,
-    /// While a listing goes on: the pods that ask in it so far.
+    tracked: BTreeMap<String, TrackedPod>,
+    /// The UIDs seen so far while a list is in progress.
     listed: Option<BTreeSet<String>>,
-    is_complete: bool,
+    is_synced: bool,
 }
 
 #[derive(Debug)]
-struct Noted {
+struct TrackedPod {
     pod: ObjectReference,
     owner: Option<ObjectReference>,
     has_pusher: bool,
     subscriptions: Vec<String>,
     since: Instant,
-    told_of_sidecar: bool,
-    told_of: BTreeSet<String>,
+    sidecar_reported: bool,
+    reported_subscriptions: BTreeSet<String>,
 }
 
 impl Pods {
-    /// Whether all have been seen once.
-    fn is_complete(&self) -> bool {
-        self.is_complete
+    fn is_synced(&self) -> bool {
+        self.is_synced
     }
 
-    /// Takes in what the watch of pods says.
     fn apply(&mut self, event: Event<PartialObjectMeta<Pod>>, now: Instant) {
         match event {
             Event::Init => self.listed = Some(BTreeSet::new()),
             Event::InitApply(pod) | Event::Apply(pod) => self.note(pod.metadata, now),
             Event::InitDone => {
-                // What was deleted while the watch was broken is not in the listing.
+                // Pods that were deleted while the watch was down are missing from the list.
                 if let Some(listed) = self.listed.take() {
-                    self.noted.retain(|uid, _| listed.contains(uid));
+                    self.tracked.retain(|uid, _| listed.contains(uid));
                 }
-                self.is_complete = true;
+                self.is_synced = true;
             }
             Event::Delete(pod) => {
-                self.noted.remove(&pod.metadata.uid.unwrap_or_default());
+                self.tracked.remove(&pod.metadata.uid.unwrap_or_default());
             }
         }
     }
 
-    /// Pods that ask for a pusher and have none.
-    fn missing_sidecar(&self, namespaces: &Namespaces) -> i64 {
-        let missing = self.noted.values().filter(|noted| noted.misses_sidecar(namespaces));
+    /// Counts the Pods that request a pusher but have none.
+    fn missing_sidecar(&self, namespaces: &ExcludedNamespaces) -> i64 {
+        let missing = self.tracked.values().filter(|tracked| tracked.lacks_sidecar(namespaces));
         missing.count().try_into().unwrap_or(i64::MAX)
     }
 
-    /// What has not been told yet, at most `count_max` of it; that is then told.
+    /// Returns up to `count_max` unreported findings and marks them as reported.
     fn findings(
         &mut self,
-        namespaces: &Namespaces,
+        namespaces: &ExcludedNamespaces,
         subscriptions: &dyn Subscriptions,
         now: Instant,
         count_max: usize,
     ) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for noted in self.noted.values_mut() {
-            for matter in noted.matters(namespaces, subscriptions, now) {
+        for tracked in self.tracked.values_mut() {
+            for problem in tracked.problems(namespaces, subscriptions, now) {
                 if findings.len() == count_max {
                     return findings;
                 }
-                match &matter {
-                    Matter::SidecarMissing => noted.told_of_sidecar = true,
-                    Matter::SubscriptionMissing(name) => {
-                        noted.told_of.insert(name.clone());
+                match &problem {
+                    Problem::SidecarMissing => tracked.sidecar_reported = true,
+                    Problem::SubscriptionMissing(name) => {
+                        tracked.reported_subscriptions.insert(name.clone());
                     }
                 }
-                let (pod, owner) = (noted.pod.clone(), noted.owner.clone());
-                findings.push(Finding { matter, pod, owner });
+                let (pod, owner) = (tracked.pod.clone(), tracked.owner.clone());
+                findings.push(Finding { problem, pod, owner });
             }
         }
         findings
@@ -308,30 +300,30 @@ impl Pods {
 
     fn note(&mut self, metadata: ObjectMeta, now: Instant) {
         let Some(uid) = metadata.uid.clone() else { return };
-        let Some(mut noted) = Noted::read(metadata, now) else {
-            self.noted.remove(&uid);
+        let Some(mut tracked) = TrackedPod::read(metadata, now) else {
+            self.tracked.remove(&uid);
             return;
         };
         if let Some(listed) = &mut self.listed {
             listed.insert(uid.clone());
         }
-        if let Some(before) = self.noted.remove(&uid) {
-            noted.since = before.since;
-            noted.told_of_sidecar = before.told_of_sidecar;
-            noted.told_of = before.told_of;
+        if let Some(before) = self.tracked.remove(&uid) {
+            tracked.since = before.since;
+            tracked.sidecar_reported = before.sidecar_reported;
+            tracked.reported_subscriptions = before.reported_subscriptions;
         }
-        self.noted.insert(uid, noted);
+        self.tracked.insert(uid, tracked);
     }
 }
 
-impl Noted {
-    /// `None`: it asks for nothing, or is on its way out.
+impl TrackedPod {
+    /// Returns `None` if the Pod does not request a pusher or is being deleted.
     fn read(metadata: ObjectMeta, now: Instant) -> Option<Self> {
         let annotations = metadata.annotations.unwrap_or_default();
         let names = annotations.get(SUBSCRIPTIONS);
-        let asks = names.is_some() || annotations.contains_key(APPEND);
+        let is_requested = names.is_some() || annotations.contains_key(APPEND);
         let opts_out = annotations.get(INJECT).is_some_and(|value| value.trim() == FALSE);
-        if !asks || opts_out || metadata.deletion_timestamp.is_some() {
+        if !is_requested || opts_out || metadata.deletion_timestamp.is_some() {
             return None;
         }
         let subscriptions = names
@@ -365,8 +357,8 @@ impl Noted {
             has_pusher: annotations.contains_key(INJECTED_BY),
             subscriptions,
             since: now,
-            told_of_sidecar: false,
-            told_of: BTreeSet::new(),
+            sidecar_reported: false,
+            reported_subscriptions: BTreeSet::new(),
         })
     }
 
@@ -374,34 +366,33 @@ impl Noted {
         self.pod.namespace.as_deref().unwrap_or_default()
     }
 
-    fn misses_sidecar(&self, namespaces: &Namespaces) -> bool {
+    fn lacks_sidecar(&self, namespaces: &ExcludedNamespaces) -> bool {
         !self.has_pusher && !namespaces.excludes(self.namespace())
     }
 
-    /// What is the matter and was not told.
-    fn matters(
+    /// Returns the problems of this Pod that have not been reported yet.
+    fn problems(
         &self,
-        namespaces: &Namespaces,
+        namespaces: &ExcludedNamespaces,
         subscriptions: &dyn Subscriptions,
         now: Instant,
-    ) -> Vec<Matter> {
-        if self.misses_sidecar(namespaces) {
-            // The one mistake hides the other.
-            return if self.told_of_sidecar { Vec::new() } else { vec![Matter::SidecarMissing] };
+    ) -> Vec<Problem> {
+        if self.lacks_sidecar(namespaces) {
+            // Missing Subscriptions are irrelevant while there is no pusher.
+            return if self.sidecar_reported { Vec::new() } else { vec![Problem::SidecarMissing] };
         }
-        let is_late = now.saturating_duration_since(self.since) >= SUBSCRIPTION_WAIT;
-        if !self.has_pusher || !is_late {
+        let is_overdue = now.saturating_duration_since(self.since) >= SUBSCRIPTION_GRACE;
+        if !self.has_pusher || !is_overdue {
             return Vec::new();
         }
         let namespace = self.namespace();
         let missing = |name: &&String| {
-            // Whether the account is the right one cannot be seen in metadata, and the webhook has
-            // looked at it.
-            !self.told_of.contains(*name)
-                && subscriptions.standing(namespace, name, "") == Standing::Missing
+            // The service account is not in the metadata, and the webhook has already checked it.
+            !self.reported_subscriptions.contains(*name)
+                && subscriptions.access(namespace, name, "") == SubscriptionAccess::Missing
         };
         let missing = self.subscriptions.iter().filter(missing);
-        missing.map(|name| Matter::SubscriptionMissing(name.clone())).collect()
+        missing.map(|name| Problem::SubscriptionMissing(name.clone())).collect()
     }
 }
 
@@ -411,15 +402,15 @@ mod tests {
 
     use super::*;
 
-    /// The only Subscription is `shop/orders`.
+    /// A cache that contains only the Subscription `shop/orders`.
     struct Orders;
 
     impl Subscriptions for Orders {
-        fn standing(&self, namespace: &str, name: &str, _: &str) -> Standing {
+        fn access(&self, namespace: &str, name: &str, _: &str) -> SubscriptionAccess {
             if (namespace, name) == ("shop", "orders") {
-                Standing::Allows
+                SubscriptionAccess::Allowed
             } else {
-                Standing::Missing
+                SubscriptionAccess::Missing
             }
         }
     }
@@ -431,19 +422,18 @@ mod tests {
                 "annotations": annotations })
     }
 
-    #[expect(clippy::needless_pass_by_value, reason = "tests build it in place")]
+    #[expect(clippy::needless_pass_by_value, reason = "callers pass temporaries")]
     fn pod(metadata: Value) -> PartialObjectMeta<Pod> {
         serde_json::from_value(json!({ "metadata": metadata })).unwrap()
     }
 
-    fn namespaces() -> Namespaces {
-        let mut namespaces = Namespaces::excluding(["kube-system".to_owned()].into_iter());
+    fn namespaces() -> ExcludedNamespaces {
+        let mut namespaces = ExcludedNamespaces::excluding(["kube-system".to_owned()].into_iter());
         namespaces.apply(Event::Init);
         namespaces.apply(Event::InitDone);
         namespaces
     }
 
-    /// Pods as a first listing gives them.
     fn listed(pods: impl IntoIterator<Item = Value>, now: Instant) -> Pods {
         let mut all = Pods::default();
         all.apply(Event::Init, now);
@@ -454,28 +444,28 @@ mod tests {
         all
     }
 
-    /// Reasons and notes of what is found.
-    fn told(pods: &mut Pods, now: Instant) -> Vec<String> {
+    /// Returns the reason and note of each new finding.
+    fn report(pods: &mut Pods, now: Instant) -> Vec<String> {
         let findings = pods.findings(&namespaces(), &Orders, now, ALL);
         findings.iter().map(|finding| format!("{}: {}", finding.reason(), finding.note())).collect()
     }
 
     fn sidecar_missing(uid: &str) -> String {
         format!(
-            "SidecarMissing: pod pod-{uid} asks for Pyramid and has no pusher, since it was created \
-             while the webhook was not there; delete the pod, or restart what made it"
+            "SidecarMissing: pod pod-{uid} requests a pusher but has none because the webhook was \
+             unavailable when it was created; delete the pod or restart its workload"
         )
     }
 
     fn subscription_missing(uid: &str, name: &str) -> String {
         format!(
-            "SubscriptionMissing: pod pod-{uid} names Subscription {name}, which does not exist; \
-             create it"
+            "SubscriptionMissing: pod pod-{uid} references Subscription {name}, which does not \
+             exist; create it"
         )
     }
 
     #[test]
-    fn a_pod_that_asks_and_was_not_injected_is_found() {
+    fn pod_without_requested_pusher_is_reported() {
         let now = Instant::now();
         let cases = [
             (json!({ "pyramid.dev/subscriptions": "orders" }), 1),
@@ -490,25 +480,25 @@ mod tests {
             let mut pods = listed([metadata("a", &annotations)], now);
             assert_eq!(pods.missing_sidecar(&namespaces()), count, "{annotations}");
             let expected = if count == 1 { vec![sidecar_missing("a")] } else { vec![] };
-            assert_eq!(told(&mut pods, now), expected, "{annotations}");
+            assert_eq!(report(&mut pods, now), expected, "{annotations}");
         }
     }
 
     #[test]
-    fn a_finding_is_told_once_and_counted_as_long_as_it_lasts() {
+    fn finding_is_reported_once_but_stays_counted() {
         let now = Instant::now();
-        let asking = metadata("a", &json!({ "pyramid.dev/append": "*" }));
-        let mut pods = listed([asking.clone()], now);
-        assert_eq!(told(&mut pods, now), [sidecar_missing("a")]);
-        pods.apply(Event::Apply(pod(asking.clone())), now);
-        assert_eq!(told(&mut pods, now), [""; 0]);
+        let annotated = metadata("a", &json!({ "pyramid.dev/append": "*" }));
+        let mut pods = listed([annotated.clone()], now);
+        assert_eq!(report(&mut pods, now), [sidecar_missing("a")]);
+        pods.apply(Event::Apply(pod(annotated.clone())), now);
+        assert_eq!(report(&mut pods, now), [""; 0]);
         assert_eq!(pods.missing_sidecar(&namespaces()), 1);
-        pods.apply(Event::Delete(pod(asking)), now);
+        pods.apply(Event::Delete(pod(annotated)), now);
         assert_eq!(pods.missing_sidecar(&namespaces()), 0);
     }
 
     #[test]
-    fn pod_and_owner_are_told() {
+    fn finding_is_reported_on_pod_and_owner() {
         let now = Instant::now();
         let mut metadata = metadata("a", &json!({ "pyramid.dev/append": "*" }));
         metadata["ownerReferences"] = json!([
@@ -532,30 +522,30 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_subscription_is_told_once_it_had_time_to_come() {
+    fn missing_subscription_is_reported_after_grace_period() {
         let now = Instant::now();
         let names = json!({
             "pyramid.dev/subscriptions": "orders, not-yet",
             "pyramid.dev/injected-by": "0.1.0/00000000",
         });
         let mut pods = listed([metadata("a", &names)], now);
-        let late = now + SUBSCRIPTION_WAIT;
-        assert_eq!(told(&mut pods, late - Duration::from_millis(1)), [""; 0]);
-        assert_eq!(told(&mut pods, late), [subscription_missing("a", "not-yet")]);
-        assert_eq!(told(&mut pods, late), [""; 0]);
+        let late = now + SUBSCRIPTION_GRACE;
+        assert_eq!(report(&mut pods, late - Duration::from_millis(1)), [""; 0]);
+        assert_eq!(report(&mut pods, late), [subscription_missing("a", "not-yet")]);
+        assert_eq!(report(&mut pods, late), [""; 0]);
         assert_eq!(pods.missing_sidecar(&namespaces()), 0);
     }
 
     #[test]
-    fn two_subscriptions_that_are_missing_are_no_two_of_the_same() {
+    fn missing_subscriptions_have_distinct_related_objects() {
         let now = Instant::now();
         let names = json!({
             "pyramid.dev/subscriptions": "first, second",
             "pyramid.dev/injected-by": "0.1.0/00000000",
         });
-        let asking = metadata("b", &json!({ "pyramid.dev/append": "*" }));
-        let mut pods = listed([metadata("a", &names), asking], now);
-        let findings = pods.findings(&namespaces(), &Orders, now + SUBSCRIPTION_WAIT, ALL);
+        let annotated = metadata("b", &json!({ "pyramid.dev/append": "*" }));
+        let mut pods = listed([metadata("a", &names), annotated], now);
+        let findings = pods.findings(&namespaces(), &Orders, now + SUBSCRIPTION_GRACE, ALL);
         let related: Vec<Value> = findings.iter().map(|finding| json!(finding.related())).collect();
         let missing = |name: &str| {
             json!({ "apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription",
@@ -565,56 +555,56 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_without_injection_are_left_out() {
+    fn excluded_namespaces_are_skipped() {
         let now = Instant::now();
-        let asking = json!({ "pyramid.dev/append": "*" });
+        let annotated = json!({ "pyramid.dev/append": "*" });
         let namespace = || {
             let value = json!({ "metadata": { "name": "shop" } });
             serde_json::from_value::<PartialObjectMeta<Namespace>>(value).unwrap()
         };
-        let pods = listed([metadata("a", &asking)], now);
+        let pods = listed([metadata("a", &annotated)], now);
         let mut namespaces = namespaces();
         assert_eq!(pods.missing_sidecar(&namespaces), 1);
         namespaces.apply(Event::Apply(namespace()));
         assert_eq!(pods.missing_sidecar(&namespaces), 0);
         namespaces.apply(Event::Delete(namespace()));
         assert_eq!(pods.missing_sidecar(&namespaces), 1);
-        let always = Namespaces::excluding(["shop".to_owned()].into_iter());
+        let always = ExcludedNamespaces::excluding(["shop".to_owned()].into_iter());
         assert_eq!(pods.missing_sidecar(&always), 0);
     }
 
     #[test]
-    fn a_listing_replaces_what_was_known_and_keeps_what_was_told() {
+    fn relist_drops_deleted_pods_and_keeps_reported_state() {
         let now = Instant::now();
-        let asking = json!({ "pyramid.dev/append": "*" });
-        let mut pods = listed([metadata("a", &asking), metadata("b", &asking)], now);
-        assert_eq!(told(&mut pods, now), [sidecar_missing("a"), sidecar_missing("b")]);
+        let annotated = json!({ "pyramid.dev/append": "*" });
+        let mut pods = listed([metadata("a", &annotated), metadata("b", &annotated)], now);
+        assert_eq!(report(&mut pods, now), [sidecar_missing("a"), sidecar_missing("b")]);
         pods.apply(Event::Init, now);
-        pods.apply(Event::InitApply(pod(metadata("b", &asking))), now);
-        pods.apply(Event::InitApply(pod(metadata("c", &asking))), now);
+        pods.apply(Event::InitApply(pod(metadata("b", &annotated))), now);
+        pods.apply(Event::InitApply(pod(metadata("c", &annotated))), now);
         assert_eq!(pods.missing_sidecar(&namespaces()), 3);
         pods.apply(Event::InitDone, now);
         assert_eq!(pods.missing_sidecar(&namespaces()), 2);
-        assert_eq!(told(&mut pods, now), [sidecar_missing("c")]);
+        assert_eq!(report(&mut pods, now), [sidecar_missing("c")]);
     }
 
     #[test]
-    fn what_is_beyond_the_limit_waits() {
+    fn findings_above_the_limit_wait_for_next_pass() {
         let now = Instant::now();
-        let asking = json!({ "pyramid.dev/append": "*" });
-        let mut pods = listed(["a", "b", "c"].map(|uid| metadata(uid, &asking)), now);
+        let annotated = json!({ "pyramid.dev/append": "*" });
+        let mut pods = listed(["a", "b", "c"].map(|uid| metadata(uid, &annotated)), now);
         let mut count = || pods.findings(&namespaces(), &Orders, now, 2).len();
         assert_eq!([count(), count(), count()], [2, 1, 0]);
     }
 
     #[test]
-    fn a_pod_that_ends_or_no_longer_asks_is_forgotten() {
+    fn deleted_or_unannotated_pod_is_forgotten() {
         let now = Instant::now();
-        let asking = json!({ "pyramid.dev/append": "*" });
-        let mut pods = listed([metadata("a", &asking), metadata("b", &asking)], now);
-        let mut ending = metadata("a", &asking);
-        ending["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        pods.apply(Event::Apply(pod(ending)), now);
+        let annotated = json!({ "pyramid.dev/append": "*" });
+        let mut pods = listed([metadata("a", &annotated), metadata("b", &annotated)], now);
+        let mut terminating = metadata("a", &annotated);
+        terminating["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        pods.apply(Event::Apply(pod(terminating)), now);
         assert_eq!(pods.missing_sidecar(&namespaces()), 1);
         pods.apply(Event::Apply(pod(metadata("b", &json!({})))), now);
         assert_eq!(pods.missing_sidecar(&namespaces()), 0);

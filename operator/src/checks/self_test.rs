@@ -1,9 +1,10 @@
-//! Tries an installation as a user does, and says what does not work: what `helm test` runs.
+//! The end-to-end test of an installation, which `helm test` runs.
 //!
-//! A Pod that asks for a pusher is made on trial, which the API server, the webhook and the policy
-//! behind it have to agree on, and a Stream is made and waited for, which needs a Writer, its
-//! volume and its bucket. Then a [record](records) is appended to it and read. A Stream with which
-//! something is wrong is left there to be looked at, and the next test goes on with it.
+//! It first creates a Pod that requests a pusher, as a dry run. This exercises the API server, the
+//! webhook and the admission policy. It then creates a Stream and waits until it is ready, which
+//! requires a Writer with its volume and bucket. Finally it obtains a certificate from the issuer,
+//! as users and pushers do, appends a record and reads it back. A Stream that fails is left in
+//! place for inspection, and the next run reuses it.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -32,138 +33,137 @@ use tonic::transport::Channel;
 use crate::context::said;
 use crate::webhook::inject::CONTAINER;
 
-/// All of a test takes no longer. The chart gives its Pod a minute.
-const ENDS_WITHIN: Duration = Duration::from_secs(50);
-/// A Stream got ready and went after so many looks, one a second. The first one of an installation
-/// waits for a Writer.
-const LOOKS: u32 = 40;
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// How long a record may take, there and back.
-const RECORD_WITHIN: Duration = Duration::from_secs(15);
-/// Name of the Stream and of the Pod.
+/// The timeout of the whole test. The chart gives the test Pod one minute.
+const TEST_TIMEOUT: Duration = Duration::from_secs(50);
+/// How many times the Stream is polled until it must have become ready and been deleted. The first
+/// Stream of an installation has to wait for a Writer.
+const POLLS_MAX: u32 = 40;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for appending the record and reading it back.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
+/// The name of the test Stream and the test Pod.
 const NAME: &str = "pyramid-self-test";
 
-/// What to try.
+/// The arguments of the `self-test` subcommand.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SelfTest {
-    /// Make a Pod with a pusher in this namespace, on trial: nothing is stored.
+    /// Test injection with a dry-run Pod in this namespace.
     #[arg(long, value_name = "NAMESPACE", required_unless_present = "stream_in")]
     pod_in: Option<String>,
-    /// Make a Stream in this namespace, wait until it is ready, append a record and read it, and
-    /// delete the Stream.
+    /// Create a Stream in this namespace, append and read a record, then delete the Stream.
     #[arg(long, value_name = "NAMESPACE")]
     stream_in: Option<String>,
     #[command(flatten)]
     identity: Identity,
 }
 
-/// What does not work.
+/// The reason why the self-test failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SelfTestError {
-    /// Run it in a Pod with a service account.
-    #[error("find the API server")]
+    /// The test needs a Pod service account or a kubeconfig.
+    #[error("configure the Kubernetes client")]
     Client(#[source] kube::Error),
-    /// As the API server says; often its way to the webhook is barred.
+    /// The API server refused the Pod, often because it cannot reach the webhook.
     #[error(
-        "a Pod that asks for a pusher is refused in namespace {namespace}: {text}; where the API \
-         server cannot reach the webhook, let it through to port 10250 of the operator's Pods"
+        "a Pod that requests a pusher was refused in namespace {namespace}: {text}; if the API \
+         server cannot reach the webhook, allow its traffic to port 10250 of the operator's Pods"
     )]
     Refused {
-        /// Where.
+        /// The namespace of the Pod.
         namespace: String,
-        /// What the API server says.
+        /// The message from the API server.
         text: String,
     },
-    /// The webhook was not asked.
+    /// The webhook was not called.
     #[error(
-        "a Pod gets no pusher in namespace {namespace}; see that the \
-         MutatingWebhookConfiguration pyramid-sidecar-injector is there, and that the namespace has \
-         no label pyramid.dev/injection and is not one of injector.excludedNamespaces"
+        "no pusher was injected in namespace {namespace}; check that MutatingWebhookConfiguration \
+         pyramid-sidecar-injector exists, and that the namespace has no pyramid.dev/injection \
+         label and is not in injector.excludedNamespaces"
     )]
     NoPusher {
-        /// Where.
+        /// The namespace of the Pod.
         namespace: String,
     },
-    /// As the API server says.
+    /// A request for the Stream failed.
     #[error("{action} the Stream {namespace}/{NAME}: {text}")]
     Stream {
-        /// What was to be done.
+        /// The operation that failed.
         action: &'static str,
-        /// Where.
+        /// The namespace of the Stream.
         namespace: String,
-        /// What the API server says.
+        /// The message from the API server.
         text: String,
     },
-    /// As its conditions say.
+    /// The Stream did not become ready in time.
     #[error(
         "the Stream {namespace}/{NAME} is not ready: {state}; see `kubectl describe pstr {NAME} \
-         --namespace {namespace}`, and test again"
+         --namespace {namespace}`, then run the test again"
     )]
     NotReady {
-        /// Where.
+        /// The namespace of the Stream.
         namespace: String,
-        /// What it waits for.
+        /// A summary of the Stream's conditions.
         state: String,
     },
-    /// As its conditions say.
+    /// The Stream was not deleted in time.
     #[error(
-        "the Stream {namespace}/{NAME} was ready and does not go: {state}; see `kubectl describe \
-         pstr {NAME} --namespace {namespace}`"
+        "the Stream {namespace}/{NAME} was ready but has not been deleted: {state}; see `kubectl \
+         describe pstr {NAME} --namespace {namespace}`"
     )]
-    NotGone {
-        /// Where.
+    NotDeleted {
+        /// The namespace of the Stream.
         namespace: String,
-        /// What it waits for.
+        /// A summary of the Stream's conditions.
         state: String,
     },
-    /// As the issuer or the Writer says; often a network policy is in the way.
-    #[error("the Stream {namespace}/{NAME} is ready, but a record cannot be used: {text}")]
+    /// The issuer or the Writer returned an error, often because of a network policy.
+    #[error("the Stream {namespace}/{NAME} is ready, but the record round trip failed: {text}")]
     Record {
-        /// Where.
+        /// The namespace of the Stream.
         namespace: String,
-        /// What does not work.
+        /// The step that failed and its cause.
         text: String,
     },
-    /// It answers too slowly.
-    #[error("the API server did not answer in time; test again, and see that it is well")]
-    Slow,
-    /// Nobody reads what it says.
+    /// The test timed out.
+    #[error("the API server did not respond in time; check its health and run the test again")]
+    Timeout,
+    /// Standard output is closed.
     #[error("write to standard output")]
     Output(#[from] io::Error),
 }
 
 impl SelfTest {
-    /// Does what is asked for, and tells of each thing that works.
+    /// Runs the selected checks and prints a line for each one that passes.
     ///
     /// # Errors
     ///
-    /// The first thing that does not work.
+    /// Returns the first failure.
     pub async fn run(&self) -> Result<(), SelfTestError> {
         let client = Client::try_default().await.map_err(SelfTestError::Client)?;
         let mut out = io::stdout();
-        let tried = timeout(ENDS_WITHIN, self.try_all(&client, &mut out)).await;
-        tried.unwrap_or(Err(SelfTestError::Slow))
+        let result = timeout(TEST_TIMEOUT, self.check_all(&client, &mut out)).await;
+        result.unwrap_or(Err(SelfTestError::Timeout))
     }
 
-    async fn try_all(&self, client: &Client, out: &mut impl Write) -> Result<(), SelfTestError> {
+    async fn check_all(&self, client: &Client, out: &mut impl Write) -> Result<(), SelfTestError> {
         if let Some(namespace) = &self.pod_in {
-            try_pod(client, namespace).await?;
-            writeln!(out, "a Pod gets its pusher in namespace {namespace}")?;
+            check_injection(client, namespace).await?;
+            writeln!(out, "pusher injection works in namespace {namespace}")?;
         }
         if let Some(namespace) = &self.stream_in {
-            try_stream(client, namespace, &self.identity).await?;
-            writeln!(out, "a Stream got ready in namespace {namespace}, had a record, and went")?;
+            check_stream(client, namespace, &self.identity).await?;
+            writeln!(out, "Stream create, append, read and delete work in namespace {namespace}")?;
         }
         Ok(())
     }
 }
 
-async fn try_pod(client: &Client, namespace: &str) -> Result<(), SelfTestError> {
+async fn check_injection(client: &Client, namespace: &str) -> Result<(), SelfTestError> {
     let api = Api::<Pod>::namespaced(client.clone(), namespace);
     let params = PostParams { dry_run: true, ..PostParams::default() };
-    let made = api.create(&params, &pod()).await;
+    let created = api.create(&params, &pod()).await;
     let namespace = namespace.to_owned();
-    match made {
+    match created {
         Ok(pod) if has_pusher(&pod) => Ok(()),
         Ok(_) => Err(SelfTestError::NoPusher { namespace }),
         Err(error) => Err(SelfTestError::Refused { namespace, text: said(&error) }),
@@ -179,7 +179,7 @@ fn has_pusher(pod: &Pod) -> bool {
     containers.into_iter().any(|container| container.name == CONTAINER)
 }
 
-async fn try_stream(
+async fn check_stream(
     client: &Client,
     namespace: &str,
     identity: &Identity,
@@ -191,21 +191,21 @@ async fn try_stream(
     };
     let mut state = String::new();
     let mut was_ready = false;
-    for look in 0..LOOKS {
-        if look > 0 {
-            sleep(LOOK_PERIOD).await;
+    for poll in 0..POLLS_MAX {
+        if poll > 0 {
+            sleep(POLL_INTERVAL).await;
         }
         match api.get_opt(NAME).await.map_err(failed("read"))? {
-            // Here, or of an earlier test.
+            // The deletion was started by this run or by an earlier one.
             Some(stream) if stream.metadata.deletion_timestamp.is_some() => {
                 state = format!("it is being deleted; {}", state_of(&stream));
             }
             Some(stream) if is_ready(&stream) => {
                 if !was_ready {
-                    let tried = timeout(RECORD_WITHIN, identity.try_records(client, namespace));
-                    let tried = tried.await.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+                    let result = timeout(RECORD_TIMEOUT, identity.check_records(client, namespace));
+                    let result = result.await.unwrap_or_else(|_| Err("timed out".to_owned()));
                     let namespace = namespace.to_owned();
-                    tried.map_err(|text| SelfTestError::Record { namespace, text })?;
+                    result.map_err(|text| SelfTestError::Record { namespace, text })?;
                 }
                 was_ready = true;
                 let deleted = api.delete(NAME, &DeleteParams::default()).await;
@@ -215,22 +215,23 @@ async fn try_stream(
             None if was_ready => return Ok(()),
             None => match api.create(&PostParams::default(), &stream()).await {
                 Err(kube::Error::Api(status)) if status.is_already_exists() => {}
-                created => drop(created.map_err(failed("make"))?),
+                created => drop(created.map_err(failed("create"))?),
             },
         }
     }
-    // That one was of an earlier test, and had records in the bucket: they go ten minutes later.
+    // The Stream is from an earlier run and has records in the bucket, which are purged ten minutes
+    // later.
     if was_ready && state.contains(reasons::PURGE_PENDING) {
         return Ok(());
     }
     let namespace = namespace.to_owned();
     if was_ready {
-        return Err(SelfTestError::NotGone { namespace, state });
+        return Err(SelfTestError::NotDeleted { namespace, state });
     }
     Err(SelfTestError::NotReady { namespace, state })
 }
 
-/// Nothing is to be left of it.
+/// Returns the test Stream, whose records are deleted with it.
 fn stream() -> Stream {
     let mut stream = Stream::new(NAME, pyramid_crds::stream::StreamSpec::default());
     stream.spec.deletion_policy = pyramid_crds::writer::DeletionPolicy::Delete;
@@ -239,13 +240,13 @@ fn stream() -> Stream {
 
 fn is_ready(stream: &Stream) -> bool {
     let conditions = stream.status.iter().flat_map(|status| &status.conditions);
-    let of_now = |observed: Option<i64>| observed == stream.metadata.generation;
+    let is_current = |observed: Option<i64>| observed == stream.metadata.generation;
     conditions.into_iter().any(|one| {
-        one.type_ == types::READY && one.status == "True" && of_now(one.observed_generation)
+        one.type_ == types::READY && one.status == "True" && is_current(one.observed_generation)
     })
 }
 
-/// Each condition, `Ready=False, reason Pending: no operator has looked at it`.
+/// Formats the Stream's conditions, for example `Ready=False, reason Pending: no bucket`.
 fn state_of(stream: &Stream) -> String {
     let conditions = stream.status.iter().flat_map(|status| &status.conditions);
     let texts: Vec<String> = conditions
@@ -254,42 +255,40 @@ fn state_of(stream: &Stream) -> String {
             format!("{}={}, reason {}{colon}{}", one.type_, one.status, one.reason, one.message)
         })
         .collect();
-    if texts.is_empty() { "no operator has looked at it".to_owned() } else { texts.join("; ") }
+    if texts.is_empty() { "the operator has not reconciled it yet".to_owned() } else { texts.join("; ") }
 }
 
-// Appends a record to the Stream of the test and reads it again, with a certificate of the issuer:
-// the way that people and pushers take.
-
-/// A replica of the operator may hear of the Stream a moment later than the one that leads.
+/// The number of attempts to get a certificate. The replica that serves the request may see the
+/// Stream slightly later than the leader.
 const ATTEMPTS: u32 = 5;
 
-/// What the test's Pod brings along.
+/// The credentials of the test Pod.
 #[derive(Clone, Debug, clap::Args)]
 struct Identity {
-    /// A token of the Pod's service account for the issuer.
+    /// File with a service account token for the issuer.
     #[arg(long, default_value = "/var/run/pyramid/token/token", value_name = "FILE")]
     token: PathBuf,
-    /// The directory for its key and certificate; keep it in memory.
+    /// Directory for the test's key and certificate; should be memory-backed.
     #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIRECTORY")]
     identity: PathBuf,
 }
 
 impl Identity {
-    /// Appends and reads. The error says which of it does not work.
-    async fn try_records(&self, client: &Client, namespace: &str) -> Result<(), String> {
-        let (bundle_pem, bootstrap) = known(client, namespace).await?;
+    /// Appends a record and reads it back. The error names the step that failed.
+    async fn check_records(&self, client: &Client, namespace: &str) -> Result<(), String> {
+        let (bundle_pem, bootstrap) = read_bootstrap(client, namespace).await?;
         let mut attempt = 1;
         while let Err(error) = self.issue(&bundle_pem, &bootstrap).await {
             if attempt == ATTEMPTS {
                 return Err(format!("get a certificate: {error}"));
             }
             attempt += 1;
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
         let name = format!("{namespace}/{NAME}");
         let mut writer = self.writer(&bootstrap, &name)?;
-        let offset = append(&mut writer, &name).await.map_err(|why| format!("append: {why}"))?;
-        read(&mut writer, &name, offset).await.map_err(|why| format!("read: {why}"))
+        let offset = append(&mut writer, &name).await.map_err(|cause| format!("append: {cause}"))?;
+        read(&mut writer, &name, offset).await.map_err(|cause| format!("read: {cause}"))
     }
 
     async fn issue(&self, bundle_pem: &str, bootstrap: &Bootstrap) -> Result<(), String> {
@@ -307,11 +306,11 @@ impl Identity {
         issued.map(drop).map_err(|error| error_chain(&error))
     }
 
-    /// The Writer of the Stream.
+    /// Connects to the Writer that hosts `stream`.
     fn writer(&self, bootstrap: &Bootstrap, stream: &str) -> Result<WriterClient<Channel>, String> {
         let writer = bootstrap.writer_of(stream).and_then(|name| bootstrap.writers.get(name));
         let address = writer.and_then(|writer| writer.replicas.first());
-        let address = address.ok_or_else(|| format!("{CONFIG_MAP} has no Writer of {stream}"))?;
+        let address = address.ok_or_else(|| format!("{CONFIG_MAP} lists no Writer for {stream}"))?;
         let tls = Tls::open(&self.identity, Arc::new(SystemClock));
         let tls = tls.map_err(|error| error_chain(&error))?;
         let channel = net::channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address);
@@ -319,8 +318,8 @@ impl Identity {
     }
 }
 
-/// What pushers of the namespace are told: the roots that they believe, and the rest.
-async fn known(client: &Client, namespace: &str) -> Result<(String, Bootstrap), String> {
+/// Reads the trust bundle and the bootstrap configuration that pushers in `namespace` use.
+async fn read_bootstrap(client: &Client, namespace: &str) -> Result<(String, Bootstrap), String> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
     let found = api.get(CONFIG_MAP).await.map_err(|error| said(&error))?;
     let mut data = found.data.unwrap_or_default();
@@ -331,7 +330,7 @@ async fn known(client: &Client, namespace: &str) -> Result<(String, Bootstrap), 
     Ok((bundle_pem, bootstrap))
 }
 
-/// Appends one record. Returns its offset.
+/// Appends one record and returns its offset.
 async fn append(writer: &mut WriterClient<Channel>, name: &str) -> Result<u64, String> {
     let record = Record { value: NAME.into(), ..Record::default() };
     let records = Records::encode(&[record]).map_err(|error| error.to_string())?;
@@ -344,17 +343,17 @@ async fn append(writer: &mut WriterClient<Channel>, name: &str) -> Result<u64, S
         async { writer.append(stream::iter([request])).await?.into_inner().message().await };
     match answer.await {
         Ok(Some(AppendResponse { answer: Some(append_response::Answer::Appended(appended)) })) => {
-            appended.first_offset.ok_or_else(|| "the Writer does not say where".to_owned())
+            appended.first_offset.ok_or_else(|| "the Writer returned no offset".to_owned())
         }
         Ok(Some(AppendResponse { answer: Some(append_response::Answer::Refused(refusal)) })) => {
             Err(refusal.message)
         }
-        Ok(Some(AppendResponse { answer: None }) | None) => Err("no answer".to_owned()),
+        Ok(Some(AppendResponse { answer: None }) | None) => Err("no response".to_owned()),
         Err(status) => Err(Refusal::from_status(&status).message),
     }
 }
 
-/// Reads the record at the offset, which must be the one that was appended.
+/// Checks that the record at `offset` is the one that was appended.
 async fn read(writer: &mut WriterClient<Channel>, name: &str, offset: u64) -> Result<(), String> {
     let request = ReadRequest {
         stream: name.to_owned(),
@@ -366,14 +365,14 @@ async fn read(writer: &mut WriterClient<Channel>, name: &str, offset: u64) -> Re
     while let Some(ReadResponse { item }) = items.message().await.map_err(refused)? {
         match item {
             Some(read_response::Item::Batches(read)) => {
-                let first = read.batches.into_iter().next().ok_or("an empty answer")?;
+                let first = read.batches.into_iter().next().ok_or("empty response")?;
                 let batch = Batch::decode(first).map_err(|error| error.to_string())?;
-                let record = batch.iter().next().ok_or("an empty batch")?;
+                let record = batch.iter().next().ok_or("empty batch")?;
                 let (at, record) = record.map_err(|error| error.to_string())?;
                 if at.get() == offset && record.value == NAME.as_bytes() {
                     return Ok(());
                 }
-                return Err("another record than the one that was appended".to_owned());
+                return Err("the record differs from the one that was appended".to_owned());
             }
             Some(read_response::Item::Refused(refusal)) => return Err(refusal.message),
             Some(
@@ -385,7 +384,7 @@ async fn read(writer: &mut WriterClient<Channel>, name: &str, offset: u64) -> Re
             | None => {}
         }
     }
-    Err("the record is not there".to_owned())
+    Err("the record was not found".to_owned())
 }
 
 #[cfg(test)]
@@ -400,7 +399,7 @@ mod tests {
             "observedGeneration": generation, "lastTransitionTime": "2030-01-01T00:00:00Z"})
     }
 
-    fn of(conditions: &[Value]) -> Value {
+    fn with_conditions(conditions: &[Value]) -> Value {
         json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Stream",
@@ -415,31 +414,31 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_ready_by_what_is_said_of_its_newest_spec() {
-        assert!(is_ready(&read(of(&[condition("Ready", "True", 2, "")]))));
+    fn readiness_requires_the_current_generation() {
+        assert!(is_ready(&read(with_conditions(&[condition("Ready", "True", 2, "")]))));
         for conditions in [
             vec![],
             vec![condition("Ready", "False", 2, "")],
             vec![condition("Ready", "True", 1, "")],
             vec![condition("Programmed", "True", 2, "")],
         ] {
-            assert!(!is_ready(&read(of(&conditions))), "{conditions:?}");
+            assert!(!is_ready(&read(with_conditions(&conditions))), "{conditions:?}");
         }
     }
 
     #[test]
-    fn what_a_stream_waits_for_is_told_in_the_words_of_its_conditions() {
+    fn state_lists_all_conditions() {
         let bound = condition("Bound", "True", 2, "");
         let ready = condition("Ready", "False", 2, "no bucket");
         assert_eq!(
-            state_of(&read(of(&[bound, ready]))),
+            state_of(&read(with_conditions(&[bound, ready]))),
             "Bound=True, reason Because; Ready=False, reason Because: no bucket"
         );
-        assert_eq!(state_of(&read(of(&[]))), "no operator has looked at it");
+        assert_eq!(state_of(&read(with_conditions(&[]))), "the operator has not reconciled it yet");
     }
 
     #[test]
-    fn the_pod_on_trial_asks_for_a_pusher_and_is_a_pod() {
+    fn dry_run_pod_requests_a_pusher() {
         let pod = pod();
         assert_eq!(pod.annotations()["pyramid.dev/append"], NAME);
         assert_eq!(pod.spec.as_ref().unwrap().containers.len(), 1);

@@ -1,19 +1,20 @@
-//! [`Quantity`]: an amount of CPU or memory as Kubernetes writes it, to be compared with another.
+//! Parses Kubernetes resource quantities.
 //!
-//! Digits with at most one point, then one of `n u m k M G T P E`, `Ki Mi Gi Ti Pi Ei`, or a power of
-//! ten such as `e3`. No sign: nothing here can be negative.
+//! A quantity consists of digits with at most one decimal point, followed by one of `n u m k M G T
+//! P E`, one of `Ki Mi Gi Ti Pi Ei`, or an exponent such as `e3`. Signs are not accepted, because
+//! the operator has no use for negative quantities.
 
-/// Digits of a quantity, before and behind the point; API servers write no more.
+/// The maximum number of digits, which is enough for any `u64`.
 const DIGITS_MAX: usize = 18;
-/// Finer than this is rounded up.
+/// The number of billionths in one unit. Finer values are rounded up.
 const NANO: u128 = 1_000_000_000;
 
-/// An amount. Unit: billionths of a CPU or of a byte.
+/// An amount of CPU or memory, in billionths of a CPU or a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Quantity(u128);
 
 impl Quantity {
-    /// Reads what an annotation says; `None`: it is not of this form, or absurdly large.
+    /// Parses a quantity. Returns `None` if it is malformed or too large.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let number_len = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, suffix) = text.split_at_checked(number_len)?;
@@ -23,23 +24,22 @@ impl Quantity {
             return None;
         }
         let mantissa: u128 = digits.parse().ok()?;
-        let (times, by) = scale(suffix)?;
-        let by = by.checked_mul(10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
-        Some(Self(mantissa.checked_mul(times)?.checked_mul(NANO)?.div_ceil(by)))
+        let (multiplier, divisor) = scale(suffix)?;
+        let divisor = divisor.checked_mul(10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
+        Some(Self(mantissa.checked_mul(multiplier)?.checked_mul(NANO)?.div_ceil(divisor)))
     }
 
-    /// Whether it is nothing.
     pub(crate) fn is_zero(self) -> bool {
         self.0 == 0
     }
 
-    /// Whether it is a whole number of bytes.
+    /// Returns whether the quantity has no fractional part.
     pub(crate) fn is_whole(self) -> bool {
         self.0.is_multiple_of(NANO)
     }
 }
 
-/// What a suffix multiplies with and divides by.
+/// Returns the multiplier and the divisor for a suffix.
 fn scale(suffix: &str) -> Option<(u128, u128)> {
     const K: u128 = 1_000;
     const KI: u128 = 1_024;
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_finer_than_a_billionth_is_rounded_up() {
+    fn values_below_a_billionth_are_rounded_up() {
         assert_eq!(Quantity::parse("0.000000001"), Quantity::parse("1n"));
         assert_eq!(Quantity::parse("0.0000000011"), Quantity::parse("2n"));
         assert!(Quantity::parse("0.0000").is_some_and(Quantity::is_zero));
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_byte_is_not_whole() {
+    fn fractional_bytes_are_not_whole() {
         assert!(Quantity::parse("128").is_some_and(Quantity::is_whole));
         assert!(Quantity::parse("1.5k").is_some_and(Quantity::is_whole));
         assert!(!Quantity::parse("128m").is_some_and(Quantity::is_whole));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_does_not_read_is_nothing() {
+    fn malformed_quantities_are_rejected() {
         let digits = "9".repeat(DIGITS_MAX);
         assert!(Quantity::parse(&digits).is_some());
         for text in [

@@ -1,15 +1,15 @@
-//! The Secret of the authority: `pyramid-ca` in the operator's namespace.
+//! The CA Secret, `pyramid-ca` in the operator's namespace.
 //!
-//! | key | holds |
+//! | key | content |
 //! | --- | --- |
-//! | `tls.crt` | the root that signs, PEM; it names the trust domain |
-//! | `tls.key` | its key, PKCS#8 PEM |
-//! | `next.crt`, `previous.crt` | roots that are believed as well, while one is exchanged for another; may be absent |
+//! | `tls.crt` | the signing root in PEM, which names the trust domain |
+//! | `tls.key` | its key in PKCS#8 PEM |
+//! | `next.crt`, `previous.crt` | optional additional trusted roots during a rotation |
 //!
-//! It is made once, by whichever replica comes first, and never deleted or overwritten by the
-//! operator; it has no owner. A read that fails is never taken for a Secret that is not there, and a
-//! Secret that is not there is not made anew while anything of an earlier one is left: a new root
-//! would cut off every holder of a certificate.
+//! The first replica to start creates the Secret. It has no owner, and the operator never deletes
+//! or overwrites it. A failed read is never treated as a missing Secret. A missing Secret is not
+//! recreated while traces of an earlier CA remain, because a new root would lock out every
+//! certificate holder.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,72 +37,72 @@ use crate::pki::{CERTIFICATE, KEY, TLS_TYPE, WRITER_SECRET_SUFFIX};
 use crate::settings::Settings;
 use crate::webhook::ca_bundle::{WEBHOOK, has_root};
 
-/// Name of the Secret.
+/// The name of the CA Secret.
 pub const SECRET: &str = "pyramid-ca";
-/// Roots that are believed beside the signing one.
+/// The keys of the roots that are trusted in addition to the signing root.
 const OTHER_ROOTS: [&str; 2] = ["next.crt", "previous.crt"];
-/// Tells trust domains of clusters with the same domain apart. Unit: bytes, two digits each.
+/// The length of the random suffix that distinguishes clusters with the same DNS domain.
 const SUFFIX_BYTES: usize = 4;
 
-/// Why there is no authority.
+/// An error while loading or creating the CA.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Goes away by itself, or the operator's rights are wrong.
-    #[error("{action}: {said}")]
+    /// An API request failed. This is transient unless the operator lacks a permission.
+    #[error("{action}: {message}")]
     Api {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// What the API server said.
-        said: String,
+        /// The message from the API server.
+        message: String,
     },
-    /// Somebody has to restore the Secret.
+    /// The Secret was deleted and must be restored.
     #[error(
-        "the Secret {SECRET} is gone, but {evidence} holds what its authority made; restore \
-         {SECRET} from a copy. To begin with a new authority that no running program believes, \
-         remove {evidence} first: {removal}"
+        "the Secret {SECRET} is missing, but {evidence} still holds a certificate from its CA; \
+         restore {SECRET} from a backup. To start over with a new CA, which no running program \
+         will trust, remove {evidence} first: {removal}"
     )]
     Gone {
-        /// What is left of it.
+        /// The object that shows that a CA existed.
         evidence: String,
-        /// The commands that remove it.
+        /// The commands that remove that object.
         removal: String,
     },
-    /// Somebody has to restore the Secret.
-    #[error("the Secret {SECRET}")]
+    /// The key or certificate is invalid, and the Secret must be restored.
+    #[error("load the Secret {SECRET}")]
     Damaged(#[source] Damaged),
-    /// Somebody has to restore the Secret.
-    #[error("the Secret {SECRET} has no {key}; restore it from a copy")]
+    /// A key is missing, and the Secret must be restored.
+    #[error("the Secret {SECRET} has no {key}; restore it from a backup")]
     Incomplete {
-        /// What is missing, or is no text.
+        /// The key that is missing or is not UTF-8.
         key: &'static str,
     },
-    /// Somebody has to mend the Secret.
-    #[error("a root in the Secret {SECRET}")]
+    /// One of the additional roots is invalid and must be fixed.
+    #[error("invalid trust bundle in the Secret {SECRET}")]
     Bundle(#[source] bundle::Error),
-    /// Somebody has to change the settings back.
+    /// The trust domain in the settings was changed and must be reverted.
     #[error(
-        "the settings say trustDomain {wanted:?} and the Secret {SECRET} is of {found:?}; it cannot \
-         be changed, set it back"
+        "trustDomain is set to {configured:?} but the Secret {SECRET} has {found:?}; the trust \
+         domain cannot be changed, revert the setting"
     )]
     TrustDomain {
-        /// In the settings.
-        wanted: String,
-        /// In the root.
+        /// The trust domain in the settings.
+        configured: String,
+        /// The trust domain in the root certificate.
         found: String,
     },
-    /// The settings are not good.
-    #[error("make an authority")]
-    Make(#[source] authority::Error),
+    /// The CA could not be generated from the settings.
+    #[error("generate the CA")]
+    Generate(#[source] authority::Error),
 }
 
 impl Error {
     fn api(action: &'static str) -> impl FnOnce(kube::Error) -> Self {
-        move |error| Self::Api { action, said: said(&error) }
+        move |error| Self::Api { action, message: said(&error) }
     }
 }
 
 impl Trust {
-    /// An authority that is the only one believed.
+    /// Creates a `Trust` in which `authority` is the only root.
     #[must_use]
     pub fn of(authority: Authority) -> Self {
         let bundle_pem = authority.bundle_pem().to_owned();
@@ -110,7 +110,7 @@ impl Trust {
         Self { authority, bundle_pem, trust_domain }
     }
 
-    /// What the Secret says.
+    /// Parses the CA Secret.
     fn read(secret: &Secret, settings: &Settings) -> Result<Self, Error> {
         let text = |key: &'static str| {
             let value = secret.data.as_ref().and_then(|data| data.get(key));
@@ -126,15 +126,15 @@ impl Trust {
         }
         let bundle_pem = bundle::join(&roots).map_err(Error::Bundle)?;
         let found = authority.trust_domain();
-        if let Some(wanted) = &settings.trust_domain
-            && wanted != found
+        if let Some(configured) = &settings.trust_domain
+            && configured != found
         {
-            return Err(Error::TrustDomain { wanted: wanted.clone(), found: found.to_owned() });
+            return Err(Error::TrustDomain { configured: configured.clone(), found: found.to_owned() });
         }
         Ok(Self { bundle_pem, ..Self::of(authority) })
     }
 
-    /// Whether both sign with the same root and believe the same ones.
+    /// Returns whether both have the same signing root and the same trust bundle.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.authority.bundle_pem() == other.authority.bundle_pem()
@@ -142,7 +142,7 @@ impl Trust {
     }
 }
 
-/// Reads the authority, or makes the first one.
+/// Loads the CA from its Secret, or creates it in a new installation.
 ///
 /// # Errors
 ///
@@ -161,8 +161,9 @@ pub async fn load_or_create(
         let trust = Trust::read(&secret, settings)?;
         if let Some(valid_from) = trust.authority.valid_from(clock) {
             tracing::warn!(
-                "the authority in the Secret {SECRET} was made while the clock was more than a year \
-                 ahead: the API server refuses the webhook until {valid_from}; rotate to a new root"
+                "the CA in the Secret {SECRET} was created while the clock was more than a year \
+                 ahead, so the API server will reject the webhook until {valid_from}; rotate to a \
+                 new root"
             );
         }
         return Ok(trust);
@@ -172,14 +173,14 @@ pub async fn load_or_create(
     }
     let trust_domain = new_trust_domain(settings, entropy);
     let life = Duration::from_secs(settings.pki.root_life_seconds.into());
-    let authority = Authority::generate(&trust_domain, life, clock).map_err(Error::Make)?;
+    let authority = Authority::generate(&trust_domain, life, clock).map_err(Error::Generate)?;
     let params = PostParams { field_manager: Some(MANAGER.to_owned()), ..PostParams::default() };
     match secrets.create(&params, &secret_of(&authority)).await {
         Ok(_) => {
-            tracing::info!(trust_domain, "a new authority is in the Secret {SECRET}; keep a copy");
+            tracing::info!(trust_domain, "created a new CA in the Secret {SECRET}; back it up");
             Ok(Trust::of(authority))
         }
-        // Another replica was faster: its authority counts.
+        // Another replica won the race, so use its CA.
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
             let secret = secrets.get(SECRET).await.map_err(Error::api(action))?;
             Trust::read(&secret, settings)
@@ -212,45 +213,45 @@ fn secret_of(authority: &Authority) -> Secret {
     Secret { metadata, type_, data: Some(data.into()), ..Secret::default() }
 }
 
-/// What is left of an authority before.
+/// An object left over from an earlier CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Evidence {
-    /// Where it is.
+    /// A description of the object.
     place: String,
-    /// How a person removes it.
+    /// Instructions for removing the object.
     removal: String,
 }
 
-/// Something that an authority before made: its certificates in Writers' Secrets, or its root in the
-/// webhook's configuration.
+/// Searches for traces of an earlier CA: a Writer's TLS Secret, or a root in the webhook
+/// configuration.
 async fn evidence(
     client: &Client,
     namespace: &str,
     settings: &Settings,
 ) -> Result<Option<Evidence>, Error> {
-    if let Some(evidence) = writers_certificate(client, namespace, settings).await? {
+    if let Some(evidence) = find_writer_secret(client, namespace, settings).await? {
         return Ok(Some(evidence));
     }
     let webhooks: Api<MutatingWebhookConfiguration> = Api::all(client.clone());
     let configuration = webhooks
         .get_opt(WEBHOOK)
         .await
-        .map_err(Error::api("look whether the webhook has a root already"))?;
+        .map_err(Error::api("check the webhook for an existing CA bundle"))?;
     Ok(root_in(configuration.as_ref()))
 }
 
-/// The first Secret with a Writer's certificate. Each is read by its name: the operator has no right to
-/// list Secrets.
-async fn writers_certificate(
+/// Finds a Secret with a Writer's certificate. Secrets are read by name because the operator has no
+/// permission to list them.
+async fn find_writer_secret(
     client: &Client,
     namespace: &str,
     settings: &Settings,
 ) -> Result<Option<Evidence>, Error> {
-    let action = "look whether Writers have certificates already";
+    let action = "check for existing Writer certificates";
     let writers = Api::<Writer>::all(client.clone()).list_metadata(&ListParams::default()).await;
     let writers = match writers {
         Ok(writers) => writers.items,
-        // The kinds are not installed yet.
+        // The CRDs are not installed yet.
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         Err(error) => return Err(Error::api(action)(error)),
     };
@@ -271,7 +272,7 @@ async fn writers_certificate(
     Ok(None)
 }
 
-/// Tells whether the webhook's configuration has a root.
+/// Returns evidence if the webhook configuration already has a CA bundle.
 fn root_in(configuration: Option<&MutatingWebhookConfiguration>) -> Option<Evidence> {
     let webhooks = configuration.and_then(|it| it.webhooks.as_deref()).unwrap_or_default();
     let at = webhooks.iter().position(has_root)?;
@@ -285,7 +286,7 @@ fn root_in(configuration: Option<&MutatingWebhookConfiguration>) -> Option<Evide
     })
 }
 
-/// Tells every change of the Secret, until `shutdown`. What cannot be used changes nothing.
+/// Publishes every change of the Secret to `trust` until `shutdown`. Invalid content is ignored.
 pub async fn watch(
     client: Client,
     namespace: String,
@@ -294,8 +295,8 @@ pub async fn watch(
     shutdown: CancellationToken,
 ) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
-    let only_it = pages().fields(&format!("metadata.name={SECRET}"));
-    let events = watcher(secrets, only_it).default_backoff();
+    let by_name = pages().fields(&format!("metadata.name={SECRET}"));
+    let events = watcher(secrets, by_name).default_backoff();
     let mut events = std::pin::pin!(events);
     loop {
         let event = tokio::select! {
@@ -305,20 +306,20 @@ pub async fn watch(
         };
         match event {
             Ok(Some(watcher::Event::Apply(secret) | watcher::Event::InitApply(secret))) => {
-                take(&secret, &settings, &trust);
+                apply_update(&secret, &settings, &trust);
             }
             Ok(Some(watcher::Event::Delete(_))) => tracing::error!(
-                "the Secret {SECRET} was deleted; this operator goes on with what it has in memory \
-                 and a new one cannot start, restore it from a copy"
+                "the Secret {SECRET} was deleted; this replica continues with the CA in memory, \
+                 but new replicas cannot start; restore it from a backup"
             ),
             Ok(Some(watcher::Event::Init | watcher::Event::InitDone)) => {}
             Ok(None) => return,
-            Err(error) => tracing::debug!(%error, "the watch of {SECRET} begins again"),
+            Err(error) => tracing::debug!(%error, "watch of {SECRET} failed, retrying"),
         }
     }
 }
 
-fn take(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<Trust>>) {
+fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<Trust>>) {
     match Trust::read(secret, settings) {
         Ok(new) => {
             let is_new = trust.send_if_modified(|current| {
@@ -329,10 +330,10 @@ fn take(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<Trust>>)
                 is_new
             });
             if is_new {
-                tracing::info!("the Secret {SECRET} has changed and is in use");
+                tracing::info!("reloaded the CA from the Secret {SECRET}");
             }
         }
-        Err(error) => tracing::error!("the authority in use is kept: {}", error_chain(&error)),
+        Err(error) => tracing::error!("CA reload failed, keeping the current CA: {}", error_chain(&error)),
     }
 }
 
@@ -349,7 +350,7 @@ mod tests {
         Authority::generate("test.local", 100 * DAY, &SystemClock).unwrap()
     }
 
-    /// With a trust domain, if it has a name.
+    /// Returns settings with the given trust domain, or with none if it is empty.
     fn settings(trust_domain: &str) -> Settings {
         let trust_domain = Some(trust_domain.to_owned()).filter(|name| !name.is_empty());
         Settings { trust_domain, ..Settings::for_tests() }
@@ -365,11 +366,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_what_is_read() {
-        let made = Trust::of(authority());
-        let secret = secret_of(&made.authority);
-        assert!(Trust::read(&secret, &settings("")).unwrap().is_same(&made));
-        // A root is no part of any object that may go: nothing owns it.
+    fn secret_round_trips() {
+        let generated = Trust::of(authority());
+        let secret = secret_of(&generated.authority);
+        assert!(Trust::read(&secret, &settings("")).unwrap().is_same(&generated));
+        // The Secret has no owner, so garbage collection never deletes it.
         let labels = [
             ("app.kubernetes.io/managed-by", "pyramid-operator"),
             ("app.kubernetes.io/part-of", "pyramid"),
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_trust_domain_is_the_clusters_with_a_suffix_unless_the_settings_name_one() {
+    fn default_trust_domain_is_cluster_domain_with_suffix() {
         let entropy = || SeededEntropy::new(7);
         let mut suffix = [0; 4];
         entropy().fill(&mut suffix);
@@ -394,18 +395,18 @@ mod tests {
     }
 
     #[test]
-    fn the_trust_domain_of_the_settings_must_be_the_roots() {
+    fn configured_trust_domain_must_match_the_root() {
         let secret = secret_of(&authority());
         for same in ["", "test.local"] {
             assert_eq!(read(&secret, &settings(same)), Ok("test.local".to_owned()));
         }
-        let other = "the settings say trustDomain \"other.example\" and the Secret pyramid-ca is of \
-                     \"test.local\"; it cannot be changed, set it back";
+        let other = "trustDomain is set to \"other.example\" but the Secret pyramid-ca has \
+             \"test.local\"; the trust domain cannot be changed, revert the setting";
         assert_eq!(read(&secret, &settings("other.example")), Err(other.to_owned()));
     }
 
     #[test]
-    fn a_secret_that_is_not_whole_says_what_to_restore() {
+    fn incomplete_secret_error_names_the_missing_key() {
         let good = secret_of(&authority());
         assert!(read(&good, &settings("")).is_ok());
         for key in ["tls.crt", "tls.key"] {
@@ -413,19 +414,19 @@ mod tests {
             data(&mut without).remove(key);
             let mut binary = good.clone();
             data(&mut binary).insert(key.to_owned(), ByteString(vec![0xff]));
-            let text = format!("the Secret pyramid-ca has no {key}; restore it from a copy");
+            let text = format!("the Secret pyramid-ca has no {key}; restore it from a backup");
             for secret in [without, binary] {
                 assert_eq!(read(&secret, &settings("")), Err(text.clone()));
             }
             let mut junk = good.clone();
             data(&mut junk).insert(key.to_owned(), ByteString(b"junk".to_vec()));
             let error = read(&junk, &settings("")).unwrap_err();
-            assert!(error.contains("restore it from a copy"), "{key}: {error}");
+            assert!(error.contains("restore it from a backup"), "{key}: {error}");
         }
     }
 
     #[test]
-    fn a_webhooks_root_tells_that_there_was_an_authority() {
+    fn webhook_ca_bundle_is_evidence_of_an_earlier_ca() {
         let configuration = |bundles: &[Option<&str>]| {
             let webhook = |pem: &Option<&str>| {
                 let ca_bundle = pem.map(|pem| ByteString(pem.as_bytes().to_vec()));
@@ -436,7 +437,7 @@ mod tests {
             let webhooks = Some(bundles.iter().map(webhook).collect());
             MutatingWebhookConfiguration { webhooks, ..MutatingWebhookConfiguration::default() }
         };
-        // The chart's configuration is there before the operator.
+        // The chart creates the configuration before the operator starts.
         let none = [MutatingWebhookConfiguration::default(), configuration(&[None, Some("")])];
         assert_eq!(root_in(None), None);
         assert_eq!(none.iter().find_map(|it| root_in(Some(it))), None);
@@ -450,16 +451,16 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_is_gone_says_what_to_restore_or_which_command_to_run() {
+    fn deleted_ca_error_explains_recovery() {
         let error = Error::Gone { evidence: "X".to_owned(), removal: "`remove X`".to_owned() };
-        let expected = "the Secret pyramid-ca is gone, but X holds what its authority made; restore \
-                        pyramid-ca from a copy. To begin with a new authority that no running program \
-                        believes, remove X first: `remove X`";
+        let expected = "the Secret pyramid-ca is missing, but X still holds a certificate from its CA; \
+             restore pyramid-ca from a backup. To start over with a new CA, which no running \
+             program will trust, remove X first: `remove X`";
         assert_eq!(error.to_string(), expected);
     }
 
     #[test]
-    fn roots_that_are_exchanged_are_believed_as_well() {
+    fn rotation_roots_are_trusted() {
         let (old, new) = (authority(), authority());
         let mut secret = secret_of(&new);
         let settings = Settings::for_tests();
@@ -478,15 +479,15 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_changes_nothing() {
+    fn invalid_secret_update_is_ignored() {
         let (old, new) = (authority(), authority());
         let settings = Settings::for_tests();
         let (sender, mut trust) = watch::channel(Arc::new(Trust::of(old)));
-        take(&secret_of(&new), &settings, &sender);
+        apply_update(&secret_of(&new), &settings, &sender);
         assert!(trust.has_changed().unwrap());
         assert_eq!(trust.borrow_and_update().authority.bundle_pem(), new.bundle_pem());
-        take(&secret_of(&new), &settings, &sender);
-        take(&Secret::default(), &settings, &sender);
+        apply_update(&secret_of(&new), &settings, &sender);
+        apply_update(&Secret::default(), &settings, &sender);
         assert!(!trust.has_changed().unwrap());
     }
 }

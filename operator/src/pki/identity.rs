@@ -1,7 +1,8 @@
-//! The certificate of the operator itself: shown by webhook and issuer, and to Writers.
+//! The operator's own certificate, which the webhook, the issuer and the Writer client present.
 //!
-//! Each replica makes its own, into a directory in memory, at its start, after half of its life, when
-//! the clock is set back to before it is valid, and when the authority changes.
+//! Each replica issues its own into a memory-backed directory. It does so at startup, after half of
+//! the lifetime, when the clock moves back to before the start of validity, and when the CA
+//! changes.
 
 use std::io;
 use std::path::Path;
@@ -19,48 +20,48 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Trust;
 use crate::settings::Settings;
 
-/// Name of the Service of webhook and issuer.
+/// The name of the Service for the webhook and the issuer.
 pub(crate) const SERVICE: &str = "pyramid-operator";
-/// The wall clock is compared with the certificate this often; it may jump.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// The interval between renewal checks. Polling is used because the wall clock may jump.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why there is no certificate.
+/// An error while issuing the operator's certificate.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The settings are not good.
-    #[error("the trust domain is no part of an identity")]
+    /// The configured trust domain is invalid.
+    #[error("the trust domain is not valid in a SPIFFE ID")]
     Identity(#[source] ParseSpiffeIdError),
-    /// See what the authority says.
-    #[error("make the operator's own certificate")]
+    /// The CA could not issue the certificate.
+    #[error("issue the operator's certificate")]
     Issue(#[source] authority::Error),
-    /// Look at the mount.
-    #[error("write the operator's own certificate to --identity")]
+    /// The directory is not writable. Check the volume mount.
+    #[error("write the operator's certificate to --identity")]
     Write(#[source] io::Error),
-    /// What was just written cannot be used: a clock or a bundle is wrong.
-    #[error("use the operator's own certificate")]
-    Use(#[source] pyramid_tls::Error),
+    /// The new certificate is unusable, which points to a wrong clock or bundle.
+    #[error("load the operator's certificate")]
+    Load(#[source] pyramid_tls::Error),
 }
 
-/// Where it lies and where its holder is reached.
+/// The directory for the certificate and the namespace for its DNS names.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct Location<'a> {
     pub(crate) directory: &'a Path,
     pub(crate) namespace: &'a str,
 }
 
-/// Makes a certificate and opens it. Blocks for the time of three small files.
+/// Issues a certificate and loads it. Blocks while writing and reading three small files.
 pub(crate) fn open(
-    place: Place<'_>,
+    location: Location<'_>,
     trust: &Trust,
     settings: &Settings,
     clock: Arc<dyn Clock>,
 ) -> Result<Tls, Error> {
-    write(place, trust, settings, &*clock)?;
-    Tls::open(place.directory, clock).map_err(Error::Use)
+    write(location, trust, settings, &*clock)?;
+    Tls::open(location.directory, clock).map_err(Error::Load)
 }
 
 fn write(
-    Place { directory, namespace }: Place<'_>,
+    Location { directory, namespace }: Location<'_>,
     trust: &Trust,
     settings: &Settings,
     clock: &dyn Clock,
@@ -77,8 +78,8 @@ fn write(
     write_directory(directory, &issued, &trust.bundle_pem).map_err(Error::Write)
 }
 
-/// Keeps the certificate fresh until `shutdown`.
-pub(crate) async fn keep(
+/// Renews the certificate whenever necessary, until `shutdown`.
+pub(crate) async fn renew_periodically(
     tls: Tls,
     namespace: String,
     mut trust: watch::Receiver<Arc<Trust>>,
@@ -91,7 +92,7 @@ pub(crate) async fn keep(
             biased;
             () = shutdown.cancelled() => return,
             changed = trust.changed() => if changed.is_ok() { true } else { return },
-            () = sleep(LOOK_EVERY) => false,
+            () = sleep(CHECK_INTERVAL) => false,
         };
         let validity = tls.status().validity();
         if !is_changed && !validity.is_due(validity.renewal_ms(), clock.wall_ms()) {
@@ -99,13 +100,13 @@ pub(crate) async fn keep(
         }
         let current = Arc::clone(&trust.borrow_and_update());
         if let Err(error) = renew(&tls, &namespace, current, settings.clone(), &clock).await {
-            // Tried again at the next look, long before the certificate ends.
+            // Retry at the next check, long before the certificate expires.
             trust.mark_changed();
-            tracing::error!("the operator's certificate is not renewed: {}", error_chain(&error));
+            tracing::error!("renewing the operator's certificate failed, retrying: {}", error_chain(&error));
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
-                () = sleep(LOOK_EVERY) => {}
+                () = sleep(CHECK_INTERVAL) => {}
             }
         }
     }
@@ -121,13 +122,13 @@ async fn renew(
     let (directory, namespace) = (tls.directory().to_owned(), namespace.to_owned());
     let clock = Arc::clone(clock);
     tokio::task::spawn_blocking(move || {
-        let place = Place { directory: &directory, namespace: &namespace };
-        write(place, &trust, &settings, &*clock)
+        let location = Location { directory: &directory, namespace: &namespace };
+        write(location, &trust, &settings, &*clock)
     })
     .await
     .expect("writing a directory does not panic")?;
-    tls.reload().await.map_err(Error::Use)?;
-    tracing::info!(serial = tls.status().serial, "the operator's certificate is renewed");
+    tls.reload().await.map_err(Error::Load)?;
+    tracing::info!(serial = tls.status().serial, "renewed the operator's certificate");
     Ok(())
 }
 
@@ -153,16 +154,16 @@ mod tests {
         }
     }
 
-    struct World {
+    struct Fixture {
         clock: Arc<TestClock>,
-        folder: TempDir,
+        directory: TempDir,
         settings: Settings,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
             let clock = Arc::new(TestClock(AtomicU64::new(NOW_MS)));
-            Self { clock, folder: TempDir::new().unwrap(), settings: Settings::for_tests() }
+            Self { clock, directory: TempDir::new().unwrap(), settings: Settings::for_tests() }
         }
 
         fn authority(&self) -> Authority {
@@ -170,19 +171,19 @@ mod tests {
         }
 
         fn open(&self, trust: &Trust) -> Tls {
-            let place = Place { directory: self.folder.path(), namespace: "pyramid-system" };
-            open(place, trust, &self.settings, self.clock.clone()).unwrap()
+            let location = Location { directory: self.directory.path(), namespace: "pyramid-system" };
+            open(location, trust, &self.settings, self.clock.clone()).unwrap()
         }
     }
 
     #[test]
-    fn the_certificate_is_the_operators_and_names_its_service() {
-        let world = World::new();
-        let trust = Trust::of(world.authority());
-        let tls = world.open(&trust);
-        let read = |name: &str| std::fs::read(world.folder.path().join(name)).unwrap();
+    fn certificate_names_the_operator_and_its_service() {
+        let fixture = Fixture::new();
+        let trust = Trust::of(fixture.authority());
+        let tls = fixture.open(&trust);
+        let read = |name: &str| std::fs::read(fixture.directory.path().join(name)).unwrap();
         let leaf =
-            trust.authority.recognize(&read("tls.key"), &read("tls.crt"), &*world.clock).unwrap();
+            trust.authority.recognize(&read("tls.key"), &read("tls.crt"), &*fixture.clock).unwrap();
         let expected = authority::Recognized {
             identity: SpiffeId::operator("test.local").unwrap(),
             dns_names: vec![
@@ -207,31 +208,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn time_a_clock_set_back_and_a_new_root_renew_it() {
-        let world = World::new();
-        let old = Trust::of(world.authority());
-        let tls = world.open(&old);
+    async fn renews_on_schedule_clock_change_and_new_root() {
+        let fixture = Fixture::new();
+        let old = Trust::of(fixture.authority());
+        let tls = fixture.open(&old);
         let first = tls.status().serial;
         let old_root = old.bundle_pem.clone();
         let (sender, trust) = watch::channel(Arc::new(old));
         let mut tasks = JoinSet::new();
         let shutdown = CancellationToken::new();
-        let clock: Arc<dyn Clock> = world.clock.clone();
+        let clock: Arc<dyn Clock> = fixture.clock.clone();
         let namespace = "pyramid-system".to_owned();
-        let keeping =
-            keep(tls.clone(), namespace, trust, world.settings.clone(), clock, shutdown.clone());
-        tasks.spawn(keeping);
-        sleep(100 * LOOK_EVERY).await;
+        let renewing =
+            renew_periodically(tls.clone(), namespace, trust, fixture.settings.clone(), clock, shutdown.clone());
+        tasks.spawn(renewing);
+        sleep(100 * CHECK_INTERVAL).await;
         assert_eq!(tls.status().serial, first);
 
-        world.clock.0.fetch_add(43_200_000, Ordering::Relaxed);
+        fixture.clock.0.fetch_add(43_200_000, Ordering::Relaxed);
         let second = serial_other_than(&tls, &first).await;
 
-        // The clock was ahead by these twelve hours.
-        world.clock.0.fetch_sub(43_200_000, Ordering::Relaxed);
+        // Simulate correcting a clock that was twelve hours ahead.
+        fixture.clock.0.fetch_sub(43_200_000, Ordering::Relaxed);
         let second = serial_other_than(&tls, &second).await;
 
-        let new = Trust::of(world.authority());
+        let new = Trust::of(fixture.authority());
         let both = bundle::join(&[&old_root, &new.bundle_pem]).unwrap();
         sender.send_replace(Arc::new(Trust { bundle_pem: both.clone(), ..new }));
         serial_other_than(&tls, &second).await;

@@ -1,12 +1,12 @@
-//! Tokens for certificates: the service `Issuer`.
+//! The `Issuer` service, which exchanges service account tokens for certificates.
 //!
-//! The caller shows a token of its service account and a certificate request. The API server says
-//! whose token it is, the cluster says whether that pod is there, and the certificate names the
-//! service account and the uid of its namespace; names in the request are ignored. Who has no pod that asks for Pyramid gets one
-//! too, a short one, if the access list of some Stream or Subscription names its service account:
-//! that is how people get in.
+//! The caller sends a token and a certificate signing request (CSR). The issuer has the API server
+//! review the token and checks that the token's Pod still exists. The certificate names the service
+//! account and the UID of its namespace; names in the CSR are ignored. A caller without a Pod that
+//! requests a pusher gets a short-lived certificate if the access list of any Stream or
+//! Subscription includes its service account. This is how human users authenticate.
 //!
-//! Any replica answers, no leader is needed. Tokens and requests are in no log line.
+//! Every replica serves requests, so no leader is needed. Tokens and CSRs are never logged.
 
 mod access;
 mod holder;
@@ -48,111 +48,113 @@ use crate::settings::Pki;
 
 pub use self::access::{Access, Watch};
 
-/// A token and a certificate request; ours have some kilobytes. Unit: bytes.
+/// The size limit of a request. A token and a CSR normally take a few kilobytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// Complete requests that are looked at at once; the API server is asked twice for each. One more is
-/// refused, or ends the oldest of an address that has more of them than its own.
+/// The number of complete requests that are processed concurrently; each causes two API requests. A
+/// request above the limit is refused, or evicts the oldest request of an address that has more in
+/// flight.
 const REQUESTS_MAX: usize = 64;
-/// Connections at once. Pushers ask once and close theirs.
+/// The connection limit. Pushers send one request and then disconnect.
 const CONNECTIONS_MAX: usize = 1024;
-/// Calls that one connection may have at once.
+/// The limit of concurrent calls per connection.
 const CALLS_PER_CONNECTION_MAX: u32 = 16;
-/// Received bytes of one connection that are not read yet: one request.
+/// The HTTP/2 flow control window of a connection, which fits one request.
 const WINDOW_BYTES: u32 = 64 << 10;
-/// The API server must have answered by then.
+/// The timeout of each request to the API server.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a caller is told to wait when it was not its fault. Unit: milliseconds.
+/// The retry delay returned for failures that the caller did not cause.
 const RETRY_AFTER_MS: u32 = 2_000;
 
-/// Why there is no certificate. Its text goes to the caller, who often is a person.
+/// The reason why no certificate was issued. The text is returned to the caller, often a human
+/// user.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The caller gets another token.
+    /// The token is invalid, and the caller needs a new one.
     #[error(
-        "the token is refused: {why}; use a token with the audience {ISSUER_AUDIENCE}, such as \
-         `kubectl create token <service account> --audience {ISSUER_AUDIENCE}` makes"
+        "invalid token: {reason}; use a token with the audience {ISSUER_AUDIENCE}, for example \
+         from `kubectl create token <service account> --audience {ISSUER_AUDIENCE}`"
     )]
     Token {
-        /// What is wrong with it.
-        why: String,
-        /// As it is counted.
-        flaw: Issue,
+        /// What is wrong with the token.
+        reason: String,
+        /// The outcome to record in the metrics.
+        outcome: Issue,
     },
-    /// The pod of the token has gone.
-    #[error("the pod {namespace}/{pod} of this token does not exist any more")]
+    /// The token's Pod no longer exists.
+    #[error("the pod {namespace}/{pod} that this token is bound to no longer exists")]
     PodGone {
-        /// Of the pod.
+        /// The namespace of the Pod.
         namespace: String,
-        /// Its name.
+        /// The name of the Pod.
         pod: String,
-        /// Another has its name.
+        /// Whether another Pod now has the same name.
         is_replaced: bool,
     },
-    /// The pod of the token has ended.
-    #[error("the pod {namespace}/{pod} of this token has finished")]
+    /// The token's Pod has finished.
+    #[error("the pod {namespace}/{pod} that this token is bound to has finished")]
     PodFinished {
-        /// Of the pod.
+        /// The namespace of the Pod.
         namespace: String,
-        /// Its name.
+        /// The name of the Pod.
         pod: String,
     },
-    /// Whoever decides about a Stream names the account, or the pod gets an annotation.
+    /// The service account is in no access list, and its Pod does not request a pusher.
     #[error(
-        "no Stream or Subscription names the service account {namespace}/{account}; add it to \
-         spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
+        "no Stream or Subscription grants access to service account {namespace}/{account}; add it \
+         to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
          pyramid.dev/subscriptions or pyramid.dev/append"
     )]
-    NotNamed {
-        /// Of the account.
+    NotAuthorized {
+        /// The namespace of the service account.
         namespace: String,
-        /// Its name.
+        /// The name of the service account.
         account: String,
     },
-    /// The caller makes another request.
+    /// The CSR is invalid.
     #[error("{0}")]
     Request(authority::Error),
-    /// The caller sends the whole request.
+    /// The request was too large or did not arrive in time.
     #[error(
         "no complete request of at most {} KiB arrived within {} s; send it again",
         REQUEST_BYTES_MAX >> 10,
-        ARRIVAL_TIMEOUT.as_secs()
+        RECEIVE_TIMEOUT.as_secs()
     )]
     Incomplete,
-    /// The caller waits.
-    #[error("too many requests for certificates; wait a moment")]
+    /// The caller is rate-limited.
+    #[error("too many certificate requests; retry later")]
     Limited {
-        /// For how long.
+        /// How long the caller should wait.
         after: Duration,
     },
-    /// The caller tries again.
-    #[error("the API server did not answer about {what}; try again")]
+    /// A request to the API server failed. The caller should retry.
+    #[error("the API server request for {what} failed; try again")]
     Api {
-        /// Which question.
+        /// The object that was requested.
         what: &'static str,
-        /// What it said, if it said something.
+        /// The error from the API server, or `None` after a timeout.
         source: Option<kube::Error>,
     },
-    /// Somebody looks after the authority.
-    #[error("the authority cannot issue: {0}")]
+    /// The CA cannot issue certificates and needs an administrator's attention.
+    #[error("the CA cannot issue certificates: {0}")]
     Authority(authority::Error),
-    /// The operator has just started.
+    /// The access lists have not been synced since startup.
     #[error("the operator has not read the access lists yet; try again")]
     NotReady,
 }
 
 impl Error {
-    /// Others need the place of the request.
-    fn crowded() -> Self {
+    /// Returns the error for a request that was shed to free capacity for others.
+    fn overloaded() -> Self {
         Self::Limited { after: Duration::from_millis(RETRY_AFTER_MS.into()) }
     }
 
     fn result(&self) -> Issue {
         match self {
-            Self::Token { flaw, .. } => *flaw,
+            Self::Token { outcome, .. } => *outcome,
             Self::PodGone { is_replaced: false, .. } => Issue::PodGone,
             Self::PodGone { is_replaced: true, .. } => Issue::PodReplaced,
             Self::PodFinished { .. } => Issue::PodFinished,
-            Self::NotNamed { .. } => Issue::NotNamed,
+            Self::NotAuthorized { .. } => Issue::NotAuthorized,
             Self::Request(_) | Self::Incomplete => Issue::BadRequest,
             Self::Limited { .. } => Issue::Limited,
             Self::Api { .. } => Issue::ApiServer,
@@ -167,10 +169,10 @@ impl Error {
             Self::Token { .. }
             | Self::PodGone { .. }
             | Self::PodFinished { .. }
-            | Self::NotNamed { .. } => Refusal::new(Reason::Denied, text),
+            | Self::NotAuthorized { .. } => Refusal::new(Reason::Denied, text),
             Self::Request(_) | Self::Incomplete => Refusal::new(Reason::Invalid, text),
             Self::Limited { after } => {
-                // Upwards: 0 would say that there is nothing to wait for.
+                // Round up, because 0 would mean that there is no need to wait.
                 let after_ms = after.as_nanos().div_ceil(1_000_000);
                 let after_ms = u32::try_from(after_ms).unwrap_or(u32::MAX);
                 Refusal::new(Reason::ResourceExhausted, text).with_retry_after_ms(after_ms)
@@ -182,111 +184,111 @@ impl Error {
     }
 }
 
-/// Answers requests.
+/// The dependencies of the issuer service.
 pub struct Issuer {
-    /// Reviews tokens and looks at pods.
+    /// The client for token reviews and Pod lookups.
     pub client: Client,
-    /// Who signs, and whom everybody believes.
+    /// The signing CA and the current trust bundle.
     pub trust: watch::Receiver<Arc<Trust>>,
-    /// Who is named.
+    /// The access lists of all Streams and Subscriptions.
     pub access: Access,
-    /// How long certificates live.
-    pub lives: Pki,
-    /// The time of certificates.
+    /// The certificate lifetimes.
+    pub lifetimes: Pki,
+    /// The clock for certificate validity.
     pub clock: Arc<dyn Clock>,
-    /// Counts what became of requests.
+    /// Records the outcome of each request.
     pub metrics: Metrics,
 }
 
-/// Serves until `shutdown`; then requests under way are answered.
+/// Serves the issuer until `shutdown`, then finishes the requests in flight.
 ///
 /// # Errors
 ///
-/// The listener is broken.
+/// Fails if the listener fails.
 pub async fn serve(
     accept: impl Accept,
     issuer: Issuer,
     shutdown: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     let metrics = issuer.metrics.clone();
-    let (limit, requests) = (Limit::default(), FairLimit::new(REQUESTS_MAX));
-    let service = IssuerServer::new(Served { issuer, limit, requests });
+    let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
+    let service = IssuerServer::new(IssuerService { issuer, limit, requests });
     let incoming = net::incoming_limited(accept, Age::default(), CONNECTIONS_MAX);
     net::server()
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
-        .add_service(Arrival::new(service, metrics))
+        .add_service(BufferRequests::new(service, metrics))
         .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned())
         .await
 }
 
-struct Served {
+struct IssuerService {
     issuer: Issuer,
-    limit: Limit,
+    limit: RateLimiter,
     requests: FairLimit,
 }
 
 #[tonic::async_trait]
-impl issuer_server::Issuer for Served {
+impl issuer_server::Issuer for IssuerService {
     async fn issue(
         &self,
         request: tonic::Request<IssueRequest>,
     ) -> Result<tonic::Response<IssueResponse>, Status> {
         let source = Peer::source_of(request.extensions());
-        let answer = self.answer(source, request.into_inner());
-        let answer = AssertUnwindSafe(answer).catch_unwind().await;
+        let respond = self.respond(source, request.into_inner());
+        let respond = AssertUnwindSafe(respond).catch_unwind().await;
         let metrics = &self.issuer.metrics;
-        match answer {
+        match respond {
             Ok(Ok((result, response))) => {
                 metrics.issued(result);
                 Ok(tonic::Response::new(response))
             }
             Ok(Err(error)) => Err(refuse(metrics, &error)),
-            // The hook has logged it.
+            // The panic hook has already logged the panic.
             Err(_panic) => {
                 metrics.issued(Issue::Internal);
                 metrics.panicked();
-                let text = "a bug in the operator; its log has the details";
+                let text = "internal error; see the operator's log";
                 Err(Refusal::new(Reason::Internal, text).into_status())
             }
         }
     }
 }
 
-/// Counts and logs why there is no certificate.
+/// Counts and logs a refusal, and converts it to a gRPC status.
 fn refuse(metrics: &Metrics, error: &Error) -> Status {
     metrics.issued(error.result());
     match error {
-        Error::Authority(_) => tracing::error!("no certificate: {error}"),
+        Error::Authority(_) => tracing::error!("certificate request refused: {error}"),
         Error::Api { source, .. } => {
-            let said = source.as_ref().map(said);
-            tracing::warn!(said, "no certificate: {error}");
+            let cause = source.as_ref().map(cause);
+            tracing::warn!(cause, "certificate request refused: {error}");
         }
-        // A line at `info` for each would let anybody fill the log.
+        // Logging these at `info` would let any client flood the log.
         Error::Token { .. }
         | Error::PodGone { .. }
         | Error::PodFinished { .. }
-        | Error::NotNamed { .. }
+        | Error::NotAuthorized { .. }
         | Error::Request(_)
         | Error::Incomplete
         | Error::Limited { .. }
-        | Error::NotReady => tracing::debug!("no certificate: {error}"),
+        | Error::NotReady => tracing::debug!("certificate request refused: {error}"),
     }
     error.refusal().into_status()
 }
 
-impl Served {
-    async fn answer(
+impl IssuerService {
+    async fn respond(
         &self,
         source: IpAddr,
         request: IssueRequest,
     ) -> Result<(Issue, IssueResponse), Error> {
         let namespace = holder::check(&request.token, self.issuer.clock.wall_ms())?;
-        let mut permit = self.requests.try_grant(source).ok_or_else(Error::crowded)?;
+        let mut permit = self.requests.try_grant(source).ok_or_else(Error::overloaded)?;
         tokio::select! {
             biased;
-            () = permit.revoked() => Err(Error::crowded()),
+            () = permit.revoked() => Err(Error::overloaded()),
             issued = self.issue_for(request, &namespace) => issued,
         }
     }
@@ -297,16 +299,16 @@ impl Served {
         namespace: &str,
     ) -> Result<(Issue, IssueResponse), Error> {
         let IssueRequest { token, csr_pem } = request;
-        // Read before the review, which proves that the account exists after that: so it is in this namespace,
-        // and not in a deleted one of the same name.
+        // Read the UID before the review. The review then proves that the account existed
+        // afterwards, so it belongs to this namespace and not to a deleted one with the same name.
         let namespace_uid = self.issuer.namespace_uid(namespace).await?;
         let holder = Holder::read(self.issuer.review(token).await?)?;
         if holder.namespace != namespace {
-            let why = "it names another namespace than the API server".to_owned();
-            return Err(Error::Token { why, flaw: Issue::BadToken });
+            let reason = "its namespace differs from the one that the API server reports".to_owned();
+            return Err(Error::Token { reason, outcome: Issue::BadToken });
         }
         self.limit.take(&holder.key()).map_err(|after| Error::Limited { after })?;
-        let grant = self.issuer.look(&holder).await?;
+        let grant = self.issuer.authorize(&holder).await?;
         self.issuer.issue(&holder, &namespace_uid, grant, &csr_pem)
     }
 }
@@ -314,32 +316,32 @@ impl Served {
 impl Issuer {
     async fn namespace_uid(&self, namespace: &str) -> Result<String, Error> {
         let namespaces: Api<Namespace> = Api::all(self.client.clone());
-        let found = ask("the namespace", namespaces.get_metadata_opt(namespace)).await?;
+        let found = api_request("the namespace", namespaces.get_metadata_opt(namespace)).await?;
         found.and_then(|found| found.metadata.uid).ok_or_else(|| Error::Token {
-            why: "its namespace does not exist".to_owned(),
-            flaw: Issue::InvalidatedToken,
+            reason: "its namespace does not exist".to_owned(),
+            outcome: Issue::InvalidatedToken,
         })
     }
 
-    /// Whose token it is.
+    /// Has the API server authenticate the token.
     async fn review(&self, token: String) -> Result<TokenReviewStatus, Error> {
-        // Without the audience any token of the API server would do.
+        // Without an audience, any token for the API server would be accepted.
         let audiences = Some(vec![ISSUER_AUDIENCE.to_owned()]);
         let spec = TokenReviewSpec { audiences, token: Some(token) };
         let review = TokenReview { spec, ..TokenReview::default() };
         let reviews: Api<TokenReview> = Api::all(self.client.clone());
-        let reviewed = ask("the token", reviews.create(&PostParams::default(), &review)).await?;
+        let reviewed = api_request("the token", reviews.create(&PostParams::default(), &review)).await?;
         Ok(reviewed.status.unwrap_or_default())
     }
 
-    /// What the holder of a token may have. The pod is read now and not from a cache: a token of a
-    /// deleted pod passes the review for some seconds more.
-    async fn look(&self, holder: &Holder) -> Result<Grant, Error> {
+    /// Determines which certificate the token holder may get. The Pod is read directly rather than
+    /// from a cache, because the token of a deleted Pod passes review for a few more seconds.
+    async fn authorize(&self, holder: &Holder) -> Result<Grant, Error> {
         let pod = match &holder.pod {
             None => None,
             Some(bound) => {
                 let pods: Api<Pod> = Api::namespaced(self.client.clone(), &holder.namespace);
-                ask("the pod", pods.get_opt(&bound.name)).await?
+                api_request("the pod", pods.get_opt(&bound.name)).await?
             }
         };
         decide(holder, pod.as_ref(), &self.access)
@@ -353,11 +355,11 @@ impl Issuer {
         csr_pem: &str,
     ) -> Result<(Issue, IssueResponse), Error> {
         let trust = Arc::clone(&self.trust.borrow());
-        certify(&trust, self.lives, &*self.clock, holder, namespace_uid, grant, csr_pem)
+        issue_certificate(&trust, self.lifetimes, &*self.clock, holder, namespace_uid, grant, csr_pem)
     }
 }
 
-/// What a holder may have, by its pod as it is now or by the access lists.
+/// Decides on a grant, based on the current state of the holder's Pod or on the access lists.
 fn decide(holder: &Holder, pod: Option<&Pod>, access: &Access) -> Result<Grant, Error> {
     if let Some(grant) = grant(holder, pod)? {
         return Ok(grant);
@@ -369,13 +371,13 @@ fn decide(holder: &Holder, pod: Option<&Pod>, access: &Access) -> Result<Grant, 
     if access.names(namespace, account) {
         return Ok(Grant::Unbound);
     }
-    Err(Error::NotNamed { namespace: namespace.clone(), account: account.clone() })
+    Err(Error::NotAuthorized { namespace: namespace.clone(), account: account.clone() })
 }
 
-/// The certificate of a holder.
-fn certify(
+/// Issues the certificate for an authorized holder.
+fn issue_certificate(
     trust: &Trust,
-    lives: Pki,
+    lifetimes: Pki,
     clock: &dyn Clock,
     Holder { namespace, account, .. }: &Holder,
     namespace_uid: &str,
@@ -383,12 +385,12 @@ fn certify(
     csr_pem: &str,
 ) -> Result<(Issue, IssueResponse), Error> {
     let identity =
-        SpiffeId::service_account(&trust.trust_domain, namespace, account).map_err(|_unusual| {
-            Error::Token { why: "its account is no identity".to_owned(), flaw: Issue::BadToken }
+        SpiffeId::service_account(&trust.trust_domain, namespace, account).map_err(|_invalid| {
+            Error::Token { reason: "its service account is not valid in a SPIFFE ID".to_owned(), outcome: Issue::BadToken }
         })?;
     let (result, life_seconds) = match grant {
-        Grant::Pod => (Issue::Pod, lives.pod_life_seconds),
-        Grant::Unbound => (Issue::Unbound, lives.unbound_life_seconds),
+        Grant::Pod => (Issue::Pod, lifetimes.pod_life_seconds),
+        Grant::Unbound => (Issue::Unbound, lifetimes.unbound_life_seconds),
     };
     let request = authority::Request {
         identity,
@@ -399,8 +401,8 @@ fn certify(
     };
     let issued = trust.authority.issue_csr(csr_pem, &request, clock);
     let IssuedChain { chain_pem, not_after_ms } = issued.map_err(|error| {
-        let is_callers = matches!(error, authority::Error::Request { .. });
-        if is_callers { Error::Request(error) } else { Error::Authority(error) }
+        let is_client_error = matches!(error, authority::Error::Request { .. });
+        if is_client_error { Error::Request(error) } else { Error::Authority(error) }
     })?;
     tracing::debug!(identity = %request.identity, result = ?result, "certificate issued");
     let response = IssueResponse {
@@ -411,45 +413,40 @@ fn certify(
     Ok((result, response))
 }
 
-async fn ask<T>(
+async fn api_request<T>(
     what: &'static str,
-    answer: impl Future<Output = Result<T, kube::Error>>,
+    respond: impl Future<Output = Result<T, kube::Error>>,
 ) -> Result<T, Error> {
-    match timeout(API_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(|source| Error::Api { what, source: Some(source) }),
+    match timeout(API_TIMEOUT, respond).await {
+        Ok(respond) => respond.map_err(|source| Error::Api { what, source: Some(source) }),
         Err(_elapsed) => Err(Error::Api { what, source: None }),
     }
 }
 
-// [`Arrival`]: the issuer's service behind limits for requests that have not arrived completely.
-//
-// tonic keeps a message in memory until it is complete, before any code of the service runs. So this
-// layer reads the request first, and gives it to the service when it is complete.
-
-/// Requests that arrive at once; one more ends the oldest of the address that has most. With
-/// [`REQUEST_BYTES_MAX`] this bounds their memory: 16 MiB.
-const ARRIVING_MAX: usize = 256;
-/// A request of some kilobytes must have arrived by then.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of requests that may be buffered concurrently. One more evicts the oldest request of
+/// the address with the most. Together with [`REQUEST_BYTES_MAX`] this bounds memory to 16 MiB.
+const BUFFERING_MAX: usize = 256;
+/// The timeout for receiving a whole request.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
-struct Arrival<S> {
+struct BufferRequests<S> {
     service: S,
     limit: FairLimit,
     metrics: Metrics,
 }
 
-impl<S> Arrival<S> {
+impl<S> BufferRequests<S> {
     fn new(service: S, metrics: Metrics) -> Self {
-        Self { service, limit: FairLimit::new(ARRIVING_MAX), metrics }
+        Self { service, limit: FairLimit::new(BUFFERING_MAX), metrics }
     }
 }
 
-impl<S: NamedService> NamedService for Arrival<S> {
+impl<S: NamedService> NamedService for BufferRequests<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for Arrival<S>
+impl<S> Service<Request<Body>> for BufferRequests<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
         + Clone
@@ -468,10 +465,10 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let permit = self.limit.grant(Peer::source_of(request.extensions()), 1);
         let metrics = self.metrics.clone();
-        // Services of tonic are always ready, so a clone may be called.
+        // tonic services are always ready, so it is safe to call a clone.
         let mut service = self.service.clone();
         Box::pin(async move {
-            match arrived(request, permit).await {
+            match buffer_request(request, permit).await {
                 Ok(request) => service.call(request).await,
                 Err(error) => Ok(refuse(&metrics, &error).into_http()),
             }
@@ -479,13 +476,13 @@ where
     }
 }
 
-/// The same request, complete.
-async fn arrived(request: Request<Body>, mut permit: Permit) -> Result<Request<Body>, Error> {
+/// Reads the whole request body into memory.
+async fn buffer_request(request: Request<Body>, mut permit: Permit) -> Result<Request<Body>, Error> {
     let (head, body) = request.into_parts();
-    let reading = timeout(ARRIVAL_TIMEOUT, Limited::new(body, REQUEST_BYTES_MAX).collect());
+    let reading = timeout(RECEIVE_TIMEOUT, Limited::new(body, REQUEST_BYTES_MAX).collect());
     let read = tokio::select! {
         biased;
-        () = permit.revoked() => return Err(Error::crowded()),
+        () = permit.revoked() => return Err(Error::overloaded()),
         read = reading => read,
     };
     match read {
@@ -494,24 +491,23 @@ async fn arrived(request: Request<Body>, mut permit: Permit) -> Result<Request<B
     }
 }
 
-// How often one holder of tokens may ask.
-
-/// One more request is free after this long.
+/// The time in which a holder earns one more request.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Requests that may come at once.
+/// The number of requests that a holder may send in a burst.
 const BURST: u32 = 5;
-/// Holders that are counted at once; one more is refused until others have been quiet.
+/// The number of holders that are tracked. New holders are refused until others become idle.
 const HOLDERS_MAX: usize = 1 << 16;
 
-/// Counts requests of each holder.
+/// A per-holder rate limiter.
 #[derive(Debug, Default)]
-struct Limit {
-    /// When all requests of a holder are free again. Absent: they are.
+struct RateLimiter {
+    /// When each holder's full burst is available again. A holder without an entry has its full
+    /// burst.
     free_at: Mutex<HashMap<String, Instant>>,
 }
 
-impl Limit {
-    /// Takes one request, or tells after how long there is one.
+impl RateLimiter {
+    /// Consumes one request, or returns how long the holder has to wait.
     fn take(&self, holder: &str) -> Result<(), Duration> {
         let now = Instant::now();
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -548,7 +544,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// Asks to be the operator.
+    /// A CSR that requests the operator's identity.
     const CSR: &str = "-----BEGIN CERTIFICATE REQUEST-----
     MIIBAzCBqwIBADAPMQ0wCwYDVQQDDARyb290MFkwEwYHKoZIzj0CAQYIKoZIzj0D
     AQcDQgAENyJUEXm/nh9t++2QYFdQEQ3NhtjGTPzWD94aNYXxFKw60/BiNtoMZv4V
@@ -559,12 +555,12 @@ mod tests {
     -----END CERTIFICATE REQUEST-----
     ";
 
-    /// Nobody is named.
+    /// Returns access lists that include no service account.
     fn closed() -> Access {
         Access::filled(Vec::new(), Vec::new())
     }
 
-    /// All service accounts of `shop` are named.
+    /// Returns access lists that include every service account in `shop`.
     fn open() -> Access {
         let stream = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
@@ -575,7 +571,7 @@ mod tests {
         Access::filled(vec![serde_json::from_value(stream).unwrap()], Vec::new())
     }
 
-    /// Whether the text is in the certificate.
+    /// Returns whether the certificate contains `text`.
     fn names(response: &IssueResponse, text: &str) -> bool {
         let lines = response.certificate_pem.lines().filter(|line| !line.starts_with("-----"));
         let base64: String = lines.collect();
@@ -583,7 +579,7 @@ mod tests {
         der.windows(text.len()).any(|bytes| bytes == text.as_bytes())
     }
 
-    /// How long it holds from now on, in whole hours.
+    /// Returns the remaining lifetime, rounded to hours.
     fn hours(response: &IssueResponse) -> u64 {
         let left_ms = response.not_after_ms - SystemClock.wall_ms();
         (left_ms + 1_800_000) / 3_600_000
@@ -597,7 +593,7 @@ mod tests {
         Holder { namespace: "shop".to_owned(), account: "web".to_owned(), pod: None }
     }
 
-    /// Of the pod `web-0`.
+    /// Returns a holder that is bound to the Pod `web-0`.
     fn bound() -> Holder {
         let pod = Some(BoundPod { name: "web-0".to_owned(), uid: "uid-1".to_owned() });
         Holder { pod, ..unbound() }
@@ -613,17 +609,17 @@ mod tests {
         Pod { metadata, ..Pod::default() }
     }
 
-    fn certified(trust: &Trust, grant: Grant, csr: &str) -> Result<(Issue, IssueResponse), Error> {
-        certify(trust, Settings::for_tests().pki, &SystemClock, &unbound(), "4f1c", grant, csr)
+    fn issue_with(trust: &Trust, grant: Grant, csr: &str) -> Result<(Issue, IssueResponse), Error> {
+        issue_certificate(trust, Settings::for_tests().pki, &SystemClock, &unbound(), "4f1c", grant, csr)
     }
 
     #[test]
-    fn a_certificate_names_the_account_and_nothing_that_was_asked_for() {
+    fn certificate_ignores_names_in_the_csr() {
         let trust = trust();
         for (grant, issue, life_hours) in
             [(Grant::Pod, Issue::Pod, 24), (Grant::Unbound, Issue::Unbound, 1)]
         {
-            let (result, response) = certified(&trust, grant, CSR).unwrap();
+            let (result, response) = issue_with(&trust, grant, CSR).unwrap();
             assert_eq!((result, hours(&response)), (issue, life_hours));
             assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
             assert!(names(&response, "spiffe://test.local/ns/shop/sa/web"));
@@ -633,48 +629,49 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_is_no_request_is_the_callers_fault() {
+    fn invalid_csr_is_a_client_error() {
         let trust = trust();
         for csr in ["", "junk", &CSR.replace("ADBE", "ADBF")] {
-            let error = certified(&trust, Grant::Unbound, csr).unwrap_err();
+            let error = issue_with(&trust, Grant::Unbound, csr).unwrap_err();
             assert_eq!(
                 (error.result(), error.refusal().reason()),
                 (Issue::BadRequest, Reason::Invalid)
             );
         }
-        assert!(certified(&trust, Grant::Unbound, CSR).is_ok());
+        assert!(issue_with(&trust, Grant::Unbound, CSR).is_ok());
     }
 
     #[test]
-    fn who_has_no_pod_that_asks_for_pyramid_needs_an_access_list() {
-        let asks = pod(&["pyramid.dev/append"]);
-        let silent = pod(&[]);
-        let not_named = "no Stream or Subscription names the service account shop/web; add it to \
-                         spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
-                         pyramid.dev/subscriptions or pyramid.dev/append";
-        // Before the lists are read nobody is told that they lack him.
+    fn holder_without_annotated_pod_needs_an_access_list() {
+        let annotated = pod(&["pyramid.dev/append"]);
+        let plain = pod(&[]);
+        let not_authorized = "no Stream or Subscription grants access to service account shop/web; add it to \
+             spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
+             pyramid.dev/subscriptions or pyramid.dev/append";
+        // Until the lists are synced, the issuer must not claim that an account is missing from
+        // them.
         let not_read = "the operator has not read the access lists yet; try again";
         let cases = [
             (open(), Ok(Grant::Unbound)),
-            (closed(), Err(not_named.to_owned())),
-            (Access::unread(), Err(not_read.to_owned())),
+            (closed(), Err(not_authorized.to_owned())),
+            (Access::unsynced(), Err(not_read.to_owned())),
         ];
         for (access, expected) in cases {
             let decided = |holder: &Holder, pod: Option<&Pod>| {
                 decide(holder, pod, &access).map_err(|error| error.to_string())
             };
-            assert_eq!(decided(&bound(), Some(&asks)), Ok(Grant::Pod));
-            assert_eq!(decided(&bound(), Some(&silent)), expected);
+            assert_eq!(decided(&bound(), Some(&annotated)), Ok(Grant::Pod));
+            assert_eq!(decided(&bound(), Some(&plain)), expected);
             assert_eq!(decided(&unbound(), None), expected);
         }
     }
 
     #[test]
-    fn a_refusal_says_whether_to_come_back_and_when() {
+    fn refusal_carries_retry_advice() {
         let (namespace, name) = ("shop".to_owned(), "web-0".to_owned());
         let errors = [
             (
-                Error::Token { why: "w".to_owned(), flaw: Issue::BadToken },
+                Error::Token { reason: "w".to_owned(), outcome: Issue::BadToken },
                 (Reason::Denied, false, 0),
             ),
             (
@@ -689,7 +686,7 @@ mod tests {
                 Error::PodFinished { namespace: namespace.clone(), pod: name.clone() },
                 (Reason::Denied, false, 0),
             ),
-            (Error::NotNamed { namespace, account: name }, (Reason::Denied, false, 0)),
+            (Error::NotAuthorized { namespace, account: name }, (Reason::Denied, false, 0)),
             (
                 Error::Limited { after: Duration::from_millis(300) },
                 (Reason::ResourceExhausted, true, 300),
@@ -699,44 +696,43 @@ mod tests {
         ];
         for (error, expected) in errors {
             let refusal = error.refusal();
-            let told = (refusal.reason(), refusal.retry, refusal.retry_after_ms);
-            assert_eq!(told, expected, "{error}");
+            let actual = (refusal.reason(), refusal.retry, refusal.retry_after_ms);
+            assert_eq!(actual, expected, "{error}");
             assert_eq!(refusal.message, error.to_string());
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_api_server_that_does_not_answer_is_given_up_after_five_seconds() {
+    async fn api_request_times_out_after_five_seconds() {
         let start = Instant::now();
-        let silent = std::future::pending::<Result<(), kube::Error>>();
-        let error = ask("the token", silent).await.unwrap_err();
+        let plain = std::future::pending::<Result<(), kube::Error>>();
+        let error = api_request("the token", plain).await.unwrap_err();
         assert_eq!(start.elapsed(), API_TIMEOUT);
         assert_eq!(error.result(), Issue::ApiServer);
-        assert_eq!(error.to_string(), "the API server did not answer about the token; try again");
+        assert_eq!(error.to_string(), "the API server request for the token failed; try again");
     }
 
     #[test]
-    fn who_is_to_wait_for_less_than_a_millisecond_is_told_a_whole_one() {
-        for (after_ns, told_ms) in [(1, 1), (1_000_000, 1), (1_000_001, 2)] {
+    fn retry_delay_is_rounded_up_to_milliseconds() {
+        for (after_ns, expected_ms) in [(1, 1), (1_000_000, 1), (1_000_001, 2)] {
             let error = Error::Limited { after: Duration::from_nanos(after_ns) };
-            assert_eq!(error.refusal().retry_after_ms, told_ms, "{after_ns} ns");
+            assert_eq!(error.refusal().retry_after_ms, expected_ms, "{after_ns} ns");
         }
     }
 
-    /// A request of a client with this address.
     fn from(address: &str, body: Body) -> Request<Body> {
         let peer = Peer { address: address.to_owned(), ..Peer::default() };
         Request::builder().extension(peer).body(body).unwrap()
     }
 
-    /// Why a request was refused; `None` if it has reached the service.
-    async fn refused(answer: BoxFuture<Response<Body>, Infallible>) -> Option<Reason> {
-        let Ok(answer) = answer.await;
-        let status = Status::from_header_map(answer.headers())?;
+    /// Returns the reason for the refusal, or `None` if the request reached the service.
+    async fn refused(respond: BoxFuture<Response<Body>, Infallible>) -> Option<Reason> {
+        let Ok(respond) = respond.await;
+        let status = Status::from_header_map(respond.headers())?;
         Some(Refusal::from_status(&status).reason())
     }
 
-    fn half() -> Body {
+    fn stalled_body() -> Body {
         let nothing = futures::stream::pending::<Result<Bytes, std::io::Error>>();
         Body::new(axum::body::Body::from_stream(nothing))
     }
@@ -746,15 +742,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn half_sent_requests_of_one_client_hold_up_no_others() {
+    async fn incomplete_requests_do_not_block_other_clients() {
         let metrics = Metrics::default();
         let accepts = tower::service_fn(|_: Request<Body>| async {
             Ok::<_, Infallible>(Response::new(Body::empty()))
         });
-        let mut service = Arrival::new(accepts, metrics.clone());
+        let mut service = BufferRequests::new(accepts, metrics.clone());
         let mut flood = JoinSet::new();
-        for _ in 0..ARRIVING_MAX + 50 {
-            flood.spawn(refused(service.call(from("10.0.0.2:1", half()))));
+        for _ in 0..BUFFERING_MAX + 50 {
+            flood.spawn(refused(service.call(from("10.0.0.2:1", stalled_body()))));
             yield_now().await;
         }
         let start = Instant::now();
@@ -765,18 +761,18 @@ mod tests {
         let long = service.call(from("10.0.0.1:1", bytes(REQUEST_BYTES_MAX + 1)));
         assert_eq!(refused(long).await, Some(Reason::Invalid));
         assert_eq!(start.elapsed(), Duration::ZERO);
-        let ended = flood.join_all().await;
-        assert_eq!(start.elapsed(), ARRIVAL_TIMEOUT);
-        let count = |reason| ended.iter().filter(|ended| **ended == Some(reason)).count();
-        // One more had to end for the first complete request, and left room for the others.
+        let reasons = flood.join_all().await;
+        assert_eq!(start.elapsed(), RECEIVE_TIMEOUT);
+        let count = |reason| reasons.iter().filter(|reasons| **reasons == Some(reason)).count();
+        // The first complete request evicted one more, which left capacity for the others.
         let counts = (count(Reason::ResourceExhausted), count(Reason::Invalid));
-        assert_eq!(counts, (51, ARRIVING_MAX - 1));
+        assert_eq!(counts, (51, BUFFERING_MAX - 1));
         assert_eq!(metrics.issues(Issue::Limited), 51);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn five_come_at_once_and_then_one_a_second() {
-        let limit = Limit::default();
+    async fn rate_limit_allows_burst_of_five_then_one_per_second() {
+        let limit = RateLimiter::default();
         for _ in 0..5 {
             assert_eq!(limit.take("a"), Ok(()));
         }
@@ -794,8 +790,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn holders_that_are_quiet_make_room() {
-        let limit = Limit::default();
+    async fn idle_holders_are_evicted_from_rate_limiter() {
+        let limit = RateLimiter::default();
         for number in 0..HOLDERS_MAX {
             assert_eq!(limit.take(&number.to_string()), Ok(()));
         }

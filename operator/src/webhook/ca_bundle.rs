@@ -1,13 +1,13 @@
-//! The trust bundle in the webhook's configuration.
+//! Keeps the `caBundle` of the webhook configuration up to date.
 //!
-//! The chart's configuration has no `caBundle`, so that an upgrade takes none away. The operator
-//! owns that field with a manager of its own, and writes it whenever it differs in bytes. Its value
-//! is the whole bundle, never the leaf: a leaf works until its first renewal.
+//! The chart omits `caBundle`, so that an upgrade does not reset it. The operator owns the field
+//! through a separate field manager and writes it whenever the bytes differ. The value is the whole
+//! trust bundle rather than the leaf, which would stop working at its first renewal.
 //!
-//! Only the leader replaces a bundle: replicas that hear of a new root one after the other would
-//! undo each other's. Where there is none, as after an installation, every replica writes it: the
-//! lease that an earlier installation left behind has to run out before one leads, and until then
-//! Pods that ask for a pusher would be refused.
+//! Only the leader replaces an existing bundle, because replicas that learn of a new root at
+//! different times would undo each other's writes. Any replica fills in a missing bundle, as after
+//! an installation: a lease left by an earlier installation has to expire before there is a leader,
+//! and until then Pods that request a pusher would be refused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,27 +27,26 @@ use crate::context::{CA_MANAGER, Context, said};
 use crate::kubernetes::pages;
 use crate::metrics::Controller;
 
-/// Name of the configuration.
 pub(crate) const WEBHOOK: &str = "pyramid-sidecar-injector";
-/// A write that failed is tried again after this long.
-const RETRY: Duration = Duration::from_secs(5);
+/// The delay before a failed write is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What is written.
+/// Determines which bundles a replica writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Duty {
-    /// Whatever differs; of the leader.
+enum WriteMode {
+    /// The leader replaces any bundle that differs.
     Replace,
-    /// What is not there; of every replica.
+    /// Every replica fills in a missing bundle.
     Fill,
 }
 
-/// Whether the webhook's configuration had a bundle once, or there was none. It stays so: a replica
-/// that is not ready gives out no certificates either. Clones share it.
+/// A flag that is set once the webhook configuration has a bundle or turns out not to exist. It is
+/// never cleared, because an unready replica would also stop issuing certificates. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Filled(Arc<AtomicBool>);
+pub(crate) struct BundleReady(Arc<AtomicBool>);
 
-impl Filled {
-    pub(crate) fn is_so(&self) -> bool {
+impl BundleReady {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
@@ -56,35 +55,34 @@ impl Filled {
     }
 }
 
-/// Whether the API server is told a root by which to believe this webhook.
 pub(crate) fn has_root(webhook: &MutatingWebhook) -> bool {
     webhook.client_config.ca_bundle.as_ref().is_some_and(|ByteString(pem)| !pem.is_empty())
 }
 
-/// What has to be applied, or `None` if every webhook has what it should.
+/// Returns the patch to apply, or `None` if every webhook is up to date.
 ///
-/// It names only the field that is owned, of all webhooks: what is left out is taken away. It has
-/// the uid, so that it is never applied to a configuration that was made since; and an apply of so
-/// little to a name that is gone is refused.
+/// The patch contains only the owned field, but for all webhooks, because server-side apply removes
+/// what is omitted. It includes the UID so that it never applies to a recreated configuration. If
+/// the configuration was deleted, the API server refuses the patch as incomplete.
 fn patch(
     configuration: &MutatingWebhookConfiguration,
     bundle_pem: &str,
-    duty: Duty,
+    mode: WriteMode,
 ) -> Option<Value> {
     let bundle = ByteString(bundle_pem.as_bytes().to_vec());
     let webhooks = configuration.webhooks.as_deref().unwrap_or_default();
-    let stays = |webhook: &MutatingWebhook| match duty {
-        Duty::Replace => webhook.client_config.ca_bundle.as_ref() == Some(&bundle),
-        Duty::Fill => has_root(webhook),
+    let is_current = |webhook: &MutatingWebhook| match mode {
+        WriteMode::Replace => webhook.client_config.ca_bundle.as_ref() == Some(&bundle),
+        WriteMode::Fill => has_root(webhook),
     };
-    if webhooks.iter().all(stays) {
+    if webhooks.iter().all(is_current) {
         return None;
     }
     let webhooks: Vec<Value> = webhooks
         .iter()
         .map(|webhook| {
             let old = webhook.client_config.ca_bundle.as_ref();
-            let bundle = old.filter(|_| stays(webhook)).unwrap_or(&bundle);
+            let bundle = old.filter(|_| is_current(webhook)).unwrap_or(&bundle);
             json!({"name": webhook.name, "clientConfig": {"caBundle": bundle}})
         })
         .collect();
@@ -96,78 +94,78 @@ fn patch(
     }))
 }
 
-/// Replaces what differs, as the leader. Runs until `shutdown`.
+/// Replaces outdated bundles until `shutdown`. Only the leader runs this.
 pub(crate) async fn run(context: Arc<Context>, shutdown: CancellationToken) {
-    keep(context, Duty::Replace, Filled::default(), shutdown).await;
+    reconcile(context, WriteMode::Replace, BundleReady::default(), shutdown).await;
 }
 
-/// Writes what is not there, and tells when nothing is missing. Runs until `shutdown`.
-pub(crate) async fn fill(context: Arc<Context>, filled: Filled, shutdown: CancellationToken) {
-    keep(context, Duty::Fill, filled, shutdown).await;
+/// Fills in missing bundles until `shutdown`, and sets `filled` once none is missing.
+pub(crate) async fn fill(context: Arc<Context>, filled: BundleReady, shutdown: CancellationToken) {
+    reconcile(context, WriteMode::Fill, filled, shutdown).await;
 }
 
-async fn keep(context: Arc<Context>, duty: Duty, filled: Filled, shutdown: CancellationToken) {
+async fn reconcile(context: Arc<Context>, mode: WriteMode, filled: BundleReady, shutdown: CancellationToken) {
     if !context.settings.writes_webhook_bundle {
-        // The chart has written it, and the operator has no right to.
+        // The chart sets the bundle, and the operator has no permission to change it.
         filled.set();
         shutdown.cancelled().await;
         return;
     }
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
-    let only_it = pages().fields(&format!("metadata.name={WEBHOOK}"));
-    let events = watcher(api.clone(), only_it).default_backoff();
+    let by_name = pages().fields(&format!("metadata.name={WEBHOOK}"));
+    let events = watcher(api.clone(), by_name).default_backoff();
     let mut events = std::pin::pin!(events);
     let mut trust = context.trust.clone();
-    let mut seen: Option<MutatingWebhookConfiguration> = None;
-    let mut is_late = false;
+    let mut observed: Option<MutatingWebhookConfiguration> = None;
+    let mut needs_retry = false;
     loop {
         tokio::select! {
             biased;
             () = shutdown.cancelled() => return,
             event = events.try_next() => match event {
                 Ok(Some(watcher::Event::Apply(it) | watcher::Event::InitApply(it))) => {
-                    seen = Some(it);
+                    observed = Some(it);
                 }
-                // All over again: what is not told before `InitDone` is not there.
-                Ok(Some(watcher::Event::Delete(_) | watcher::Event::Init)) => seen = None,
+                // After `Init`, the configuration only exists if it is listed before `InitDone`.
+                Ok(Some(watcher::Event::Delete(_) | watcher::Event::Init)) => observed = None,
                 Ok(Some(watcher::Event::InitDone)) => {
-                    if seen.is_none() {
+                    if observed.is_none() {
                         filled.set();
                     }
                     continue;
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "the watch of {WEBHOOK} begins again");
+                    tracing::debug!(%error, "watch of {WEBHOOK} failed, retrying");
                     continue;
                 }
             },
             changed = trust.changed() => if changed.is_err() { return },
-            () = sleep(RETRY), if is_late => {}
+            () = sleep(RETRY_DELAY), if needs_retry => {}
         }
         let bundle_pem = trust.borrow_and_update().bundle_pem.clone();
-        let Some(apply) = seen.as_ref().and_then(|it| patch(it, &bundle_pem, duty)) else {
-            if seen.is_some() {
+        let Some(apply) = observed.as_ref().and_then(|it| patch(it, &bundle_pem, mode)) else {
+            if observed.is_some() {
                 filled.set();
             }
-            is_late = false;
+            needs_retry = false;
             continue;
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let params = PatchParams::apply(CA_MANAGER).force();
         let applied = api.patch(WEBHOOK, &params, &Patch::Apply(apply)).await;
-        context.metrics.reconciled(Controller::WebhookBundle, applied.is_ok(), began.elapsed());
-        is_late = applied.is_err();
+        context.metrics.reconciled(Controller::WebhookBundle, applied.is_ok(), started.elapsed());
+        needs_retry = applied.is_err();
         match applied {
             Ok(written) => {
-                seen = Some(written);
+                observed = Some(written);
                 filled.set();
                 context.metrics.bundle_written();
-                tracing::info!("the webhook's configuration has the current trust bundle");
+                tracing::info!("updated the CA bundle of the webhook");
             }
             Err(error) => {
-                let said = said(&error);
-                tracing::warn!("the webhook's configuration has an old trust bundle: {said}");
+                let cause = said(&error);
+                tracing::warn!("updating the CA bundle of the webhook failed, retrying: {cause}");
             }
         }
     }
@@ -199,8 +197,8 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_that_differs_in_a_byte_is_written_again() {
-        // "root" and a line end, as base64.
+    fn leader_replaces_a_bundle_that_differs() {
+        // The bundle is "root\n" in base64.
         let expected = json!({
             "apiVersion": "admissionregistration.k8s.io/v1",
             "kind": "MutatingWebhookConfiguration",
@@ -210,23 +208,23 @@ mod tests {
             ],
         });
         for old in [None, Some(""), Some("root"), Some("other\n")] {
-            let result = patch(&configuration(&[old]), "root\n", Duty::Replace);
+            let result = patch(&configuration(&[old]), "root\n", WriteMode::Replace);
             assert_eq!(result, Some(expected.clone()), "{old:?}");
         }
         let current = configuration(&[Some("root\n")]);
-        assert_eq!(patch(&current, "root\n", Duty::Replace), None);
+        assert_eq!(patch(&current, "root\n", WriteMode::Replace), None);
     }
 
     #[test]
-    fn who_does_not_lead_writes_only_where_nothing_is_and_takes_nothing_away() {
+    fn follower_only_fills_in_missing_bundles() {
         for full in [&[Some("root\n")][..], &[Some("other\n")], &[Some("other\n"), Some("root\n")]]
         {
-            assert_eq!(patch(&configuration(full), "root\n", Duty::Fill), None, "{full:?}");
+            assert_eq!(patch(&configuration(full), "root\n", WriteMode::Fill), None, "{full:?}");
         }
         for empty in [None, Some("")] {
             let written =
-                patch(&configuration(&[Some("other\n"), empty]), "root\n", Duty::Fill).unwrap();
-            // "other" and "root" with a line end, as base64.
+                patch(&configuration(&[Some("other\n"), empty]), "root\n", WriteMode::Fill).unwrap();
+            // The bundles are "other\n" and "root\n" in base64.
             let expected = json!([
                 {"name": "inject.pyramid.dev", "clientConfig": {"caBundle": "b3RoZXIK"}},
                 {"name": "other.pyramid.dev", "clientConfig": {"caBundle": "cm9vdAo="}},
@@ -236,18 +234,18 @@ mod tests {
     }
 
     #[test]
-    fn all_webhooks_are_written_if_one_differs() {
+    fn patch_covers_all_webhooks_if_one_differs() {
         let one_old = configuration(&[Some("root\n"), None]);
-        let written = patch(&one_old, "root\n", Duty::Replace).unwrap();
+        let written = patch(&one_old, "root\n", WriteMode::Replace).unwrap();
         assert_eq!(written["webhooks"].as_array().unwrap().len(), 2);
-        assert_eq!(patch(&configuration(&[Some("root\n"); 2]), "root\n", Duty::Replace), None);
+        assert_eq!(patch(&configuration(&[Some("root\n"); 2]), "root\n", WriteMode::Replace), None);
     }
 
     #[test]
-    fn a_configuration_without_webhooks_is_left_alone() {
-        for duty in [Duty::Replace, Duty::Fill] {
-            assert_eq!(patch(&configuration(&[]), "root\n", duty), None);
-            assert_eq!(patch(&MutatingWebhookConfiguration::default(), "root\n", duty), None);
+    fn configuration_without_webhooks_is_ignored() {
+        for mode in [WriteMode::Replace, WriteMode::Fill] {
+            assert_eq!(patch(&configuration(&[]), "root\n", mode), None);
+            assert_eq!(patch(&MutatingWebhookConfiguration::default(), "root\n", mode), None);
         }
     }
 }

@@ -1,22 +1,22 @@
-//! What is added to a pod that asks for Pyramid: a pure function of the pod, its namespace, the
-//! Subscriptions there and the chart's settings.
+//! Pusher injection, as a pure function of the Pod, its namespace, the Subscriptions in that
+//! namespace and the chart's settings.
 //!
-//! [`inject`] reads the pod as plain JSON, so that fields of later Kubernetes versions pass through
-//! untouched, and answers with operations that only add: a native sidecar, its volumes, one label,
-//! two annotations, and variables of containers that do not have them. Everything else of the pod
-//! stays as it is: no `fsGroup`, no `runAsUser`, no probe.
+//! [`inject`] reads the Pod as plain JSON, so that fields from newer Kubernetes versions pass
+//! through unchanged. The patch only adds: a native sidecar, its volumes, one label, two
+//! annotations, and environment variables that a container does not already define. In particular,
+//! it never sets the Pod's `fsGroup`, `runAsUser` or probes.
 //!
-//! The API server may ask twice about one pod. A pod with our container and our annotation is left
-//! alone, whichever version put them there: with two replicas of different versions the second call
-//! may reach the other one.
+//! The API server may call the webhook twice for one Pod. A Pod that has both the pusher container
+//! and the injection annotation is left unchanged regardless of the version that injected it,
+//! because the second call may reach a replica with a different version.
 //!
-//! The pusher stands after the last native sidecar that is there already: it starts after a mesh's
-//! proxy and stops before it. Without one it is first, so that the pod's own init containers can
-//! append. A container of others is never moved, and neither is our own once it is in: a proxy that
-//! is appended behind it on a later call only starts later, which the pusher waits for.
+//! The pusher is inserted after the last existing native sidecar, so that it starts after a service
+//! mesh proxy and stops before it. Without such a sidecar it comes first, so that the Pod's init
+//! containers can append. Containers are never moved, including the pusher: a proxy that is added
+//! after it simply starts later, and the pusher waits for it.
 //!
-//! Absent on purpose: who may be injected. Injection gives no rights; those come from Streams and
-//! Subscriptions.
+//! Injection deliberately involves no authorization, because it grants no permissions. Those come
+//! from Streams and Subscriptions.
 
 mod annotations;
 mod cache;
@@ -37,50 +37,50 @@ pub(crate) use self::refusal::Refusal;
 pub(crate) use self::review::InjectionMetrics;
 pub(crate) use self::review::{State, router};
 
-use self::annotations::{Asked, Wish};
+use self::annotations::{InjectionRequest, InjectionMode};
 use self::container::{APPEND_ENDPOINT, GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};
 use self::pod::Pod;
 
-/// The cluster autoscaler does not remove a node with a pod that has local volumes, unless this
-/// annotation of the pod names them.
+/// The cluster autoscaler does not remove a node whose Pods have local volumes, unless this Pod
+/// annotation lists them.
 const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
-/// What is known of the Subscriptions that a pod may name.
+/// A lookup of the Subscriptions that Pods reference.
 pub(crate) trait Subscriptions: Send + Sync {
-    /// How the Subscription of that name stands to a service account of its namespace.
-    fn standing(&self, namespace: &str, name: &str, account: &str) -> Standing;
+    /// Returns whether the named Subscription allows a service account of its namespace.
+    fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess;
 }
 
-/// How a Subscription stands to a service account.
+/// The result of checking a service account against a Subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// There is no such Subscription, or none yet.
+pub(crate) enum SubscriptionAccess {
+    /// The Subscription does not exist, or not yet.
     Missing,
-    /// The account may have its records.
-    Allows,
-    /// The account is not among those it names.
-    Refuses,
+    /// The account may consume the Subscription.
+    Allowed,
+    /// The account is not in the Subscription's `serviceAccounts`.
+    Denied,
 }
 
-/// A pod that is let in.
+/// The result for an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Injection {
     pub(crate) outcome: Outcome,
-    /// What is shown to who creates the pod, though the pod is let in.
+    /// The admission warnings for the client that creates the Pod.
     pub(crate) warnings: Vec<String>,
 }
 
-/// What becomes of a pod that is let in.
+/// What the webhook does with an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// This is to be added.
+    /// The pusher is added with this patch.
     Injected(Patch),
-    /// The pusher is there already.
+    /// The Pod already has a pusher.
     Present,
-    /// The pod does not want one, though it is annotated.
+    /// The Pod is annotated but has opted out.
     OptedOut,
-    /// Nothing in the pod asks for one.
-    NotAsked,
+    /// The Pod does not request a pusher.
+    NotRequested,
 }
 
 impl Outcome {
@@ -89,13 +89,13 @@ impl Outcome {
     }
 }
 
-/// Decides what is added to a pod that is being created in `namespace`.
+/// Computes the injection for a Pod that is being created in `namespace`.
 ///
-/// The pod's own `metadata.namespace` is not looked at: it may still be empty.
+/// The Pod's `metadata.namespace` is ignored because it may still be empty.
 ///
 /// # Errors
 ///
-/// The pod cannot have a pusher, and must not start without one either.
+/// Fails if the Pod requests a pusher but cannot have one. Such a Pod must not start.
 pub(crate) fn inject(
     pod: &Value,
     namespace: &str,
@@ -103,54 +103,54 @@ pub(crate) fn inject(
     template: &Template,
 ) -> Result<Injection, Refusal> {
     let pod = Pod::read(pod)?;
-    let asked = match Asked::read(&pod.annotations)? {
-        Wish::Nothing => return Ok(Outcome::NotAsked.without_warnings()),
-        Wish::OptOut => return Ok(Outcome::OptedOut.without_warnings()),
-        Wish::Inject(asked) => asked,
+    let requested = match InjectionRequest::read(&pod.annotations)? {
+        InjectionMode::Disabled => return Ok(Outcome::NotRequested.without_warnings()),
+        InjectionMode::OptOut => return Ok(Outcome::OptedOut.without_warnings()),
+        InjectionMode::Inject(requested) => requested,
     };
-    let mut warnings = asked.unknown.iter().map(|name| annotations::warning(name)).collect();
-    warn_of_subscriptions(&mut warnings, &asked, &pod, namespace, subscriptions);
-    refuse_mounts(&pod)?;
+    let mut warnings = requested.unknown.iter().map(|name| annotations::warning(name)).collect();
+    add_subscription_warnings(&mut warnings, &requested, &pod, namespace, subscriptions);
+    check_mounts(&pod)?;
     if let Some(by) = pod.injected_by()
         && pod.init_containers.iter().any(|container| container.name == Some(CONTAINER))
     {
         if by != template.injected_by() {
             warnings.push(format!(
-                "the pod brings a pusher from {by}, and keeps it; to get the one of this operator, \
-                 remove annotation {INJECTED_BY} and container {CONTAINER}"
+                "the pod already has a pusher injected by {by} and keeps it; to use the current \
+                 version, remove annotation {INJECTED_BY} and container {CONTAINER}"
             ));
         }
         return Ok(Injection { outcome: Outcome::Present, warnings });
     }
-    refuse_unfit(&pod)?;
-    let patch = patch(&pod, &asked, template)?;
+    check_compatible(&pod)?;
+    let patch = patch(&pod, &requested, template)?;
     Ok(Injection { outcome: Outcome::Injected(patch), warnings })
 }
 
-fn warn_of_subscriptions(
+fn add_subscription_warnings(
     warnings: &mut Vec<String>,
-    asked: &Asked,
+    requested: &InjectionRequest,
     pod: &Pod<'_>,
     namespace: &str,
     subscriptions: &dyn Subscriptions,
 ) {
     let account = pod.service_account;
-    for name in &asked.subscriptions {
-        match subscriptions.standing(namespace, name, account) {
-            Standing::Allows => {}
-            Standing::Missing => warnings.push(format!(
+    for name in &requested.subscriptions {
+        match subscriptions.access(namespace, name, account) {
+            SubscriptionAccess::Allowed => {}
+            SubscriptionAccess::Missing => warnings.push(format!(
                 "Subscription {namespace}/{name} does not exist; the pusher waits for it"
             )),
-            Standing::Refuses => warnings.push(format!(
-                "Subscription {namespace}/{name} does not name service account {account}; add it \
+            SubscriptionAccess::Denied => warnings.push(format!(
+                "Subscription {namespace}/{name} does not allow service account {account}; add it \
                  to spec.serviceAccounts"
             )),
         }
     }
 }
 
-/// What no annotation can mend.
-fn refuse_unfit(pod: &Pod<'_>) -> Result<(), Refusal> {
+/// Refuses a Pod whose spec is incompatible with the pusher.
+fn check_compatible(pod: &Pod<'_>) -> Result<(), Refusal> {
     if pod.host_network {
         return Err(Refusal::HostNetwork);
     }
@@ -172,8 +172,8 @@ fn refuse_unfit(pod: &Pod<'_>) -> Result<(), Refusal> {
     }
 }
 
-/// The volumes that are added, or were, are mounted by the pusher only.
-fn refuse_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
+/// Refuses a Pod in which another container mounts one of the pusher's volumes.
+fn check_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
     let others = pod.all_containers().filter(|container| container.name != Some(CONTAINER));
     for container in others {
         if let Some(name) = VOLUMES.iter().find(|name| container.mounts.contains(*name)) {
@@ -184,15 +184,15 @@ fn refuse_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn patch(pod: &Pod<'_>, asked: &Asked, template: &Template) -> Result<Patch, Refusal> {
+fn patch(pod: &Pod<'_>, requested: &InjectionRequest, template: &Template) -> Result<Patch, Refusal> {
     let grace = pod.grace_seconds.unwrap_or(GRACE_SECONDS);
-    let mut patch = Additions::default();
+    let mut patch = PatchBuilder::default();
     patch.member(&["metadata", "labels"], pod.has_labels, label::INJECTED, json!(TRUE));
-    // The pod asks by an annotation, so there are some.
+    // The annotations map exists, because the Pod requested injection through it.
     patch.add(&["metadata", "annotations", INJECTED_BY], json!(template.injected_by()));
     patch.add(&["metadata", "annotations", EVICTABLE_VOLUMES], json!(evictable_volumes(pod)));
-    add_sidecar(&mut patch, pod, template.container(asked, grace, pod.runs_as_root)?);
-    add_variables(&mut patch, pod, asked);
+    add_sidecar(&mut patch, pod, template.container(requested, grace, pod.runs_as_root)?);
+    add_variables(&mut patch, pod, requested);
     patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());
     let secrets: Vec<Value> = template
         .image_pull_secrets()
@@ -203,7 +203,7 @@ fn patch(pod: &Pod<'_>, asked: &Asked, template: &Template) -> Result<Patch, Ref
     Ok(Patch(patch.0))
 }
 
-/// The volumes that the pod names itself, and ours.
+/// Returns the Pod's own list of evictable volumes, extended by the pusher's.
 fn evictable_volumes(pod: &Pod<'_>) -> String {
     let named = pod.annotations.get(EVICTABLE_VOLUMES).copied().unwrap_or_default();
     let named = named.split(',').map(str::trim).filter(|name| !name.is_empty());
@@ -216,27 +216,28 @@ fn evictable_volumes(pod: &Pod<'_>) -> String {
     names.join(",")
 }
 
-fn add_sidecar(patch: &mut Additions, pod: &Pod<'_>, container: Value) {
+fn add_sidecar(patch: &mut PatchBuilder, pod: &Pod<'_>, container: Value) {
     let list = ["spec", "initContainers"];
     if !pod.has_init_containers {
         patch.add(&list, json!([container]));
         return;
     }
     let last_native = pod.init_containers.iter().rposition(|container| container.native);
-    let place = last_native.map_or(0, |last| last + 1);
-    // The index is right only as long as the list is the one that was looked at.
-    let neighbour = last_native.unwrap_or(0);
-    if let Some(name) = pod.init_containers.get(neighbour).and_then(|neighbour| neighbour.name) {
+    let index = last_native.map_or(0, |last| last + 1);
+    // The index is only valid if the list has not changed, so the patch tests the neighbor.
+    let neighbor = last_native.unwrap_or(0);
+    if let Some(name) = pod.init_containers.get(neighbor).and_then(|neighbor| neighbor.name) {
         let [spec, containers] = list;
-        patch.test(&[spec, containers, &neighbour.to_string(), "name"], json!(name));
+        patch.test(&[spec, containers, &neighbor.to_string(), "name"], json!(name));
     }
     let [spec, containers] = list;
-    patch.add(&[spec, containers, &place.to_string()], container);
+    patch.add(&[spec, containers, &index.to_string()], container);
 }
 
-/// Tells the application where to append, and where it is expected if the pod says so.
-fn add_variables(patch: &mut Additions, pod: &Pod<'_>, asked: &Asked) {
-    let port = asked.app_port.map(|port| ("PYRAMID_APP_PORT", port.to_string()));
+/// Sets the append endpoint in each application container, and the application port if the Pod
+/// specifies one.
+fn add_variables(patch: &mut PatchBuilder, pod: &Pod<'_>, requested: &InjectionRequest) {
+    let port = requested.app_port.map(|port| ("PYRAMID_APP_PORT", port.to_string()));
     let endpoint = ("PYRAMID_APPEND_ENDPOINT", APPEND_ENDPOINT.to_owned());
     let variables: Vec<(&str, String)> = [endpoint].into_iter().chain(port).collect();
     for (index, container) in pod.containers.iter().enumerate() {
@@ -250,11 +251,11 @@ fn add_variables(patch: &mut Additions, pod: &Pod<'_>, asked: &Asked) {
     }
 }
 
-/// Operations in their order. There is no way to take something away.
+/// A builder for a JSON patch that cannot remove anything.
 #[derive(Default)]
-struct Additions(Vec<PatchOperation>);
+struct PatchBuilder(Vec<PatchOperation>);
 
-impl Additions {
+impl PatchBuilder {
     fn add(&mut self, path: &[&str], value: Value) {
         let path = PointerBuf::from_tokens(path.iter().copied());
         self.0.push(PatchOperation::Add(AddOperation { path, value }));
@@ -265,9 +266,9 @@ impl Additions {
         self.0.push(PatchOperation::Test(TestOperation { path, value }));
     }
 
-    /// Adds one member to an object, which is made if it is not `there`.
-    fn member(&mut self, object: &[&str], there: bool, name: &str, value: Value) {
-        if there {
+    /// Adds a member to an object, creating the object unless it `exists`.
+    fn member(&mut self, object: &[&str], exists: bool, name: &str, value: Value) {
+        if exists {
             let path: Vec<&str> = object.iter().copied().chain([name]).collect();
             self.add(&path, value);
         } else {
@@ -275,9 +276,9 @@ impl Additions {
         }
     }
 
-    /// Adds elements behind the last one of a list, which is made if it is not `there`.
-    fn append(&mut self, list: &[&str], there: bool, elements: Vec<Value>) {
-        if there {
+    /// Appends elements to a list, creating the list unless it `exists`.
+    fn append(&mut self, list: &[&str], exists: bool, elements: Vec<Value>) {
+        if exists {
             let path: Vec<&str> = list.iter().copied().chain(["-"]).collect();
             for element in elements {
                 self.add(&path, element);

@@ -1,4 +1,4 @@
-//! Tokens for certificates: what an API server says about tokens that it gave out itself.
+//! Tests the issuer with tokens that a real API server has signed.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -31,27 +31,27 @@ use tokio_util::sync::CancellationToken;
 use tonic::Response;
 use tonic::transport::Channel;
 
-use crate::world::{SOON, World, install_kinds};
-use crate::world::{Way, Wire};
+use crate::world::{DEADLINE, World, install_crds};
+use crate::world::{Fault, FaultyClient};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Asks for a pusher.
+/// An annotation that requests a pusher.
 const APPEND: &str = "pyramid.dev/append";
 
-/// An issuer on a port of its own, without TLS.
-struct Desk {
-    wire: Wire,
+/// An issuer that listens on its own port, without TLS.
+struct TestIssuer {
+    connection: FaultyClient,
     trust: watch::Sender<Arc<Trust>>,
     metrics: Metrics,
-    calls: IssuerClient<Channel>,
+    client: IssuerClient<Channel>,
     tasks: JoinSet<()>,
 }
 
-/// What became of a request: how it was counted, and the text of its refusal.
+/// The recorded outcome of a request, and its refusal if there was one.
 type Outcome = (Issue, Option<(Reason, String)>);
 
-impl Desk {
-    /// Nobody is named.
+impl TestIssuer {
+    /// Starts an issuer with empty access lists.
     async fn open(world: &World) -> Self {
         let (subscriptions, mut writer) = reflector::store();
         let (access, _streams) = Access::new(subscriptions);
@@ -60,15 +60,15 @@ impl Desk {
     }
 
     async fn with(world: &World, access: Access) -> Self {
-        let wire = world.wire();
+        let connection = world.connection();
         let authority = Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap();
         let (sender, trust) = watch::channel(Arc::new(Trust::of(authority)));
         let metrics = Metrics::default();
         let issuer = Issuer {
-            client: wire.client(),
+            client: connection.client(),
             trust,
             access,
-            lives: Pki::default(),
+            lifetimes: Pki::default(),
             clock: Arc::new(SystemClock),
             metrics: metrics.clone(),
         };
@@ -79,14 +79,14 @@ impl Desk {
             issuer::serve(tcp, issuer, CancellationToken::new()).await.unwrap();
         });
         let channel = net::channel(Arc::new(TcpConnect), &address).unwrap();
-        Self { wire, trust: sender, metrics, calls: IssuerClient::new(channel), tasks }
+        Self { connection, trust: sender, metrics, client: IssuerClient::new(channel), tasks }
     }
 
-    async fn ask(&self, token: &str) -> Result<(CertificateRequest, IssueResponse), Refusal> {
+    async fn request_certificate(&self, token: &str) -> Result<(CertificateRequest, IssueResponse), Refusal> {
         let request = CertificateRequest::generate().unwrap();
         let csr_pem = request.csr_pem().to_owned();
-        let asked = IssueRequest { token: token.to_owned(), csr_pem };
-        match self.calls.clone().issue(asked).await.map(Response::into_inner) {
+        let message = IssueRequest { token: token.to_owned(), csr_pem };
+        match self.client.clone().issue(message).await.map(Response::into_inner) {
             Ok(response) => Ok((request, response)),
             Err(status) => Err(Refusal::from_status(&status)),
         }
@@ -95,25 +95,26 @@ impl Desk {
     async fn outcome(&self, token: &str) -> Outcome {
         let counts = || ALL.map(|issue| self.metrics.issues(issue));
         let before = counts();
-        let answer = self.ask(token).await;
+        let response = self.request_certificate(token).await;
         let changed = before.into_iter().zip(counts()).zip(ALL).filter(|((a, b), _)| a != b);
         let counted: Vec<Issue> = changed.map(|(_, issue)| issue).collect();
         assert_eq!(counted.len(), 1, "{counted:?}");
-        let refused = answer.err().map(|refusal| {
-            assert!(token.is_empty() || !refusal.message.contains(token), "the token is told");
-            // Only what is no fault of the caller is worth another try.
+        let refused = response.err().map(|refusal| {
+            assert!(token.is_empty() || !refusal.message.contains(token), "the message leaks the token");
+            // Only failures that the caller did not cause are retryable.
             let reason = refusal.reason();
-            let later = [Reason::Unavailable, Reason::ResourceExhausted].contains(&reason);
-            assert_eq!((refusal.retry, refusal.retry_after_ms > 0), (later, later), "{refusal:?}");
+            let is_retryable = [Reason::Unavailable, Reason::ResourceExhausted].contains(&reason);
+            assert_eq!((refusal.retry, refusal.retry_after_ms > 0), (is_retryable, is_retryable), "{refusal:?}");
             (reason, refusal.message)
         });
         (counted[0], refused)
     }
 
-    /// The first outcome that is none of these: the API server learns of changes a moment later.
+    /// Returns the first outcome that is not in `passing`. The API server observes changes with a
+    /// delay.
     async fn outcome_after(&self, token: &str, passing: &[Issue]) -> Outcome {
         let mut last = None;
-        wait_until("the API server has seen the change", SOON, async || {
+        wait_until("the API server has seen the change", DEADLINE, async || {
             let outcome = last.insert(self.outcome(token).await);
             Ok(!passing.contains(&outcome.0))
         })
@@ -123,7 +124,7 @@ impl Desk {
     }
 }
 
-/// How requests may end in these tests.
+/// The outcomes that can occur in these tests.
 const ALL: [Issue; 13] = [
     Issue::Pod,
     Issue::Unbound,
@@ -134,7 +135,7 @@ const ALL: [Issue; 13] = [
     Issue::PodGone,
     Issue::PodReplaced,
     Issue::PodFinished,
-    Issue::NotNamed,
+    Issue::NotAuthorized,
     Issue::Limited,
     Issue::ApiServer,
     Issue::NotReady,
@@ -144,28 +145,28 @@ fn denied(issue: Issue, text: impl Into<String>) -> Outcome {
     (issue, Some((Reason::Denied, text.into())))
 }
 
-/// The text of a refused token, for what the API server said.
-fn refused(issue: Issue, said: &str) -> Outcome {
+/// Returns the expected outcome for a token that is refused with `message`.
+fn refused(issue: Issue, message: &str) -> Outcome {
     denied(
         issue,
         format!(
-            "the token is refused: {said}; use a token with the audience pyramid-issuer, such as \
-             `kubectl create token <service account> --audience pyramid-issuer` makes"
+            "invalid token: {message}; use a token with the audience pyramid-issuer, for example \
+             from `kubectl create token <service account> --audience pyramid-issuer`"
         ),
     )
 }
 
 #[tokio::test]
-async fn a_pod_gets_the_certificate_of_its_account_for_its_token() {
+async fn pod_token_yields_service_account_certificate() {
     let world = World::new("issuer-pod").await;
     world.account().await;
     let pod = world.pod("web-0", &[APPEND]).await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    let began_ms = SystemClock.wall_ms();
-    let (request, response) = desk.ask(&token).await.unwrap();
-    assert_eq!(desk.metrics.issues(Issue::Pod), 1);
-    let trust = Arc::clone(&desk.trust.borrow());
+    let started_ms = SystemClock.wall_ms();
+    let (request, response) = service.request_certificate(&token).await.unwrap();
+    assert_eq!(service.metrics.issues(Issue::Pod), 1);
+    let trust = Arc::clone(&service.trust.borrow());
     assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
     let issued = request.into_issued(response.certificate_pem, response.not_after_ms);
     let (key, chain) = (issued.key_pem.as_bytes(), issued.chain_pem.as_bytes());
@@ -178,35 +179,35 @@ async fn a_pod_gets_the_certificate_of_its_account_for_its_token() {
         ..found.clone()
     };
     assert_eq!(found, expected);
-    let life_ms = found.not_after_ms - began_ms;
+    let life_ms = found.not_after_ms - started_ms;
     assert!((86_300_000..=86_500_000).contains(&life_ms), "{life_ms}");
 }
 
 #[tokio::test]
-async fn a_token_for_another_audience_is_refused() {
+async fn token_for_another_audience_is_refused() {
     let world = World::new("issuer-audience").await;
     world.account().await;
     let pod = world.pod("web-0", &[APPEND]).await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let api_server = "https://kubernetes.default.svc.cluster.local";
     for audience in ["other", api_server] {
         let token = world.token(audience, Some(&pod)).await;
         let expected = refused(Issue::OtherAudience, "it is for another audience");
-        assert_eq!(desk.outcome(&token).await, expected);
+        assert_eq!(service.outcome(&token).await, expected);
     }
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(desk.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
 }
 
 #[tokio::test]
-async fn a_token_is_good_only_between_its_times_and_with_its_signature() {
+async fn token_needs_valid_times_and_signature() {
     let world = World::new("issuer-times").await;
     let account = world.account().await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let signed = |from, to| world.signed_token(&account, from, to);
     let good = signed(-60, 3600);
-    // Known, but not named by anybody: the claims are as the API server makes them.
-    assert_eq!(desk.outcome(&good).await.0, Issue::NotReady);
+    // The token passes review, which shows that the hand-made claims are valid.
+    assert_eq!(service.outcome(&good).await.0, Issue::NotReady);
     let (claims, signature) = good.rsplit_once('.').unwrap();
     let reversed: String = signature.chars().rev().collect();
     let expired = "[invalid bearer token, service account token has expired]";
@@ -214,123 +215,123 @@ async fn a_token_is_good_only_between_its_times_and_with_its_signature() {
     let forged = "[invalid bearer token, go-jose/go-jose: error in cryptographic primitive]";
     let cases = [
         (signed(-120, -60), Issue::ExpiredToken, expired),
-        // So old that the API server is not asked.
+        // This token is so old that the issuer refuses it without a review.
         (signed(-720, -660), Issue::ExpiredToken, "it has expired"),
-        // A minute is forgiven.
+        // The API server tolerates one minute of clock skew.
         (signed(300, 600), Issue::BadToken, early),
         (format!("{claims}.{reversed}"), Issue::BadToken, forged),
-        ("junk".to_owned(), Issue::BadToken, "it is not a token of a service account"),
-        (String::new(), Issue::BadToken, "it is not a token of a service account"),
+        ("junk".to_owned(), Issue::BadToken, "it is not a service account token"),
+        (String::new(), Issue::BadToken, "it is not a service account token"),
     ];
-    for (token, issue, said) in cases {
-        assert_eq!(desk.outcome(&token).await, refused(issue, said));
+    for (token, issue, message) in cases {
+        assert_eq!(service.outcome(&token).await, refused(issue, message));
     }
 }
 
 #[tokio::test]
-async fn a_token_of_a_pod_that_is_gone_is_refused() {
+async fn token_of_a_deleted_pod_is_refused() {
     let world = World::new("issuer-gone").await;
     world.account().await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let replaced = world.pod("web-0", &[APPEND]).await;
     let deleted = world.pod("web-1", &[APPEND]).await;
     let of_replaced = world.token(AUDIENCE, Some(&replaced)).await;
     let of_deleted = world.token(AUDIENCE, Some(&deleted)).await;
     for token in [&of_replaced, &of_deleted] {
-        assert_eq!(desk.outcome(token).await, (Issue::Pod, None));
+        assert_eq!(service.outcome(token).await, (Issue::Pod, None));
     }
-    // For ten seconds the API server remembers that these tokens were good. A busy machine may take
-    // longer, and then the token itself is refused.
-    let check_remembered = async |issue| {
-        let outcome = desk.outcome(&of_replaced).await;
-        let gone = "the pod issuer-gone/web-0 of this token does not exist any more";
+    // The API server caches successful reviews for ten seconds. On a busy machine the cache may
+    // already have expired, and then the token itself is refused.
+    let check_cached = async |issue| {
+        let outcome = service.outcome(&of_replaced).await;
+        let gone = "the pod issuer-gone/web-0 that this token is bound to no longer exists";
         if outcome.0 != Issue::InvalidatedToken {
             assert_eq!(outcome, denied(issue, gone));
         }
     };
     world.delete::<Pod>("web-0").await;
-    check_remembered(Issue::PodGone).await;
+    check_cached(Issue::PodGone).await;
     let pod = world.pod("web-0", &[APPEND]).await;
-    check_remembered(Issue::PodReplaced).await;
+    check_cached(Issue::PodReplaced).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(desk.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
     world.delete::<Pod>("web-1").await;
 
-    // Once it has forgotten, it sees that another pod has the name, or none.
-    let last = desk.outcome_after(&of_replaced, &[Issue::PodReplaced, Issue::Limited]).await;
-    let said = format!(
+    // Once its cache expires, the API server detects that the Pod was replaced or deleted.
+    let last = service.outcome_after(&of_replaced, &[Issue::PodReplaced, Issue::Limited]).await;
+    let message = format!(
         "[invalid bearer token, pod UID ({}) does not match service account pod ref claim ({})]",
         pod.uid().unwrap(),
         replaced.uid().unwrap()
     );
-    assert_eq!(last, refused(Issue::InvalidatedToken, &said));
-    let last = desk.outcome_after(&of_deleted, &[Issue::PodGone, Issue::Limited]).await;
-    let said = "[invalid bearer token, service account token has been invalidated]";
-    assert_eq!(last, refused(Issue::InvalidatedToken, said));
+    assert_eq!(last, refused(Issue::InvalidatedToken, &message));
+    let last = service.outcome_after(&of_deleted, &[Issue::PodGone, Issue::Limited]).await;
+    let message = "[invalid bearer token, service account token has been invalidated]";
+    assert_eq!(last, refused(Issue::InvalidatedToken, message));
 }
 
 #[tokio::test]
-async fn a_token_of_an_account_that_is_gone_is_refused() {
+async fn token_of_a_deleted_account_is_refused() {
     let world = World::new("issuer-account").await;
     let first = world.account().await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let pod = world.pod("web-0", &[APPEND]).await;
     let (old, other) =
         (world.token(AUDIENCE, Some(&pod)).await, world.token(AUDIENCE, Some(&pod)).await);
-    assert_eq!(desk.outcome(&old).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&old).await, (Issue::Pod, None));
     world.delete::<ServiceAccount>("web").await;
-    let said = "[invalid bearer token, serviceaccounts \"web\" not found]";
+    let message = "[invalid bearer token, serviceaccounts \"web\" not found]";
     let passing = [Issue::Pod, Issue::Limited];
-    assert_eq!(desk.outcome_after(&other, &passing).await, refused(Issue::InvalidatedToken, said));
+    assert_eq!(service.outcome_after(&other, &passing).await, refused(Issue::InvalidatedToken, message));
     let second = world.account().await;
-    let said = format!(
+    let message = format!(
         "[invalid bearer token, service account UID ({}) does not match claim ({})]",
         second.uid().unwrap(),
         first.uid().unwrap()
     );
-    assert_eq!(desk.outcome(&other).await, refused(Issue::InvalidatedToken, &said));
+    assert_eq!(service.outcome(&other).await, refused(Issue::InvalidatedToken, &message));
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(desk.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
 }
 
 #[tokio::test]
-async fn a_pod_that_has_finished_gets_no_more() {
+async fn finished_pod_is_refused() {
     let world = World::new("issuer-finished").await;
     world.account().await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let pod = world.pod("web-0", &[APPEND]).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
     world.set_phase("web-0", "Running").await;
-    assert_eq!(desk.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
     world.set_phase("web-0", "Succeeded").await;
-    let text = "the pod issuer-finished/web-0 of this token has finished";
-    assert_eq!(desk.outcome(&token).await, denied(Issue::PodFinished, text));
+    let text = "the pod issuer-finished/web-0 that this token is bound to has finished";
+    assert_eq!(service.outcome(&token).await, denied(Issue::PodFinished, text));
 }
 
 #[tokio::test]
-async fn who_is_no_pod_that_asks_for_pyramid_is_told_who_can_name_his_account() {
+async fn unannotated_holder_needs_an_access_list() {
     let world = World::new("issuer-named").await;
-    install_kinds(&world.client).await;
+    install_crds(&world.client).await;
     world.account().await;
     let (subscriptions, mut writer): (_, Writer<DeserializeGuard<Subscription>>) =
         reflector::store();
     writer.apply_watcher_event(&watcher::Event::InitDone);
     let (access, streams) = Access::new(subscriptions);
-    let mut desk = Desk::with(&world, access.clone()).await;
-    let silent = world.pod("web-0", &[]).await;
-    let tokens = [world.token(AUDIENCE, None).await, world.token(AUDIENCE, Some(&silent)).await];
+    let mut service = TestIssuer::with(&world, access.clone()).await;
+    let unannotated = world.pod("web-0", &[]).await;
+    let tokens = [world.token(AUDIENCE, None).await, world.token(AUDIENCE, Some(&unannotated)).await];
     for token in &tokens {
         let text = "the operator has not read the access lists yet; try again".to_owned();
         let expected = (Issue::NotReady, Some((Reason::Unavailable, text)));
-        assert_eq!(desk.outcome(token).await, expected);
+        assert_eq!(service.outcome(token).await, expected);
     }
-    desk.tasks.spawn(streams.run(world.client.clone(), CancellationToken::new()));
-    wait_until("Streams are read", SOON, async || Ok(access.is_ready())).await.unwrap();
+    service.tasks.spawn(streams.run(world.client.clone(), CancellationToken::new()));
+    wait_until("Streams are read", DEADLINE, async || Ok(access.is_ready())).await.unwrap();
     for token in &tokens {
-        let text = "no Stream or Subscription names the service account issuer-named/web; add it \
-                    to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
-                    pyramid.dev/subscriptions or pyramid.dev/append";
-        assert_eq!(desk.outcome(token).await, denied(Issue::NotNamed, text));
+        let text = "no Stream or Subscription grants access to service account issuer-named/web; add it \
+             to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
+             pyramid.dev/subscriptions or pyramid.dev/append";
+        assert_eq!(service.outcome(token).await, denied(Issue::NotAuthorized, text));
     }
     let spec = json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []});
     let stream = json!({
@@ -341,76 +342,74 @@ async fn who_is_no_pod_that_asks_for_pyramid_is_told_who_can_name_his_account() 
     });
     world.create::<Stream>(stream).await;
     let [unbound, bound] = tokens;
-    wait_until("the Stream is read", SOON, async || {
-        Ok(desk.outcome(&bound).await == (Issue::Unbound, None))
+    wait_until("the Stream is read", DEADLINE, async || {
+        Ok(service.outcome(&bound).await == (Issue::Unbound, None))
     })
     .await
     .unwrap();
-    assert_eq!(desk.outcome(&unbound).await, (Issue::Unbound, None));
-    let (_, response) = desk.ask(&unbound).await.unwrap();
+    assert_eq!(service.outcome(&unbound).await, (Issue::Unbound, None));
+    let (_, response) = service.request_certificate(&unbound).await.unwrap();
     let life_ms = response.not_after_ms - SystemClock.wall_ms();
     assert!((3_500_000..=3_600_000).contains(&life_ms), "{life_ms}");
 }
 
 #[tokio::test]
-async fn a_holder_may_ask_five_times_at_once() {
+async fn holder_is_rate_limited_after_five_requests() {
     let world = World::new("issuer-often").await;
     world.account().await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let pods = [world.pod("web-0", &[APPEND]).await, world.pod("web-1", &[APPEND]).await];
     let token = world.token(AUDIENCE, Some(&pods[0])).await;
-    // Another token of the same pod is the same holder.
+    // A second token for the same Pod shares the rate limit.
     let other_token = world.token(AUDIENCE, Some(&pods[0])).await;
-    let desk = Arc::new(desk);
+    let service = Arc::new(service);
     let refused = async {
         loop {
             let mut requests = JoinSet::new();
             for token in [&token, &other_token].into_iter().cycle().take(12) {
-                let (desk, token) = (Arc::clone(&desk), token.clone());
-                requests.spawn(async move { desk.ask(&token).await.map(drop) });
+                let (service, token) = (Arc::clone(&service), token.clone());
+                requests.spawn(async move { service.request_certificate(&token).await.map(drop) });
             }
-            // A busy machine may take so long for twelve requests that all of them are allowed.
+            // On a busy machine, twelve requests may take so long that all are allowed.
             if let Some(refusal) = requests.join_all().await.into_iter().find_map(Result::err) {
                 return refusal;
             }
         }
     };
-    let refusal = timeout(SOON, refused).await.expect("no request was refused");
+    let refusal = timeout(DEADLINE, refused).await.expect("no request was refused");
     assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
-    assert_eq!(refusal.message, "too many requests for certificates; wait a moment");
+    assert_eq!(refusal.message, "too many certificate requests; retry later");
     assert!((1..=1000).contains(&refusal.retry_after_ms), "{refusal:?}");
-    assert!(desk.metrics.issues(Issue::Pod) >= 5);
+    assert!(service.metrics.issues(Issue::Pod) >= 5);
     let other_pod = world.token(AUDIENCE, Some(&pods[1])).await;
-    assert!(desk.ask(&other_pod).await.is_ok());
+    assert!(service.request_certificate(&other_pod).await.is_ok());
 }
 
 #[tokio::test]
-async fn an_api_server_that_refuses_is_a_reason_to_try_again() {
+async fn api_server_error_is_retryable() {
     let world = World::new("issuer-forbidden").await;
     world.account().await;
     let pod = world.pod("web-0", &[APPEND]).await;
-    let desk = Desk::open(&world).await;
+    let service = TestIssuer::open(&world).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    desk.wire.be(Way::Stranger);
-    let text = "the API server did not answer about the namespace; try again".to_owned();
+    service.connection.set_fault(Fault::Forbidden);
+    let text = "the API server request for the namespace failed; try again".to_owned();
     let expected = (Issue::ApiServer, Some((Reason::Unavailable, text)));
-    assert_eq!(desk.outcome(&token).await, expected);
-    desk.wire.be(Way::Open);
-    assert_eq!(desk.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, expected);
+    service.connection.set_fault(Fault::None);
+    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
 }
 
-// Service accounts, pods and the tokens of both.
-
-/// The audience that the issuer asks for.
+/// The audience that the issuer requires.
 pub(crate) const AUDIENCE: &str = "pyramid-issuer";
 
 impl World {
-    /// Makes the service account `web`.
+    /// Creates the service account `web`.
     pub(crate) async fn account(&self) -> ServiceAccount {
         self.create(json!({"metadata": {"name": "web"}})).await
     }
 
-    /// Makes a pod of that account. There is no kubelet: it stays Pending.
+    /// Creates a Pod with that service account. It stays `Pending` because there is no kubelet.
     pub(crate) async fn pod(&self, name: &str, annotations: &[&str]) -> Pod {
         let annotations: Value = annotations.iter().map(|name| (*name, "*")).collect();
         self.create(json!({
@@ -423,14 +422,14 @@ impl World {
         .await
     }
 
-    /// Tells that the pod is in this phase, as its kubelet would.
+    /// Sets the phase of a Pod, as its kubelet would.
     pub(crate) async fn set_phase(&self, name: &str, phase: &str) {
         let pods: Api<Pod> = self.api();
         let change = Patch::Merge(json!({"status": {"phase": phase}}));
         pods.patch_status(name, &PatchParams::default(), &change).await.unwrap();
     }
 
-    /// A token of the account, as the API server gives it out; of a pod if one is named.
+    /// Requests a token for the service account, optionally bound to a Pod.
     pub(crate) async fn token(&self, audience: &str, pod: Option<&Pod>) -> String {
         let bound = pod.map(|pod| {
             let Pod { metadata, .. } = pod;
@@ -442,12 +441,11 @@ impl World {
         });
         let request: TokenRequest = serde_json::from_value(request).unwrap();
         let accounts: Api<ServiceAccount> = self.api();
-        let answer = accounts.create_token_request("web", &PostParams::default(), &request).await;
-        answer.unwrap().status.unwrap().token
+        let response = accounts.create_token_request("web", &PostParams::default(), &request).await;
+        response.unwrap().status.unwrap().token
     }
 
-    /// A token of the account as it would be if it had been given out at another time. Unit: seconds
-    /// from now on.
+    /// Signs a token that is valid between `from` and `to`, in seconds relative to now.
     pub(crate) fn signed_token(&self, account: &ServiceAccount, from: i64, to: i64) -> String {
         let now = i64::try_from(SystemClock.wall_ms() / 1000).unwrap();
         let claims = json!({

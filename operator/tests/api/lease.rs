@@ -1,7 +1,7 @@
-//! The election, as far as it depends on the API server: of several writers at once one wins, and a
-//! write that is based on an old version changes nothing.
+//! The parts of leader election that depend on the API server: one of several concurrent writes
+//! wins, and a write with a stale resource version has no effect.
 //!
-//! No test here waits for a lease to end: `src/leader/tests.rs` does that on a paused clock.
+//! Lease expiry is tested in `src/leader.rs`, with a paused clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,40 +15,39 @@ use tokio::sync::Barrier;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{SOON, World};
-use crate::world::{Way, Wire};
+use crate::world::{DEADLINE, World};
+use crate::world::{Fault, FaultyClient};
 
-/// Longer than any test.
+/// The lease never expires during a test.
 const DURATION: Duration = Duration::from_secs(3600);
 
-/// Looks at the lease once and takes it if it is free: a candidate that is to stop does not look
-/// again.
-async fn try_once(world: &World, wire: &Wire, identity: &str) -> Option<Leadership> {
+/// Makes a single attempt to acquire the lease, by cancelling the candidate in advance.
+async fn try_once(world: &World, connection: &FaultyClient, identity: &str) -> Option<Leadership> {
     let candidate = Candidate {
-        leases: kube::Api::namespaced(wire.client(), &world.namespace),
+        leases: kube::Api::namespaced(connection.client(), &world.namespace),
         identity: identity.to_owned(),
         duration: DURATION,
         clock: Arc::new(SystemClock),
     };
     let shutdown = CancellationToken::new();
     shutdown.cancel();
-    timeout(SOON, candidate.acquire(&shutdown)).await.unwrap()
+    timeout(DEADLINE, candidate.acquire(&shutdown)).await.unwrap()
 }
 
-/// The leader, which finds the lease free.
+/// Acquires a lease that is known to be free.
 async fn acquire(world: &World, identity: &str) -> Leadership {
-    try_once(world, &world.wire(), identity).await.unwrap()
+    try_once(world, &world.connection(), identity).await.unwrap()
 }
 
-/// Each candidate writes as soon as all of them have read the lease. Returns those that lead, with
-/// their numbers of transitions.
+/// Lets all candidates read the lease before any of them writes. Returns the winners with their
+/// transition counts.
 async fn race(world: &World, identities: &[&'static str]) -> Vec<(&'static str, u32)> {
     let barrier = Arc::new(Barrier::new(identities.len()));
     let attempts = identities.iter().map(|identity| {
-        let wire = world.wire();
-        wire.be(Way::Together(Arc::clone(&barrier)));
+        let connection = world.connection();
+        connection.set_fault(Fault::SyncWrites(Arc::clone(&barrier)));
         async move {
-            let leadership = try_once(world, &wire, identity).await?;
+            let leadership = try_once(world, &connection, identity).await?;
             Some((*identity, leadership.transitions()))
         }
     });
@@ -59,7 +58,7 @@ async fn lease(world: &World) -> Lease {
     world.get(LEASE).await.unwrap()
 }
 
-/// The holder and the number of transitions.
+/// Returns the holder and the transition count.
 async fn holder(world: &World) -> (Option<String>, Option<i32>) {
     let spec = lease(world).await.spec.unwrap();
     (spec.holder_identity, spec.lease_transitions)
@@ -70,9 +69,9 @@ fn held_by(identity: &str, transitions: i32) -> (Option<String>, Option<i32>) {
 }
 
 #[tokio::test]
-async fn the_first_candidate_creates_the_lease() {
+async fn first_candidate_creates_the_lease() {
     let world = World::new("lease-first").await;
-    let began_ms = SystemClock.wall_ms();
+    let started_ms = SystemClock.wall_ms();
     let leadership = acquire(&world, "a").await;
     assert_eq!(leadership.transitions(), 1);
     let Lease { metadata, spec } = lease(&world).await;
@@ -87,13 +86,13 @@ async fn the_first_candidate_creates_the_lease() {
     };
     assert_eq!(spec, expected);
     let renewed_ms = u64::try_from(spec.renew_time.unwrap().0.as_millisecond()).unwrap();
-    assert!((began_ms..=SystemClock.wall_ms()).contains(&renewed_ms), "{renewed_ms}");
+    assert!((started_ms..=SystemClock.wall_ms()).contains(&renewed_ms), "{renewed_ms}");
     let manager = metadata.managed_fields.unwrap()[0].manager.clone();
     assert_eq!(manager.as_deref(), Some("pyramid-operator"));
 }
 
 #[tokio::test]
-async fn of_several_candidates_that_create_the_lease_one_leads() {
+async fn one_candidate_wins_the_race_to_create() {
     let world = World::new("lease-at-once").await;
     let leaders = race(&world, &["a", "b", "c"]).await;
     let &[(leader, 1)] = &*leaders else { panic!("{leaders:?}") };
@@ -101,7 +100,7 @@ async fn of_several_candidates_that_create_the_lease_one_leads() {
 }
 
 #[tokio::test]
-async fn of_several_candidates_that_take_a_free_lease_one_leads() {
+async fn one_candidate_wins_the_race_for_a_free_lease() {
     let world = World::new("lease-free").await;
     let free = json!({"metadata": {"name": LEASE}, "spec": {"leaseTransitions": 1}});
     world.create::<Lease>(free).await;
@@ -111,10 +110,10 @@ async fn of_several_candidates_that_take_a_free_lease_one_leads() {
 }
 
 #[tokio::test]
-async fn a_lease_is_free_as_soon_as_it_is_released() {
+async fn released_lease_is_free_immediately() {
     let world = World::new("lease-released").await;
     let first = acquire(&world, "a").await;
-    assert!(try_once(&world, &world.wire(), "b").await.is_none(), "two lead");
+    assert!(try_once(&world, &world.connection(), "b").await.is_none(), "two leaders at the same time");
     first.release().await;
     let spec: Value = serde_json::to_value(lease(&world).await.spec.unwrap()).unwrap();
     let renewed = spec["renewTime"].clone();
@@ -126,21 +125,21 @@ async fn a_lease_is_free_as_soon_as_it_is_released() {
 }
 
 #[tokio::test]
-async fn a_candidate_that_missed_the_answer_takes_its_lease_again() {
+async fn candidate_reacquires_lease_after_lost_response() {
     let world = World::new("lease-unheard").await;
-    let wire = world.wire();
-    wire.be(Way::DeafOnce);
-    assert!(try_once(&world, &wire, "a").await.is_none());
+    let connection = world.connection();
+    connection.set_fault(Fault::LostResponse);
+    assert!(try_once(&world, &connection, "a").await.is_none());
     assert_eq!(holder(&world).await, held_by("a", 1));
-    let leadership = try_once(&world, &wire, "a").await.unwrap();
+    let leadership = try_once(&world, &connection, "a").await.unwrap();
     assert_eq!((leadership.transitions(), holder(&world).await), (2, held_by("a", 2)));
 }
 
 #[tokio::test]
-async fn a_former_leader_takes_nothing_from_the_next_one() {
+async fn former_leader_cannot_release_successors_lease() {
     let world = World::new("lease-taken").await;
     let first = acquire(&world, "a").await;
-    // As if the lease of the first had ended.
+    // Simulate the expiry of the first leader's lease.
     world.change::<Lease>(LEASE, json!({"spec": {"holderIdentity": "b"}})).await;
     let second = acquire(&world, "b").await;
     assert_eq!(second.transitions(), 2);
@@ -150,13 +149,13 @@ async fn a_former_leader_takes_nothing_from_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_deleted_lease_is_not_created_by_its_former_leader() {
+async fn former_leader_does_not_recreate_a_deleted_lease() {
     let world = World::new("lease-deleted").await;
     let first = acquire(&world, "a").await;
     world.delete::<Lease>(LEASE).await;
     first.release().await;
     assert_eq!(world.get::<Lease>(LEASE).await, None);
-    // A candidate that never saw the lease cannot know its number.
+    // A candidate that never saw the lease cannot know its transition count.
     let next = acquire(&world, "b").await;
     assert_eq!((next.transitions(), holder(&world).await), (1, held_by("b", 1)));
 }

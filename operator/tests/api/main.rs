@@ -1,13 +1,13 @@
-//! What holds only if an API server keeps its promises, tried against a real one: it and its etcd
-//! run on loopback, once for all tests, and nothing else of a cluster does.
+//! Tests of behavior that depends on API server guarantees. All tests share one real API server and
+//! etcd on loopback; no other cluster components run.
 //!
-//! `make api-tools` builds both.
+//! `make api-tools` builds both binaries.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "all of this is test code"
+    reason = "test code"
 )]
 
 mod authority;

@@ -1,4 +1,4 @@
-//! An API server that does not answer: requests that get lost on the way, and one that is away.
+//! Tests with an unresponsive API server: lost requests, and an API server that is down.
 
 use std::fs;
 use std::future::pending;
@@ -23,23 +23,23 @@ use tokio::task::JoinSet;
 
 use crate::authority::WEBHOOK;
 use crate::program::Operator;
-use crate::world::{SOON, World, install_kinds};
+use crate::world::{DEADLINE, World, install_crds};
 
-/// The lease is so long that a busy machine does not lose it. No Writer may run, so that its
-/// controller writes nothing but its status.
+/// The lease is long enough to survive a busy machine. No namespace allows Writers, so the Writer
+/// controller only writes status.
 const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: [], \
                         pusher: {image: 'pusher:1'}, waits: {leaseSeconds: 140}}";
-/// A lost request costs the operator half a minute.
-const AFTER_A_LOSS: Duration = Duration::from_secs(300);
+/// Each lost request delays the operator by 30 seconds.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Lossy = Arc<Mutex<Vec<String>>>;
 
-/// A way to the API server on which requests get lost.
+/// A proxy for the API server that drops selected requests.
 struct Proxy {
     address: SocketAddr,
-    /// Paths of requests that write; the next one to each gets lost.
+    /// The next write to each of these paths is dropped.
     lossy: Lossy,
-    /// It ends when this is dropped.
+    /// The proxy stops when this is dropped.
     _serving: JoinSet<io::Result<()>>,
 }
 
@@ -58,8 +58,8 @@ impl Proxy {
     }
 }
 
-/// Whether this request gets lost.
-fn is_lost(lossy: &Lossy, request: &Request<Body>) -> bool {
+/// Returns whether to drop this request, and if so removes its path from the list.
+fn take_loss(lossy: &Lossy, request: &Request<Body>) -> bool {
     let mut lossy = lossy.lock().unwrap();
     let found = lossy.iter().position(|path| path == request.uri().path());
     let found = found.filter(|_| request.method() != Method::GET);
@@ -67,7 +67,7 @@ fn is_lost(lossy: &Lossy, request: &Request<Body>) -> bool {
 }
 
 async fn forward(client: Client, lossy: Lossy, request: Request<Body>) -> Response {
-    if is_lost(&lossy, &request) {
+    if take_loss(&lossy, &request) {
         return pending().await;
     }
     let (mut head, body) = request.into_parts();
@@ -82,9 +82,9 @@ async fn forward(client: Client, lossy: Lossy, request: Request<Body>) -> Respon
     }
 }
 
-/// A kubeconfig for an API server without TLS.
-fn kubeconfig(folder: &TestDir, server: SocketAddr) -> PathBuf {
-    let path = folder.join("kubeconfig");
+/// Writes a kubeconfig for an API server without TLS.
+fn kubeconfig(directory: &TestDir, server: SocketAddr) -> PathBuf {
+    let path = directory.join("kubeconfig");
     let config = json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -99,80 +99,80 @@ fn kubeconfig(folder: &TestDir, server: SocketAddr) -> PathBuf {
 
 #[tokio::test]
 async fn each_controller_continues_after_a_lost_request() {
-    let _alone = WEBHOOK.write().await;
+    let _exclusive = WEBHOOK.write().await;
     let world = World::new("silence").await;
-    install_kinds(&world.client).await;
+    install_crds(&world.client).await;
     let objects = [
         ("Writer", "writers", "main", json!({"objectStorage": {"bucket": "events"}})),
         ("Stream", "streams", "orders", json!({"writerRef": {"name": "main"}})),
         ("Subscription", "subscriptions", "copy", json!({"streams": [{"name": "orders"}]})),
     ];
     let namespace = &world.namespace;
-    let path = |kinds: &str| format!("/apis/pyramid.dev/v1alpha1/namespaces/{namespace}/{kinds}");
-    let status = |kinds: &str, name: &str| format!("{}/{name}/status", path(kinds));
+    let path = |plural: &str| format!("/apis/pyramid.dev/v1alpha1/namespaces/{namespace}/{plural}");
+    let status = |plural: &str, name: &str| format!("{}/{name}/status", path(plural));
     let lossy = vec![
         status("writers", "main"),
         status("streams", "orders"),
-        // Two controllers write it.
+        // Two controllers write this status.
         status("subscriptions", "copy"),
         status("subscriptions", "copy"),
         format!("/api/v1/namespaces/{namespace}/configmaps/pyramid-bootstrap"),
     ];
     let proxy = Proxy::start(world.client.clone(), lossy).await;
-    for (kind, kinds, name, spec) in &objects {
+    for (kind, plural, name, spec) in &objects {
         let object = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": kind,
             "metadata": {"name": name},
             "spec": spec,
         });
-        let request = Request::post(path(kinds)).header("content-type", "application/json");
+        let request = Request::post(path(plural)).header("content-type", "application/json");
         let request = request.body(object.to_string().into_bytes()).unwrap();
         world.client.request::<Value>(request).await.unwrap();
     }
 
-    let folder = TestDir::new().unwrap();
-    let kubeconfig = kubeconfig(&folder, proxy.address);
+    let directory = TestDir::new().unwrap();
+    let kubeconfig = kubeconfig(&directory, proxy.address);
     let operator = Operator { namespace, kubeconfig: &kubeconfig, settings: SETTINGS, ops_port: 0 };
-    let _operator = operator.start(&folder);
-    for (kind, kinds, name, _) in &objects {
+    let _operator = operator.start(&directory);
+    for (kind, plural, name, _) in &objects {
         let is_handled = async || {
-            let request = Request::get(format!("{}/{name}", path(kinds))).body(Vec::new())?;
+            let request = Request::get(format!("{}/{name}", path(plural))).body(Vec::new())?;
             let object: Value = world.client.request(request).await?;
             Ok(object["status"]["observedGeneration"] == 1)
         };
-        wait_until(&format!("the {kind} has a status"), AFTER_A_LOSS, is_handled).await.unwrap();
+        wait_until(&format!("the {kind} has a status"), RECOVERY_TIMEOUT, is_handled).await.unwrap();
     }
     let is_written = async || Ok(world.get::<ConfigMap>("pyramid-bootstrap").await.is_some());
-    wait_until("the ConfigMap is written", AFTER_A_LOSS, is_written).await.unwrap();
-    let spared = proxy.lossy.lock().unwrap().clone();
-    assert!(spared.is_empty(), "no request was lost to {spared:?}");
+    wait_until("the ConfigMap is written", RECOVERY_TIMEOUT, is_written).await.unwrap();
+    let remaining = proxy.lossy.lock().unwrap().clone();
+    assert!(remaining.is_empty(), "no request was dropped for {remaining:?}");
 }
 
-/// The first line of the answer to a probe.
+/// Returns the status line of the response to a probe.
 async fn probe(port: u16, path: &str) -> io::Result<String> {
     let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    Ok(answer.lines().next().unwrap_or_default().to_owned())
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    Ok(response.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Otherwise its Pod would be restarted again and again, and be late when the API server is back.
+/// Otherwise the Pod would be in restart backoff when the API server comes back.
 #[tokio::test]
-async fn an_operator_that_starts_without_an_api_server_is_alive_and_not_ready() {
-    let folder = TestDir::new().unwrap();
-    let nobody = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
-    let kubeconfig = kubeconfig(&folder, nobody);
+async fn operator_without_api_server_is_live_but_not_ready() {
+    let directory = TestDir::new().unwrap();
+    let unreachable = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
+    let kubeconfig = kubeconfig(&directory, unreachable);
     let ops_port = free_port().unwrap();
     let operator =
         Operator { namespace: "a", kubeconfig: &kubeconfig, settings: SETTINGS, ops_port };
-    let _operator = operator.start(&folder);
+    let _operator = operator.start(&directory);
     let is_started = async || {
-        Ok(probe(ops_port, "/startupz").await.is_ok_and(|answer| answer == "HTTP/1.1 200 OK"))
+        Ok(probe(ops_port, "/startupz").await.is_ok_and(|response| response == "HTTP/1.1 200 OK"))
     };
-    wait_until("the operator has started", SOON, is_started).await.unwrap();
+    wait_until("the operator has started", DEADLINE, is_started).await.unwrap();
     assert_eq!(probe(ops_port, "/healthz").await.unwrap(), "HTTP/1.1 200 OK");
     let unready = "HTTP/1.1 503 Service Unavailable";
     assert_eq!(probe(ops_port, "/readyz").await.unwrap(), unready);

@@ -1,4 +1,4 @@
-//! A namespace of its own for each test.
+//! The test fixture: a separate namespace for each test, and a client with fault injection.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -20,30 +20,30 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::{Barrier, OnceCell};
 
-/// Ends a test that waits in vain. No test takes this long on a busy machine.
-pub(crate) const SOON: Duration = Duration::from_secs(120);
-/// From listening to ready.
+/// The deadline for all waits, which is generous enough for a busy machine.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
+/// How long the API server may take to become ready once it is listening.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct World {
     pub(crate) server: &'static ApiServer,
-    /// Of the administrator.
+    /// A client with administrator permissions.
     pub(crate) client: Client,
     pub(crate) namespace: String,
 }
 
 impl World {
-    /// The namespace has the name of the test.
+    /// Creates the test's namespace.
     pub(crate) async fn new(namespace: &str) -> Self {
         let server = ApiServer::shared().await.unwrap();
         let file = Kubeconfig::read_from(server.kubeconfig()).unwrap();
         let options = KubeConfigOptions::default();
         let config = Config::from_custom_kubeconfig(file, &options).await.unwrap();
-        // It belongs to the runtime of this test.
+        // Each test needs its own client, because a client is tied to its runtime.
         let client = Client::try_from(config).unwrap();
         wait_until("the API server is ready", READY_TIMEOUT, async || {
             let request = Request::get("/readyz").body(Vec::new())?;
-            Ok(client.request_text(request).await.is_ok_and(|answer| answer == "ok"))
+            Ok(client.request_text(request).await.is_ok_and(|body| body == "ok"))
         })
         .await
         .unwrap();
@@ -55,9 +55,9 @@ impl World {
         world
     }
 
-    /// A way to the server that can break.
-    pub(crate) fn wire(&self) -> Wire {
-        Wire::new(self.client.clone())
+    /// Returns a connection to the API server that supports fault injection.
+    pub(crate) fn connection(&self) -> FaultyClient {
+        FaultyClient::new(self.client.clone())
     }
 
     pub(crate) fn api<K>(&self) -> Api<K>
@@ -85,7 +85,7 @@ impl World {
         self.api().get_opt(name).await.unwrap()
     }
 
-    /// Changes it as somebody else would.
+    /// Patches an object as another client would.
     pub(crate) async fn change<K>(&self, name: &str, change: Value) -> K
     where
         K: Resource<Scope = NamespaceResourceScope> + Object,
@@ -95,7 +95,7 @@ impl World {
         self.api().patch(name, &PatchParams::default(), &change).await.unwrap()
     }
 
-    /// Deletes it and waits until it is gone.
+    /// Deletes an object and waits until it is gone.
     pub(crate) async fn delete<K>(&self, name: &str)
     where
         K: Resource<Scope = NamespaceResourceScope> + Object,
@@ -104,19 +104,19 @@ impl World {
         let api: Api<K> = self.api();
         let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
         api.delete(name, &params).await.unwrap();
-        wait_until("it is gone", SOON, async || Ok(api.get_opt(name).await?.is_none()))
+        wait_until("the object is deleted", DEADLINE, async || Ok(api.get_opt(name).await?.is_none()))
             .await
             .unwrap();
     }
 }
 
-/// What is written and read.
+/// The bounds for objects that tests write and read.
 pub(crate) trait Object: Clone + std::fmt::Debug + Serialize + DeserializeOwned {}
 
 impl<K: Clone + std::fmt::Debug + Serialize + DeserializeOwned> Object for K {}
 
-/// Installs the kinds of Pyramid, once.
-pub(crate) async fn install_kinds(client: &Client) {
+/// Installs the Pyramid CRDs once per process.
+pub(crate) async fn install_crds(client: &Client) {
     static INSTALLED: OnceCell<()> = OnceCell::const_new();
     INSTALLED
         .get_or_init(async || {
@@ -127,7 +127,7 @@ pub(crate) async fn install_kinds(client: &Client) {
             }
             let streams: Api<Stream> = Api::all(client.clone());
             let writers: Api<Writer> = Api::all(client.clone());
-            wait_until("Streams and Writers are served", SOON, async || {
+            wait_until("Streams and Writers are served", DEADLINE, async || {
                 let all = ListParams::default();
                 Ok(streams.list(&all).await.is_ok() && writers.list(&all).await.is_ok())
             })
@@ -137,76 +137,74 @@ pub(crate) async fn install_kinds(client: &Client) {
         .await;
 }
 
-// A way to the API server that breaks when a test wants it.
-
-/// Clones are the same way.
+/// A connection to the API server with fault injection. Clones share the fault.
 #[derive(Clone)]
-pub(crate) struct Wire {
-    through: Client,
-    way: Arc<Mutex<Way>>,
+pub(crate) struct FaultyClient {
+    inner: Client,
+    fault: Arc<Mutex<Fault>>,
 }
 
-/// What becomes of requests.
+/// The fault to inject into requests.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Way {
-    /// They are answered.
+pub(crate) enum Fault {
+    /// Requests pass unchanged.
     #[default]
-    Open,
-    /// The next one that writes is done, but its answer gets lost with the connection.
-    DeafOnce,
-    /// They come from a user without any right.
-    Stranger,
-    /// Those that write wait for each other.
-    Together(Arc<Barrier>),
+    None,
+    /// The next write is applied, but the connection is reset before the response arrives.
+    LostResponse,
+    /// Requests impersonate a user without permissions.
+    Forbidden,
+    /// Writes wait for each other at this barrier.
+    SyncWrites(Arc<Barrier>),
 }
 
-impl Wire {
-    pub(crate) fn new(through: Client) -> Self {
-        Self { through, way: Arc::default() }
+impl FaultyClient {
+    pub(crate) fn new(inner: Client) -> Self {
+        Self { inner, fault: Arc::default() }
     }
 
     pub(crate) fn client(&self) -> Client {
-        let wire = self.clone();
+        let connection = self.clone();
         Client::new(
             tower::service_fn(move |request| {
-                let wire = wire.clone();
-                async move { wire.send(request).await }
+                let connection = connection.clone();
+                async move { connection.send(request).await }
             }),
             "default",
         )
     }
 
-    pub(crate) fn be(&self, way: Way) {
-        *self.way.lock().unwrap() = way;
+    pub(crate) fn set_fault(&self, fault: Fault) {
+        *self.fault.lock().unwrap() = fault;
     }
 
     async fn send(&self, mut request: Request<Body>) -> kube::Result<Response<Body>> {
-        let writes = request.method() != Method::GET;
-        match self.next(writes) {
-            Way::Open => {}
-            Way::DeafOnce => {
-                self.through.send(request).await?;
+        let is_write = request.method() != Method::GET;
+        match self.next(is_write) {
+            Fault::None => {}
+            Fault::LostResponse => {
+                self.inner.send(request).await?;
                 let broken = io::Error::from(io::ErrorKind::ConnectionReset);
                 return Err(kube::Error::Service(broken.into()));
             }
-            Way::Stranger => {
+            Fault::Forbidden => {
                 let stranger = HeaderValue::from_static("stranger");
                 request.headers_mut().insert("impersonate-user", stranger);
             }
-            Way::Together(barrier) => {
+            Fault::SyncWrites(barrier) => {
                 barrier.wait().await;
             }
         }
-        self.through.send(request).await
+        self.inner.send(request).await
     }
 
-    /// The way of a request.
-    fn next(&self, writes: bool) -> Way {
-        let mut way = self.way.lock().unwrap();
-        match &*way {
-            Way::DeafOnce | Way::Together(_) if !writes => Way::Open,
-            Way::DeafOnce => std::mem::take(&mut *way),
-            Way::Open | Way::Stranger | Way::Together(_) => way.clone(),
+    /// Returns the fault for the next request.
+    fn next(&self, is_write: bool) -> Fault {
+        let mut fault = self.fault.lock().unwrap();
+        match &*fault {
+            Fault::LostResponse | Fault::SyncWrites(_) if !is_write => Fault::None,
+            Fault::LostResponse => std::mem::take(&mut *fault),
+            Fault::None | Fault::Forbidden | Fault::SyncWrites(_) => fault.clone(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The authority as two texts, for a Kubernetes Secret.
+//! Converts a CA to and from the PEM strings in a Kubernetes Secret.
 
 use std::path::Path;
 
@@ -8,49 +8,49 @@ use rcgen::KeyPair;
 use super::Authority;
 use crate::directory::{Content, Material, Purpose};
 
-/// The texts are no authority. Restore them from a copy; a new authority would cut off every
-/// holder of a certificate.
+/// The PEM strings do not form a valid CA. Restore them from a backup, because a new CA would lock
+/// out every certificate holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the authority is damaged: {fact}; restore it from a copy")]
+#[error("the CA is damaged: {reason}; restore it from a backup")]
 pub struct Damaged {
-    /// What is wrong.
-    pub fact: &'static str,
+    /// A description of the damage.
+    pub reason: &'static str,
 }
 
-/// A leaf that its authority knows again, and that holds now.
+/// A currently valid leaf that this CA has signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recognized {
-    /// Its holder.
+    /// The identity of the holder.
     pub identity: SpiffeId,
-    /// Where its server is reached, in the order of the certificate.
+    /// The DNS names, in certificate order.
     pub dns_names: Vec<String>,
-    /// When it begins. Unit: milliseconds since 1970 UTC.
+    /// The start of validity in milliseconds since the Unix epoch.
     pub not_before_ms: u64,
-    /// When it ends. Unit: milliseconds since 1970 UTC.
+    /// The expiry in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
 
 impl Authority {
-    /// Reads a root and its key, PEM both.
+    /// Parses a root certificate and its key from PEM.
     ///
     /// # Errors
     ///
-    /// [`Damaged`].
+    /// Fails if either is invalid or if they do not match.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, Damaged> {
         let key = KeyPair::from_pem(key_pem)
-            .map_err(|_damaged| Damaged { fact: "its key is not PKCS#8 PEM" })?;
-        Self::new(certificate_pem, key).map_err(|fact| Damaged { fact })
+            .map_err(|_damaged| Damaged { reason: "its key is not PKCS#8 PEM" })?;
+        Self::new(certificate_pem, key).map_err(|reason| Damaged { reason })
     }
 
-    /// The key of the root, PKCS#8 PEM; the root itself is [`Authority::bundle_pem`]. Whoever has
-    /// it can be anybody: it goes where the authority is kept and nowhere else.
+    /// Returns the root's private key in PKCS#8 PEM; [`Authority::bundle_pem`] returns the
+    /// certificate. The key can impersonate any identity, so it must only be stored with the CA.
     #[must_use]
     pub fn to_key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
     }
 
-    /// Reads a leaf and its key; `None` unless they belong together, this root signed the leaf and
-    /// it holds now.
+    /// Verifies a leaf and its key. Returns `None` unless they match, this root signed the leaf,
+    /// and the leaf is currently valid.
     #[must_use]
     pub fn recognize(
         &self,
@@ -59,7 +59,7 @@ impl Authority {
         clock: &dyn Clock,
     ) -> Option<Recognized> {
         let content = Content::new(key_pem, chain_pem, self.certificate_pem.as_bytes());
-        // Whatever is wrong, the answer is another leaf; errors would only name a directory.
+        // The error is dropped because the caller reissues the leaf in every case.
         let checked = Material::check(&content, Purpose::Client, Path::new(""), clock).ok()?;
         let leaf = checked.leaf;
         Some(Recognized {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_goes_through_pem_and_signs_on() {
+    fn ca_round_trips_through_pem() {
         let old = authority();
         let new = Authority::from_pem(old.bundle_pem(), &old.to_key_pem()).unwrap();
         assert_eq!(new.trust_domain(), "test.local");
@@ -125,32 +125,32 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_do_not_belong_together_are_no_authority() {
+    fn mismatched_pem_is_rejected() {
         let (one, other) = (authority(), authority());
-        let fact = |certificate: &str, key: &str| {
-            Authority::from_pem(certificate, key).err().map(|Damaged { fact }| fact)
+        let reason = |certificate: &str, key: &str| {
+            Authority::from_pem(certificate, key).err().map(|Damaged { reason }| reason)
         };
-        assert_eq!(fact(one.bundle_pem(), &one.to_key_pem()), None);
-        let mismatch = Some("its key is not that of its certificate");
-        assert_eq!(fact(one.bundle_pem(), &other.to_key_pem()), mismatch);
-        assert_eq!(fact(one.bundle_pem(), ""), Some("its key is not PKCS#8 PEM"));
-        assert_eq!(fact("", &one.to_key_pem()), Some("its certificate is not PEM"));
+        assert_eq!(reason(one.bundle_pem(), &one.to_key_pem()), None);
+        let mismatch = Some("its key does not match its certificate");
+        assert_eq!(reason(one.bundle_pem(), &other.to_key_pem()), mismatch);
+        assert_eq!(reason(one.bundle_pem(), ""), Some("its key is not PKCS#8 PEM"));
+        assert_eq!(reason("", &one.to_key_pem()), Some("its certificate is not PEM"));
     }
 
     #[test]
-    fn only_a_leaf_of_this_root_that_holds_now_is_recognized() {
+    fn only_a_valid_leaf_of_this_root_is_recognized() {
         let (one, other) = (authority(), authority());
         let leaf = one.issue(&writer(), &NOW).unwrap();
         let again = one.issue(&writer(), &NOW).unwrap();
-        let knows = |authority: &Authority, key: &str, chain: &str, at_ms: u64| {
+        let recognizes = |authority: &Authority, key: &str, chain: &str, at_ms: u64| {
             authority.recognize(key.as_bytes(), chain.as_bytes(), &At(at_ms)).is_some()
         };
         let last_ms = NOW_MS + 86_400_000;
-        assert!(knows(&one, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
-        assert!(knows(&one, &leaf.key_pem, &leaf.chain_pem, last_ms));
-        assert!(!knows(&one, &leaf.key_pem, &leaf.chain_pem, last_ms + 1000));
-        assert!(!knows(&other, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
-        assert!(!knows(&one, &again.key_pem, &leaf.chain_pem, NOW_MS));
-        assert!(!knows(&one, &leaf.key_pem, "", NOW_MS));
+        assert!(recognizes(&one, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
+        assert!(recognizes(&one, &leaf.key_pem, &leaf.chain_pem, last_ms));
+        assert!(!recognizes(&one, &leaf.key_pem, &leaf.chain_pem, last_ms + 1000));
+        assert!(!recognizes(&other, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
+        assert!(!recognizes(&one, &again.key_pem, &leaf.chain_pem, NOW_MS));
+        assert!(!recognizes(&one, &leaf.key_pem, "", NOW_MS));
     }
 }

@@ -1,4 +1,4 @@
-#![expect(clippy::wildcard_enum_match_arm, reason = "the long enum of another library")]
+#![expect(clippy::wildcard_enum_match_arm, reason = "a large enum from another crate")]
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,15 +15,15 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// 2026-08-01T00:00:00Z.
 const NOW_MS: u64 = 1_785_542_400_000;
 
-struct At(u64);
+struct FixedClock(u64);
 
-impl Clock for At {
+impl Clock for FixedClock {
     fn wall_ms(&self) -> u64 {
         self.0
     }
 }
 
-const NOW: At = At(NOW_MS);
+const NOW: FixedClock = FixedClock(NOW_MS);
 
 fn authority() -> Authority {
     Authority::generate("test.local", 100 * DAY, &NOW).unwrap()
@@ -49,13 +49,14 @@ fn writer() -> Request {
     }
 }
 
-fn with<T>(pem: &str, look: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
+fn with<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-    look(&X509Certificate::from_der(&der).unwrap().1)
+    inspect(&X509Certificate::from_der(&der).unwrap().1)
 }
 
-/// Its names, its validity in seconds from [`NOW_MS`], and every extension in one line.
-fn told(pem: &str) -> (Vec<String>, i64, i64, Vec<String>) {
+/// Returns a certificate's names, its validity in seconds relative to [`NOW_MS`], and its
+/// extensions.
+fn describe(pem: &str) -> (Vec<String>, i64, i64, Vec<String>) {
     with(pem, |it| {
         let names = it.subject_alternative_name().unwrap().unwrap();
         let names = names.value.general_names.iter().map(ToString::to_string).collect();
@@ -88,9 +89,9 @@ fn told(pem: &str) -> (Vec<String>, i64, i64, Vec<String>) {
 }
 
 #[test]
-fn a_root_signs_leaves_directly_and_names_its_trust_domain() {
+fn root_has_path_length_zero_and_its_trust_domain() {
     assert_eq!(
-        told(authority().bundle_pem()),
+        describe(authority().bundle_pem()),
         (
             vec!["URI(spiffe://test.local)".to_owned()],
             -365 * 86_400,
@@ -108,8 +109,8 @@ fn a_root_signs_leaves_directly_and_names_its_trust_domain() {
 }
 
 #[test]
-fn a_leaf_has_one_identity_its_hosts_and_its_purposes() {
-    let leaf = |request: &Request| told(&authority().issue(request, &NOW).unwrap().chain_pem);
+fn leaf_has_one_identity_its_hosts_and_usages() {
+    let leaf = |request: &Request| describe(&authority().issue(request, &NOW).unwrap().chain_pem);
     let extensions = |purposes: &str| {
         [
             "authority key",
@@ -135,7 +136,7 @@ fn a_leaf_has_one_identity_its_hosts_and_its_purposes() {
 }
 
 #[test]
-fn a_leaf_leads_to_its_root_by_key_as_well() {
+fn leaf_references_its_root_by_key_identifier() {
     let authority = authority();
     let key = |pem: &str, authority_key: bool| {
         with(pem, |it| {
@@ -159,30 +160,31 @@ fn a_leaf_leads_to_its_root_by_key_as_well() {
 }
 
 #[test]
-fn a_leaf_never_outlives_its_root() {
+fn leaf_never_outlives_its_root() {
     let authority = authority();
     let last_ms = authority.not_after_ms() - 3_600_000;
-    let issue = |now_ms: u64| authority.issue(&user(), &At(now_ms));
+    let issue = |now_ms: u64| authority.issue(&user(), &FixedClock(now_ms));
     assert_eq!(issue(NOW_MS).unwrap().not_after_ms, NOW_MS + 12 * 3_600_000);
     assert_eq!(issue(last_ms - 1000).unwrap().not_after_ms, last_ms);
     assert_eq!(
         issue(last_ms).unwrap_err().to_string(),
-        "the authority ends at 2026-11-09T00:00:00Z; it cannot issue any more, rotate to a new one"
+        "the CA expires at 2026-11-09T00:00:00Z and can no longer issue certificates; rotate to a \
+         new CA"
     );
 }
 
 #[test]
-fn a_leaf_is_valid_at_once_also_if_the_clock_was_ahead_when_its_root_was_made() {
+fn leaf_is_valid_even_if_root_was_created_in_the_future() {
     for days_ahead in [0, 1, 400] {
-        let right = At(NOW_MS - days_ahead * 86_400_000);
+        let right = FixedClock(NOW_MS - days_ahead * 86_400_000);
         let leaf = authority().issue(&user(), &right).unwrap();
         let seconds_ahead = i64::try_from(days_ahead).unwrap() * 86_400;
-        assert_eq!(told(&leaf.chain_pem).1, -seconds_ahead - 300, "{days_ahead} days");
+        assert_eq!(describe(&leaf.chain_pem).1, -seconds_ahead - 300, "{days_ahead} days");
     }
 }
 
 #[test]
-fn serial_numbers_are_not_repeated_and_have_their_full_length() {
+fn serial_numbers_are_unique_and_full_length() {
     let authority = authority();
     let mut serials = std::collections::HashSet::new();
     for _ in 0..100 {
@@ -194,18 +196,18 @@ fn serial_numbers_are_not_repeated_and_have_their_full_length() {
 }
 
 #[test]
-fn identities_of_other_trust_domains_are_not_issued() {
+fn identity_from_another_trust_domain_is_refused() {
     let other = SpiffeId::service_account("other.local", "shop", "user").unwrap();
     let request = Request { identity: other, ..user() };
     let error = authority().issue(&request, &NOW).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "spiffe://other.local/ns/shop/sa/user is not of the trust domain test.local"
+        "spiffe://other.local/ns/shop/sa/user does not belong to trust domain test.local"
     );
 }
 
 #[test]
-fn a_leaf_has_at_most_64_names() {
+fn leaf_has_at_most_64_names() {
     let authority = authority();
     let with = |count: usize| {
         let dns_names = (1..count).map(|name| format!("n{name}")).collect();
@@ -220,7 +222,7 @@ fn writer_without_addresses() -> Request {
 }
 
 #[test]
-fn only_dns_names_are_issued_as_such() {
+fn invalid_dns_names_are_refused() {
     let with = |name: &str| {
         let dns_names = vec![name.to_owned()];
         authority().issue(&Request { dns_names, ..writer() }, &NOW)
@@ -234,16 +236,16 @@ fn only_dns_names_are_issued_as_such() {
 }
 
 #[test]
-fn a_trust_domain_is_one() {
-    for (name, is_one) in [("dev-1.local", true), ("", false), ("Dev", false), ("a/b", false)] {
-        assert_eq!(Authority::generate(name, DAY, &NOW).is_ok(), is_one, "{name}");
+fn invalid_trust_domain_is_refused() {
+    for (name, is_valid) in [("dev-1.local", true), ("", false), ("Dev", false), ("a/b", false)] {
+        assert_eq!(Authority::generate(name, DAY, &NOW).is_ok(), is_valid, "{name}");
     }
 }
 
 #[test]
-fn what_is_saved_is_loaded_and_issues_the_same() {
-    let folder = TempDir::new().unwrap();
-    let path = folder.path().join("a/ca");
+fn saved_ca_loads_and_issues_for_the_same_root() {
+    let temp_dir = TempDir::new().unwrap();
+    let path = temp_dir.path().join("a/ca");
     let saved = authority();
     saved.save(&path).unwrap();
     let loaded = Authority::load(&path).unwrap();
@@ -252,16 +254,16 @@ fn what_is_saved_is_loaded_and_issues_the_same() {
     assert_eq!(loaded.not_after_ms(), saved.not_after_ms());
     let mode = fs::metadata(path.join(KEY_FILE)).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    // Its leaves lead to the root that was there before.
+    // Leaves from the loaded CA chain to the original root.
     let issued = loaded.issue(&user(), &NOW).unwrap();
-    crate::write_directory(&folder.path().join("user"), &issued, saved.bundle_pem()).unwrap();
-    crate::Tls::open(&folder.path().join("user"), std::sync::Arc::new(NOW)).unwrap();
+    crate::write_directory(&temp_dir.path().join("user"), &issued, saved.bundle_pem()).unwrap();
+    crate::Tls::open(&temp_dir.path().join("user"), std::sync::Arc::new(NOW)).unwrap();
 }
 
 #[test]
-fn a_root_that_was_made_more_than_a_year_too_early_is_not_valid_yet() {
+fn root_created_over_a_year_ahead_is_not_valid_yet() {
     for (days_ahead, valid_from_days) in [(364, None), (365, None), (400, Some(35))] {
-        let ahead = At(NOW_MS + millis(days_ahead * DAY));
+        let ahead = FixedClock(NOW_MS + millis(days_ahead * DAY));
         let authority = Authority::generate("test.local", 100 * DAY, &ahead).unwrap();
         let expected = valid_from_days.map(|days: u32| Moment { ms: NOW_MS + millis(days * DAY) });
         assert_eq!(authority.valid_from(&NOW), expected, "{days_ahead} days ahead");
@@ -269,9 +271,9 @@ fn a_root_that_was_made_more_than_a_year_too_early_is_not_valid_yet() {
 }
 
 #[test]
-fn an_authority_is_never_replaced() {
-    let folder = TempDir::new().unwrap();
-    let path = folder.path().join("ca");
+fn saved_ca_is_never_overwritten() {
+    let temp_dir = TempDir::new().unwrap();
+    let path = temp_dir.path().join("ca");
     let first = authority();
     first.save(&path).unwrap();
     assert!(matches!(authority().save(&path), Err(Error::Exists { .. })));
@@ -279,9 +281,9 @@ fn an_authority_is_never_replaced() {
 }
 
 #[test]
-fn an_authority_that_is_damaged_is_not_taken_for_a_missing_one() {
-    let folder = TempDir::new().unwrap();
-    let path = folder.path().join("ca");
+fn damaged_ca_is_not_reported_as_missing() {
+    let temp_dir = TempDir::new().unwrap();
+    let path = temp_dir.path().join("ca");
     assert!(matches!(Authority::load(&path), Err(Error::Missing { .. })));
     authority().save(&path).unwrap();
     let (key, certificate) = (path.join(KEY_FILE), path.join(CERTIFICATE_FILE));
@@ -289,13 +291,13 @@ fn an_authority_that_is_damaged_is_not_taken_for_a_missing_one() {
     let certificate_text = fs::read_to_string(&certificate).unwrap();
     let leaf = authority().issue(&user(), &NOW).unwrap();
     let other = authority();
-    for (key_now, certificate_now, fact) in [
+    for (key_now, certificate_now, reason) in [
         (None, Some(&*certificate_text), "its key is missing"),
         (Some(&*key_text), None, "its certificate is missing"),
         (Some(""), Some(&*certificate_text), "its key is not PKCS#8 PEM"),
         (Some(&*key_text), Some(""), "its certificate is not PEM"),
-        (Some(&*key_text), Some(&*leaf.chain_pem), "its certificate is not of an authority"),
-        (Some(&*key_text), Some(other.bundle_pem()), "its key is not that of its certificate"),
+        (Some(&*key_text), Some(&*leaf.chain_pem), "its certificate is not a CA certificate"),
+        (Some(&*key_text), Some(other.bundle_pem()), "its key does not match its certificate"),
     ] {
         for (path, text) in [(&key, key_now), (&certificate, certificate_now)] {
             match text {
@@ -304,8 +306,8 @@ fn an_authority_that_is_damaged_is_not_taken_for_a_missing_one() {
             }
         }
         let error = Authority::load(&path).unwrap_err();
-        let Error::Damaged { fact: told, .. } = error else { panic!("{fact}: {error}") };
-        assert_eq!(told, fact);
+        let Error::Damaged { reason: describe, .. } = error else { panic!("{reason}: {error}") };
+        assert_eq!(describe, reason);
     }
     fs::write(&key, &key_text).unwrap();
     fs::write(&certificate, &certificate_text).unwrap();
@@ -315,9 +317,9 @@ fn an_authority_that_is_damaged_is_not_taken_for_a_missing_one() {
     assert!(matches!(Authority::load(&path), Err(Error::File { .. })));
 }
 
-/// A12: a request that wants to be the operator, an authority, and for ever.
+/// Attack A12: the CSR requests the operator's identity and a CA certificate.
 #[test]
-fn of_a_certificate_request_only_the_key_is_taken() {
+fn only_the_key_of_a_csr_is_used() {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![
@@ -329,56 +331,56 @@ fn of_a_certificate_request_only_the_key_is_taken() {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let csr = params.serialize_request(&key).unwrap().pem().unwrap();
     let authority = authority();
-    let asked = authority.issue_csr(&csr, &user(), &NOW).unwrap();
+    let from_csr = authority.issue_csr(&csr, &user(), &NOW).unwrap();
     let own = authority.issue(&user(), &NOW).unwrap();
-    assert_eq!(told(&asked.chain_pem), told(&own.chain_pem));
-    assert_eq!(asked.not_after_ms, own.not_after_ms);
-    let public = with(&asked.chain_pem, |it| it.public_key().subject_public_key.data.to_vec());
+    assert_eq!(describe(&from_csr.chain_pem), describe(&own.chain_pem));
+    assert_eq!(from_csr.not_after_ms, own.not_after_ms);
+    let public = with(&from_csr.chain_pem, |it| it.public_key().subject_public_key.data.to_vec());
     assert_eq!(public, key.public_key_raw());
 }
 
-/// A12.
+/// Attack A12: the CSR contains a key that its sender does not hold.
 #[test]
-fn a_certificate_request_is_signed_by_its_own_key() {
+fn csr_must_be_signed_by_its_own_key() {
     let key = KeyPair::generate().unwrap();
     let csr = CertificateParams::default().serialize_request(&key).unwrap();
     let authority = authority();
-    let ask = |der: &[u8]| {
+    let issue = |der: &[u8]| {
         let pem = crate::bundle::certificate_pem(der).replace("CERTIFICATE", "CERTIFICATE REQUEST");
         authority.issue_csr(&pem, &user(), &NOW).map(drop).map_err(|error| error.to_string())
     };
-    assert_eq!(ask(csr.der()), Ok(()));
-    // Another key in the same request.
+    assert_eq!(issue(csr.der()), Ok(()));
+    // Swap another public key into the signed CSR.
     let other = KeyPair::generate().unwrap();
     let (own, others) = (key.public_key_raw(), other.public_key_raw());
     let mut forged = csr.der().to_vec();
     let at = forged.windows(own.len()).position(|bytes| bytes == own).unwrap();
     forged[at..at + own.len()].copy_from_slice(others);
-    let text = "the certificate request is not signed by the key that it names";
-    assert_eq!(ask(&forged), Err(text.to_owned()));
+    let text = "the certificate request has an invalid signature";
+    assert_eq!(issue(&forged), Err(text.to_owned()));
 }
 
 #[test]
-fn a_certificate_request_has_a_p_256_key_and_at_most_16_kib() {
+fn csr_needs_a_p256_key_and_at_most_16_kib() {
     let authority = authority();
-    let ask = |pem: &str| authority.issue_csr(pem, &user(), &NOW).map_err(|it| it.to_string());
+    let issue = |pem: &str| authority.issue_csr(pem, &user(), &NOW).map_err(|it| it.to_string());
     let of =
         |key: &KeyPair| CertificateParams::default().serialize_request(key).unwrap().pem().unwrap();
     let good = of(&KeyPair::generate().unwrap());
-    ask(&good).unwrap();
+    issue(&good).unwrap();
     let p384 = of(&KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap());
     let text = "the certificate request has a key that is not ECDSA P-256";
-    assert_eq!(ask(&p384).unwrap_err(), text);
+    assert_eq!(issue(&p384).unwrap_err(), text);
     let padded = |bytes: usize| format!("{}{good}", "\n".repeat(bytes - good.len()));
-    ask(&padded(CSR_BYTES_MAX)).unwrap();
-    assert_eq!(ask(&padded(CSR_BYTES_MAX + 1)).unwrap_err(), "the certificate request is too long");
+    issue(&padded(CSR_BYTES_MAX)).unwrap();
+    assert_eq!(issue(&padded(CSR_BYTES_MAX + 1)).unwrap_err(), "the certificate request is too long");
     let text = "the certificate request cannot be read; send PEM with a P-256 key and no special extensions";
-    assert_eq!(ask("hello").unwrap_err(), text);
-    assert_eq!(ask(authority.bundle_pem()).unwrap_err(), text);
+    assert_eq!(issue("hello").unwrap_err(), text);
+    assert_eq!(issue(authority.bundle_pem()).unwrap_err(), text);
 }
 
 #[test]
-fn keys_are_not_shown() {
+fn debug_output_omits_private_keys() {
     let authority = authority();
     let issued = authority.issue(&user(), &NOW).unwrap();
     let shown = format!("{authority:?} {issued:?}");

@@ -1,4 +1,4 @@
-//! With tonic on both sides: what a service sees of its caller, and what a caller is told.
+//! Tests of `accept` and `connect` with tonic on both sides, and with many concurrent connections.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,14 +23,14 @@ use tokio_rustls::TlsConnector;
 use tonic::{Code, Request, Response, Status};
 
 use crate::world::{
-    World, eventually, greet, greeting, refused, user_id, user_request, why, with_stopped_clock,
+    World, eventually, greet, greeting, refused, user_id, user_request, connect_error, with_stopped_clock,
 };
 
-/// Answers with who asks.
-struct Mirror;
+/// A service that returns the identity of its caller.
+struct EchoIdentity;
 
 #[tonic::async_trait]
-impl Consumer for Mirror {
+impl Consumer for EchoIdentity {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         let reason = peer.identity.map(|identity| identity.to_string()).unwrap_or_default();
@@ -46,7 +46,7 @@ async fn serve(tls: &Tls, age: Age) -> (SocketAddr, JoinSet<()>) {
     let mut serving = JoinSet::new();
     serving.spawn(async move {
         net::server_with_age(age)
-            .add_service(ConsumerServer::new(Mirror))
+            .add_service(ConsumerServer::new(EchoIdentity))
             .serve_with_incoming(incoming)
             .await
             .unwrap();
@@ -59,40 +59,40 @@ fn client(tls: &Tls, address: SocketAddr) -> ConsumerClient<tonic::transport::Ch
     ConsumerClient::new(net::channel(connect, &address.to_string()).unwrap())
 }
 
-async fn asked(client: &mut ConsumerClient<tonic::transport::Channel>) -> Result<String, Status> {
+async fn caller_identity(client: &mut ConsumerClient<tonic::transport::Channel>) -> Result<String, Status> {
     let answer = with_stopped_clock(client.push(PushRequest::default())).await?.into_inner().answer;
     let Some(Answer::Rejected(Rejected { reason, .. })) = answer else { panic!("{answer:?}") };
     Ok(reason)
 }
 
 #[tokio::test]
-async fn a_service_sees_the_identity_of_its_caller() {
+async fn service_sees_the_identity_of_its_caller() {
     let world = World::new();
     let (address, _serving) = serve(&world.writer(), Age::default()).await;
-    assert_eq!(asked(&mut client(&world.user(), address)).await.unwrap(), user_id().as_str());
+    assert_eq!(caller_identity(&mut client(&world.user(), address)).await.unwrap(), user_id().as_str());
 }
 
 #[tokio::test]
-async fn a_caller_is_told_in_the_status_why_there_is_no_connection() {
+async fn status_explains_an_untrusted_server() {
     let world = World::new();
     let (address, _serving) = serve(&world.writer(), Age::default()).await;
     let stranger = World::new().user();
-    let status = asked(&mut client(&stranger, address)).await.unwrap_err();
+    let status = caller_identity(&mut client(&stranger, address)).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(
         status.message(),
         format!(
-            "the server's certificate is of another authority than {}; take the ca.crt of that \
-             server's cluster",
+            "the server's certificate is not signed by a CA in {}; use the ca.crt of the server's \
+             cluster",
             stranger.directory().join("ca.crt").display()
         )
     );
-    asked(&mut client(&world.user(), address)).await.unwrap();
+    caller_identity(&mut client(&world.user(), address)).await.unwrap();
 }
 
-/// The refusal comes when the client thinks that the handshake is over.
+/// The refusal arrives after the client considers the handshake complete.
 #[tokio::test]
-async fn a_caller_is_told_in_the_status_that_its_certificate_was_refused() {
+async fn status_explains_a_refused_client_certificate() {
     let world = World::new();
     let (address, _serving) = serve(&world.writer(), Age::default()).await;
     let other = crate::world::authority(&world.clock);
@@ -101,40 +101,37 @@ async fn a_caller_is_told_in_the_status_that_its_certificate_was_refused() {
         pyramid_tls::bundle::join(&[world.authority.bundle_pem(), other.bundle_pem()]).unwrap();
     pyramid_tls::write_directory(&world.path("other"), &issued, &both).unwrap();
     let refused = Tls::open(&world.path("other"), world.clock.clone()).unwrap();
-    let status = asked(&mut client(&refused, address)).await.unwrap_err();
+    let status = caller_identity(&mut client(&refused, address)).await.unwrap_err();
     assert_eq!(
         (status.code(), status.message()),
         (
             Code::Unavailable,
-            "the server refused the certificate of spiffe://test.local/ns/shop/sa/user: it is of \
-             an authority that the server does not believe; get tls.crt from the authority of \
-             that cluster"
+            "the server refused the certificate of spiffe://test.local/ns/shop/sa/user: it does \
+             not trust the issuing CA; get tls.crt from that cluster's CA"
         )
     );
-    asked(&mut client(&world.user(), address)).await.unwrap();
+    caller_identity(&mut client(&world.user(), address)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_connection_ends_of_age_and_calls_go_on_over_the_next() {
+async fn calls_continue_after_connection_reaches_max_age() {
     let world = World::new();
     let writer = world.writer();
     let age = Age { max: Duration::from_millis(50), grace: Duration::from_secs(3600) };
     let (address, _serving) = serve(&writer, age).await;
     let mut client = client(&world.user(), address);
     while writer.status().handshakes < 4 {
-        // No time passes during a call.
+        // The clock is paused during a call, so let time pass between calls.
         sleep(Duration::from_millis(10)).await;
-        match asked(&mut client).await {
+        match caller_identity(&mut client).await {
             Ok(identity) => assert_eq!(identity, user_id().as_str()),
-            // The connection ended between choosing it and sending the call.
+            // The connection was closed after the channel picked it for the call.
             Err(status) => assert!(Refusal::from_status(&status).retry, "{status:?}"),
         }
     }
 }
 
-// Many connections at once, and calls of `accept` that are given up.
-
-/// Connections in memory, so that time can be stopped.
+/// In-memory connections, which work with a paused clock.
 #[derive(Clone)]
 struct Pipes(mpsc::Sender<DuplexStream>);
 
@@ -146,7 +143,7 @@ fn pipes() -> (Pipes, PipesAccept) {
 }
 
 impl Pipes {
-    async fn silent(&self) -> DuplexStream {
+    async fn idle(&self) -> DuplexStream {
         let (here, there) = duplex(1 << 16);
         self.0.send(there).await.unwrap();
         here
@@ -156,7 +153,7 @@ impl Pipes {
 #[async_trait::async_trait]
 impl Connect for Pipes {
     async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
-        Ok(Box::new(self.silent().await))
+        Ok(Box::new(self.idle().await))
     }
 }
 
@@ -178,42 +175,42 @@ async fn connect(client: &Tls, pipes: &Pipes) -> io::Result<BoxIo> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_more_client_than_there_are_handshakes_ends_the_oldest_and_waits_for_nobody() {
-    for (silent, is_crowd) in [(HANDSHAKES_MAX - 1, false), (HANDSHAKES_MAX, true)] {
+async fn excess_handshake_evicts_the_oldest() {
+    for (idle, is_overloaded) in [(HANDSHAKES_MAX - 1, false), (HANDSHAKES_MAX, true)] {
         let world = World::new();
         let writer = world.writer();
         let (pipes, accept) = pipes();
         let mut serving = JoinSet::new();
         serving.spawn(greet(writer.accept(accept)));
         let mut kept = Vec::new();
-        for _ in 0..silent {
-            kept.push(pipes.silent().await);
+        for _ in 0..idle {
+            kept.push(pipes.idle().await);
         }
         let start = Instant::now();
         let io = connect(&world.user(), &pipes).await.unwrap();
-        assert_eq!(greeting(io).await.unwrap(), user_id().as_str(), "{silent}");
-        assert_eq!(start.elapsed(), Duration::ZERO, "{silent}");
-        let crowded: &[_] = if is_crowd { &[(Reason::Crowded, 1)] } else { &[] };
-        assert_eq!(refused(&writer), crowded, "{silent}");
+        assert_eq!(greeting(io).await.unwrap(), user_id().as_str(), "{idle}");
+        assert_eq!(start.elapsed(), Duration::ZERO, "{idle}");
+        let evictions: &[_] = if is_overloaded { &[(Reason::Overloaded, 1)] } else { &[] };
+        assert_eq!(refused(&writer), evictions, "{idle}");
 
         let mut ends = Vec::new();
         for pipe in &mut kept[..2] {
-            let _is_cut = pipe.read_to_end(&mut Vec::new()).await;
+            let _result = pipe.read_to_end(&mut Vec::new()).await;
             ends.push(start.elapsed());
         }
-        let first = if is_crowd { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
-        assert_eq!(ends, [first, HANDSHAKE_TIMEOUT], "{silent}");
+        let first = if is_overloaded { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
+        assert_eq!(ends, [first, HANDSHAKE_TIMEOUT], "{idle}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn handshakes_that_are_over_take_no_place() {
+async fn completed_handshakes_release_their_slot() {
     let world = World::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let mut serving = JoinSet::new();
     serving.spawn(greet(writer.accept(accept)));
-    let _silent = pipes.silent().await;
+    let _silent = pipes.idle().await;
     let client = world.user();
     for _ in 0..HANDSHAKES_MAX + 1 {
         let io = connect(&client, &pipes).await.unwrap();
@@ -223,23 +220,23 @@ async fn handshakes_that_are_over_take_no_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_client_is_dropped_after_5_s() {
+async fn idle_client_is_dropped_after_5_s() {
     let world = World::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let mut serving = JoinSet::new();
     serving.spawn(greet(writer.accept(accept)));
     let start = Instant::now();
-    let mut silent = pipes.silent().await;
+    let mut idle = pipes.idle().await;
     let mut answer = Vec::new();
-    let _is_cut = silent.read_to_end(&mut answer).await;
+    let _result = idle.read_to_end(&mut answer).await;
     assert_eq!((start.elapsed(), answer), (HANDSHAKE_TIMEOUT, Vec::new()));
     assert_eq!(refused(&writer), [(Reason::Timeout, 1)]);
 }
 
-/// A client of HTTP/2 sends its first bytes as soon as its own side of the handshake is done.
+/// An HTTP/2 client sends its first bytes as soon as its side of the handshake is complete.
 #[tokio::test(start_paused = true)]
-async fn a_refused_client_that_sends_first_still_reads_why() {
+async fn refused_client_that_writes_first_reads_the_alert() {
     let world = World::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
@@ -247,7 +244,7 @@ async fn a_refused_client_that_sends_first_still_reads_why() {
     serving.spawn(greet(writer.accept(accept)));
     let connector = TlsConnector::from(Arc::new(world.raw_client(None)));
     let server = ServerName::try_from("localhost").unwrap();
-    let mut client = connector.connect(server, pipes.silent().await).await.unwrap();
+    let mut client = connector.connect(server, pipes.idle().await).await.unwrap();
     eventually(|| !refused(&writer).is_empty(), || "a refusal".to_owned()).await;
     client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     client.flush().await.unwrap();
@@ -257,18 +254,18 @@ async fn a_refused_client_that_sends_first_still_reads_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_server_is_given_up_after_4_s() {
+async fn unresponsive_server_times_out_after_4_s() {
     let world = World::new();
-    let (pipes, _nobody) = pipes();
+    let (pipes, _unpolled) = pipes();
     let start = Instant::now();
-    let why = why(connect(&world.user(), &pipes).await);
-    assert!(matches!(why, ConnectError::Timeout(CONNECT_TIMEOUT)), "{why}");
+    let connect_error = connect_error(connect(&world.user(), &pipes).await);
+    assert!(matches!(connect_error, ConnectError::Timeout(CONNECT_TIMEOUT)), "{connect_error}");
     assert_eq!(start.elapsed(), CONNECT_TIMEOUT);
 }
 
-/// `select!` in a server drops the call whenever something else happens.
+/// A server's `select!` loop cancels `accept` whenever another branch completes.
 #[tokio::test(start_paused = true)]
-async fn giving_up_a_call_of_accept_loses_no_connection() {
+async fn accept_is_cancel_safe() {
     let world = World::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
@@ -295,12 +292,12 @@ async fn giving_up_a_call_of_accept_loses_no_connection() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_listener_is_passed_on_and_a_failed_handshake_is_none() {
+async fn accept_returns_listener_errors_but_not_handshake_errors() {
     let world = World::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let accept = writer.accept(accept);
-    let mut noise = pipes.silent().await;
+    let mut noise = pipes.idle().await;
     noise.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let request =
         authority::Request { dns_names: vec![namespace_uid_name("4f1c")], ..user_request() };

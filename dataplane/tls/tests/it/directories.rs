@@ -1,4 +1,4 @@
-//! What is read from a directory, and what is not.
+//! Tests of reading and writing TLS directories.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,10 +7,10 @@ use std::path::Path;
 use pyramid_tls::authority::{Request, Usage};
 use pyramid_tls::{Error, Tls, bundle, replace_bundle, write_directory};
 
-use crate::forge::Forge;
+use crate::forge::TestCa;
 use crate::world::{World, user_id, user_request, writer_id, writer_request};
 
-/// Three plain files, as other programs make them.
+/// Writes three regular files, as other tools would.
 pub(crate) fn write_plain(directory: &Path, key: &str, chain: &str, bundle: &str) {
     fs::create_dir_all(directory).unwrap();
     for (name, text) in [("tls.key", key), ("tls.crt", chain), ("ca.crt", bundle)] {
@@ -19,7 +19,7 @@ pub(crate) fn write_plain(directory: &Path, key: &str, chain: &str, bundle: &str
 }
 
 #[test]
-fn each_thing_that_is_wrong_with_a_directory_is_an_error_of_its_own() {
+fn each_directory_problem_has_its_own_error() {
     let world = World::new();
     let issued = world.authority.issue(&user_request(), &*world.clock).unwrap();
     let other = world.authority.issue(&user_request(), &*world.clock).unwrap();
@@ -28,7 +28,7 @@ fn each_thing_that_is_wrong_with_a_directory_is_an_error_of_its_own() {
     let bundle = world.authority.bundle_pem();
     let long = format!("{}{key}", "#\n".repeat(1 << 19));
     let leaf_as_root = format!("{bundle}{chain}");
-    let many: String = (0..17).map(|_| Forge::root().root_pem().to_owned()).collect();
+    let many: String = (0..17).map(|_| TestCa::root().root_pem().to_owned()).collect();
     let check = |key: &str, chain: &str, bundle: &str| {
         let path = world.path("plain");
         write_plain(&path, key, chain, bundle);
@@ -41,36 +41,36 @@ fn each_thing_that_is_wrong_with_a_directory_is_an_error_of_its_own() {
             "no key",
             chain,
             bundle,
-            "DIR/tls.key is no private key in PEM (PKCS#8); get it anew together with tls.crt",
+            "DIR/tls.key is not a PKCS#8 PEM private key; reissue it together with tls.crt",
         ),
-        (&long, chain, bundle, "DIR/tls.key cannot be read; may this user read it?"),
+        (&long, chain, bundle, "DIR/tls.key cannot be read; check its permissions"),
         (
             key,
             "",
             bundle,
-            "DIR/tls.crt is no certificate in PEM; get it anew together with tls.key",
+            "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key",
         ),
         (
             key,
             &chain[..chain.len() / 2],
             bundle,
-            "DIR/tls.crt is no certificate in PEM; get it anew together with tls.key",
+            "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key",
         ),
-        (&other.key_pem, chain, bundle, "DIR: tls.key does not belong to tls.crt; get both anew"),
-        (key, chain, "", "DIR/ca.crt holds no certificate"),
+        (&other.key_pem, chain, bundle, "DIR: tls.key does not match tls.crt; reissue both"),
+        (key, chain, "", "DIR/ca.crt contains no certificate"),
         (
             key,
             chain,
             &leaf_as_root,
-            "DIR/ca.crt holds a certificate that is not of an authority; put the root there, \
-             not a leaf",
+            "DIR/ca.crt contains a certificate that is not a CA; use the root certificate, not a \
+             leaf",
         ),
-        (key, chain, &many, "DIR/ca.crt holds more than 16 certificates; take old ones out"),
+        (key, chain, &many, "DIR/ca.crt contains more than 16 certificates; remove old ones"),
         (
             key,
             chain,
             stranger.authority.bundle_pem(),
-            "DIR: tls.crt does not lead to a root in ca.crt; get both from the same authority",
+            "DIR: tls.crt does not chain to a root in ca.crt; get both from the same CA",
         ),
     ] {
         assert_eq!(check(key, chain, bundle).as_deref(), Some(text));
@@ -84,22 +84,22 @@ fn each_thing_that_is_wrong_with_a_directory_is_an_error_of_its_own() {
 }
 
 #[test]
-fn a_chain_with_an_intermediate_is_read() {
+fn chain_with_intermediate_is_loaded() {
     let world = World::new();
-    let root = Forge::root();
-    let shown = root.intermediate("intermediate", |_| {}).leaf(|_| {});
+    let root = TestCa::root();
+    let client_cert = root.intermediate("intermediate", |_| {}).leaf(|_| {});
     let path = world.path("chain");
-    write_plain(&path, &shown.key_pem(), &shown.chain_pem(), root.root_pem());
+    write_plain(&path, &client_cert.key_pem(), &client_cert.chain_pem(), root.root_pem());
     Tls::open(&path, world.clock.clone()).unwrap();
-    let leaf_only = shown.chain_pem();
+    let leaf_only = client_cert.chain_pem();
     let end = leaf_only.find("-----END").unwrap() + "-----END CERTIFICATE-----\n".len();
-    write_plain(&path, &shown.key_pem(), &leaf_only[..end], root.root_pem());
+    write_plain(&path, &client_cert.key_pem(), &leaf_only[..end], root.root_pem());
     let error = Tls::open(&path, world.clock.clone()).unwrap_err();
     assert!(matches!(error, Error::Untrusted { .. }), "{error}");
 }
 
 #[test]
-fn a_written_directory_has_a_key_that_only_its_owner_reads_and_nothing_old() {
+fn write_keeps_key_private_and_removes_old_versions() {
     let world = World::new();
     let request = writer_request();
     for _ in 0..3 {
@@ -119,7 +119,7 @@ fn a_written_directory_has_a_key_that_only_its_owner_reads_and_nothing_old() {
 }
 
 #[test]
-fn plain_files_are_replaced_by_a_written_directory() {
+fn write_replaces_plain_files() {
     let world = World::new();
     write_plain(&world.path("user"), "old", "old", "old");
     let issued = world.authority.issue(&user_request(), &*world.clock).unwrap();
@@ -128,7 +128,7 @@ fn plain_files_are_replaced_by_a_written_directory() {
 }
 
 #[test]
-fn a_writer_opens_only_what_clients_would_believe_of_a_writer() {
+fn writer_requires_a_writer_server_certificate() {
     let world = World::new();
     let open = |name: &str, request: &Request| {
         Tls::open_writer(&world.write(name, request), world.clock.clone())
@@ -141,13 +141,13 @@ fn a_writer_opens_only_what_clients_would_believe_of_a_writer() {
         let found =
             matches!(&refused, Error::NotWriter { identity, .. } if *identity == request.identity);
         assert!(found, "{name}: {refused}");
-        // As a client it is good enough.
+        // The same directory is valid for a client.
         Tls::open(&world.path(name), world.clock.clone()).unwrap();
     }
 }
 
 #[test]
-fn the_status_tells_what_is_in_use() {
+fn status_describes_the_current_certificate() {
     let world = World::new();
     let tls = world.user();
     let status = tls.status();
@@ -162,18 +162,18 @@ fn the_status_tells_what_is_in_use() {
 }
 
 #[test]
-fn a_bundle_is_replaced_only_by_one_that_vouches_for_the_certificate() {
+fn replacement_bundle_must_trust_the_certificate() {
     let (world, stranger) = (World::new(), World::new());
     let directory = world.write("user", &user_request());
     let (ours, theirs) = (world.authority.bundle_pem(), stranger.authority.bundle_pem());
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
     let pair = (read("tls.key"), read("tls.crt"));
     let both = bundle::join(&[ours, theirs]).unwrap();
-    for (bundle, is_taken) in [(&*both, true), (theirs, false), ("", false), (ours, true)] {
+    for (bundle, is_accepted) in [(&*both, true), (theirs, false), ("", false), (ours, true)] {
         let before = read("ca.crt");
         let replaced = replace_bundle(&directory, bundle, &*world.clock);
-        assert_eq!(replaced.is_ok(), is_taken, "{replaced:?}");
-        assert_eq!(read("ca.crt"), if is_taken { bundle } else { &before });
+        assert_eq!(replaced.is_ok(), is_accepted, "{replaced:?}");
+        assert_eq!(read("ca.crt"), if is_accepted { bundle } else { &before });
         assert_eq!((read("tls.key"), read("tls.crt")), pair);
     }
     let replaced = replace_bundle(&directory, theirs, &*world.clock);

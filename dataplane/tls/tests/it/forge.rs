@@ -1,4 +1,4 @@
-//! Certificates that no authority of ours makes, and clients without manners.
+//! Builds certificates that Pyramid's CA would never issue, and raw rustls clients.
 
 use std::io;
 use std::sync::Arc;
@@ -27,21 +27,21 @@ use crate::world::{
     Greeter, NOW_MS, TestClock, World, greeting, user_id, with_stopped_clock, writer_request,
 };
 
-/// A certificate that may vouch for others, and its key.
-pub(crate) struct Forge {
+/// A CA certificate and its key.
+pub(crate) struct TestCa {
     issuer: Issuer<'static, KeyPair>,
-    /// This certificate and those above it, without the root.
+    /// This certificate and its issuers, without the root.
     above: Vec<CertificateDer<'static>>,
     root_pem: String,
 }
 
-/// What a client shows.
-pub(crate) struct Shown {
+/// The chain and the key that a client presents.
+pub(crate) struct ClientCert {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
 }
 
-impl Shown {
+impl ClientCert {
     pub(crate) fn key_pem(&self) -> String {
         KeyPair::try_from(&self.key).unwrap().serialize_pem()
     }
@@ -57,13 +57,13 @@ fn pem(certificate: &CertificateDer<'_>) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
 }
 
-impl Forge {
-    /// A root without limits.
+impl TestCa {
+    /// Creates a root without constraints.
     pub(crate) fn root() -> Self {
-        Self::root_called("forged root")
+        Self::root_named("forged root")
     }
 
-    pub(crate) fn root_called(name: &str) -> Self {
+    pub(crate) fn root_named(name: &str) -> Self {
         let params = authority_params(name, BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let root_pem = params.self_signed(&key).unwrap().pem();
@@ -74,7 +74,7 @@ impl Forge {
         &self.root_pem
     }
 
-    /// An intermediate; `change` makes it a bad one.
+    /// Issues an intermediate. `change` can make it invalid.
     pub(crate) fn intermediate(
         &self,
         name: &str,
@@ -89,22 +89,22 @@ impl Forge {
         Self { issuer: Issuer::new(params, key), above, root_pem: self.root_pem.clone() }
     }
 
-    /// A leaf of a user; `change` makes it another.
-    pub(crate) fn leaf(&self, change: impl FnOnce(&mut CertificateParams)) -> Shown {
+    /// Issues a client leaf. `change` can alter its parameters.
+    pub(crate) fn leaf(&self, change: impl FnOnce(&mut CertificateParams)) -> ClientCert {
         let mut params = leaf_params();
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         let mut chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
         chain.extend(self.above.iter().cloned());
-        Shown { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
+        ClientCert { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
     }
 }
 
-/// A leaf that vouches for itself.
-pub(crate) fn self_signed() -> Shown {
+/// Creates a self-signed leaf.
+pub(crate) fn self_signed() -> ClientCert {
     let key = KeyPair::generate().unwrap();
     let chain = vec![leaf_params().self_signed(&key).unwrap().der().clone()];
-    Shown { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
+    ClientCert { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
 }
 
 fn leaf_params() -> CertificateParams {
@@ -141,9 +141,9 @@ pub(crate) fn dns(text: &str) -> SanType {
     SanType::DnsName(text.try_into().unwrap())
 }
 
-/// A part that nobody looks at, of this size.
-pub(crate) fn ballast(bytes: usize) -> CustomExtension {
-    // An octet string, so that it is well-formed: tag, three bytes of length, content.
+/// Returns an unknown extension of the given size.
+pub(crate) fn padding(bytes: usize) -> CustomExtension {
+    // Encode it as a well-formed octet string: the tag, three length bytes and the content.
     let mut content = vec![0x04, 0x83];
     content.extend_from_slice(&u32::try_from(bytes).unwrap().to_be_bytes()[1..]);
     content.resize(content.len() + bytes, 0);
@@ -151,31 +151,31 @@ pub(crate) fn ballast(bytes: usize) -> CustomExtension {
 }
 
 impl World {
-    /// A server of this world that believes the forged root as well.
-    pub(crate) async fn greeter_believing(&self, forge: &Forge) -> Greeter {
+    /// Starts a server that also trusts the root of `forge`.
+    pub(crate) async fn greeter_trusting(&self, forge: &TestCa) -> Greeter {
         let bundle = bundle::join(&[self.authority.bundle_pem(), forge.root_pem()]).unwrap();
         let path = self.write_with("writer", &writer_request(), &bundle);
         Greeter::start(&Tls::open(&path, self.clock.clone()).unwrap()).await
     }
 
-    /// What a good client of this world shows.
-    pub(crate) fn shown(&self) -> Shown {
+    /// Returns a valid client certificate.
+    pub(crate) fn client_cert(&self) -> ClientCert {
         let issued = self.authority.issue(&crate::world::user_request(), &*self.clock).unwrap();
-        Shown {
+        ClientCert {
             chain: vec![CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap()],
             key: PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap(),
         }
     }
 
-    /// The same client, without the care of ours for what it is told.
-    pub(crate) fn raw_client(&self, shown: Option<Shown>) -> ClientConfig {
-        self.raw_client_of(&[&TLS13], shown)
+    /// Returns a plain rustls client, without Pyramid's checks and error handling.
+    pub(crate) fn raw_client(&self, client_cert: Option<ClientCert>) -> ClientConfig {
+        self.raw_client_of(&[&TLS13], client_cert)
     }
 
     pub(crate) fn raw_client_of(
         &self,
         versions: &[&'static SupportedProtocolVersion],
-        shown: Option<Shown>,
+        client_cert: Option<ClientCert>,
     ) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(self.authority.bundle_pem().as_bytes()).unwrap();
@@ -185,14 +185,14 @@ impl World {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
                 .build()
                 .unwrap();
-        let time = Arc::new(At(Arc::clone(&self.clock)));
+        let time = Arc::new(TestTime(Arc::clone(&self.clock)));
         let builder = ClientConfig::builder_with_details(Arc::clone(&provider), time)
             .with_protocol_versions(versions)
             .unwrap()
             .with_webpki_verifier(verifier);
-        let mut config = match shown {
+        let mut config = match client_cert {
             None => builder.with_no_client_auth(),
-            Some(Shown { chain, key }) => {
+            Some(ClientCert { chain, key }) => {
                 let key = provider.key_provider.load_private_key(key).unwrap();
                 let pair = CertifiedKey::new(chain, key);
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair)))
@@ -202,23 +202,23 @@ impl World {
         config
     }
 
-    /// Whether the server greets a client that shows this.
-    pub(crate) async fn attack(&self, server: &Greeter, shown: Shown) -> io::Result<String> {
-        attack(server, self.raw_client(Some(shown))).await
+    /// Connects with `client_cert` and returns the server's greeting.
+    pub(crate) async fn raw_handshake(&self, server: &Greeter, client_cert: ClientCert) -> io::Result<String> {
+        raw_handshake(server, self.raw_client(Some(client_cert))).await
     }
 }
 
 #[derive(Debug)]
-struct At(Arc<TestClock>);
+struct TestTime(Arc<TestClock>);
 
-impl TimeProvider for At {
+impl TimeProvider for TestTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0.wall_ms())))
     }
 }
 
-/// Whether the server greets this client.
-pub(crate) async fn attack(server: &Greeter, config: ClientConfig) -> io::Result<String> {
+/// Connects with `config` and returns the server's greeting.
+pub(crate) async fn raw_handshake(server: &Greeter, config: ClientConfig) -> io::Result<String> {
     let tcp = TcpStream::connect(server.address).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let connector = TlsConnector::from(Arc::new(config));

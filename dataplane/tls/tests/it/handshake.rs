@@ -1,4 +1,4 @@
-//! What is not TLS 1.3 with HTTP/2: row A1.
+//! Tests of protocol negotiation (attack A1) and of servers that accept anonymous clients.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -20,9 +20,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::forge::attack;
+use crate::forge::raw_handshake;
 use crate::world::{
-    Greeter, TRUST_DOMAIN, World, greeted, greeting, open_at, user_id, why, with_stopped_clock,
+    Greeter, TRUST_DOMAIN, World, greeted, greeting, open_at, user_id, connect_error, with_stopped_clock,
     writer_id, writer_request,
 };
 
@@ -31,17 +31,17 @@ use crate::world::{
 async fn tls_1_2_is_refused() {
     let world = World::new();
     let server = Greeter::start(&world.writer()).await;
-    let only12 = world.raw_client_of(&[&TLS12], Some(world.shown()));
-    let error = attack(&server, only12).await.unwrap_err();
+    let only12 = world.raw_client_of(&[&TLS12], Some(world.client_cert()));
+    let error = raw_handshake(&server, only12).await.unwrap_err();
     assert!(error.to_string().contains("ProtocolVersion"), "{error}");
     server.refused(&[(Reason::Incompatible, 1)]).await;
     for versions in [&[&TLS13][..], &[&TLS12, &TLS13]] {
-        let config = world.raw_client_of(versions, Some(world.shown()));
-        assert_eq!(attack(&server, config).await.unwrap(), user_id().as_str());
+        let config = world.raw_client_of(versions, Some(world.client_cert()));
+        assert_eq!(raw_handshake(&server, config).await.unwrap(), user_id().as_str());
     }
 }
 
-/// A1. The hello of a client that knows nothing newer.
+/// Attack A1: a `ClientHello` from a client that supports nothing newer.
 #[tokio::test]
 async fn tls_1_0_and_1_1_are_refused() {
     let world = World::new();
@@ -49,7 +49,8 @@ async fn tls_1_0_and_1_1_are_refused() {
     for (minor, refused) in [(1, 1), (2, 2)] {
         let mut hello = vec![3, minor];
         hello.extend([7; 32]);
-        // No session, one cipher suite (ECDHE with AES-128-CBC), no compression, no extensions.
+        // There is no session, one cipher suite (ECDHE with AES-128-CBC), no compression and no
+        // extension.
         hello.extend([0, 0, 2, 0xc0, 0x09, 1, 0]);
         let len = u8::try_from(hello.len()).unwrap();
         let mut record = vec![0x16, 3, 1, 0, len + 4, 1, 0, 0, len];
@@ -66,7 +67,7 @@ async fn tls_1_0_and_1_1_are_refused() {
 
 /// A1.
 #[tokio::test]
-async fn plain_text_and_noise_are_refused() {
+async fn plaintext_and_noise_are_refused() {
     let world = World::new();
     let server = Greeter::start(&world.writer()).await;
     let mut noise = vec![0x5a; 100_000];
@@ -77,19 +78,19 @@ async fn plain_text_and_noise_are_refused() {
         (1..).zip([&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], b"GET / HTTP/1.1\r\n\r\n", &noise])
     {
         let mut tcp = TcpStream::connect(server.address).await.unwrap();
-        // The server may hang up in the middle.
-        let _is_cut = tcp.write_all(bytes).await;
+        // The server may close the connection during the write.
+        let _result = tcp.write_all(bytes).await;
         server.refused(&[(Reason::NotTls, count)]).await;
     }
     greeted(&world.user(), &server).await;
 }
 
-/// A1: the server of another program, and one of ours that was started without TLS.
+/// Attack A1: another program's server, or a Pyramid server that runs without TLS.
 #[tokio::test]
-async fn a_server_without_tls_is_called_so() {
+async fn plaintext_server_is_reported_as_not_tls() {
     let world = World::new();
     let client = world.user();
-    // HTTP/2 begins with a frame of settings, other programs with a line.
+    // HTTP/2 starts with a SETTINGS frame, and other protocols start with a line of text.
     for first in [&[0, 0, 0, 4, 0, 0, 0, 0, 0][..], b"220 ready\r\n"] {
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let address = tcp.local_address().unwrap();
@@ -98,46 +99,46 @@ async fn a_server_without_tls_is_called_so() {
             let mut connection = tcp.accept().await.unwrap();
             connection.write_all(first).await.unwrap();
             let mut rest = Vec::new();
-            let _is_cut = connection.read_to_end(&mut rest).await;
+            let _result = connection.read_to_end(&mut rest).await;
         });
-        let why = why(open_at(&client, "localhost", address).await);
-        assert!(matches!(why, ConnectError::NotTls), "{why}");
+        let connect_error = connect_error(open_at(&client, "localhost", address).await);
+        assert!(matches!(connect_error, ConnectError::NotTls), "{connect_error}");
     }
     greeted(&client, &Greeter::start(&world.writer()).await).await;
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_up_is_said_to_have_closed() {
+async fn server_hangup_is_reported_as_closed() {
     let world = World::new();
     let client = world.user();
     let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = tcp.local_address().unwrap();
     let mut serving = JoinSet::new();
     serving.spawn(async move { drop(tcp.accept().await) });
-    let why = why(open_at(&client, "localhost", address).await);
-    assert!(matches!(why, ConnectError::Closed), "{why}");
+    let connect_error = connect_error(open_at(&client, "localhost", address).await);
+    assert!(matches!(connect_error, ConnectError::Closed), "{connect_error}");
 }
 
 #[tokio::test]
-async fn a_client_must_speak_http_2() {
+async fn client_must_negotiate_http_2() {
     let world = World::new();
     let server = Greeter::start(&world.writer()).await;
     for (refused, protocols) in [(1, vec![]), (2, vec![b"http/1.1".to_vec()])] {
-        let mut config = world.raw_client(Some(world.shown()));
+        let mut config = world.raw_client(Some(world.client_cert()));
         config.alpn_protocols = protocols;
-        attack(&server, config).await.unwrap_err();
+        raw_handshake(&server, config).await.unwrap_err();
         server.refused(&[(Reason::Protocol, refused)]).await;
     }
-    let mut config = world.raw_client(Some(world.shown()));
+    let mut config = world.raw_client(Some(world.client_cert()));
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
-    attack(&server, config).await.unwrap();
+    raw_handshake(&server, config).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_server_must_speak_tls_1_3_and_http_2() {
+async fn server_must_support_tls_1_3_and_http_2() {
     let world = World::new();
     let client = world.user();
-    for (versions, protocols, is_taken) in [
+    for (versions, protocols, is_accepted) in [
         (&[&TLS13][..], vec![b"h2".to_vec()], true),
         (&[&TLS12][..], vec![b"h2".to_vec()], false),
         (&[&TLS13][..], vec![], false),
@@ -160,35 +161,35 @@ async fn a_server_must_speak_tls_1_3_and_http_2() {
         serving.spawn(async move {
             let connection = tcp.accept().await.unwrap();
             if let Ok(mut tls) = TlsAcceptor::from(Arc::new(config)).accept(connection).await {
-                let _is_cut = tls.write_all(b"hello\n").await;
+                let _result = tls.write_all(b"hello\n").await;
                 let mut rest = Vec::new();
-                let _is_cut = tls.read_to_end(&mut rest).await;
+                let _result = tls.read_to_end(&mut rest).await;
             }
         });
         let result = open_at(&client, "localhost", address).await;
-        assert_eq!(result.is_ok(), is_taken, "{versions:?} {protocols:?}");
-        if !is_taken {
-            let why = why(result);
-            assert!(matches!(why, ConnectError::Incompatible), "{why}");
+        assert_eq!(result.is_ok(), is_accepted, "{versions:?} {protocols:?}");
+        if !is_accepted {
+            let connect_error = connect_error(result);
+            assert!(matches!(connect_error, ConnectError::Incompatible), "{connect_error}");
         }
     }
 }
 
 #[tokio::test]
-async fn an_address_is_a_host_and_a_port() {
+async fn address_must_be_host_and_port() {
     let world = World::new();
     let connect = world.user().connect(Arc::new(TcpConnect));
     for address in ["", "localhost", ":7400", "a b:7400", "[::1:7400"] {
-        let why = why(connect.connect(address).await);
+        let connect_error = connect_error(connect.connect(address).await);
         assert!(
-            matches!(&why, ConnectError::Address { address: told } if told == address),
-            "{why}"
+            matches!(&connect_error, ConnectError::Address { address: reported } if reported == address),
+            "{connect_error}"
         );
     }
 }
 
 #[tokio::test]
-async fn what_the_network_says_is_passed_on() {
+async fn network_error_is_passed_through() {
     let world = World::new();
     let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = tcp.local_address().unwrap();
@@ -196,8 +197,6 @@ async fn what_the_network_says_is_passed_on() {
     let error = open_at(&world.user(), "localhost", address).await.err().unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
 }
-
-// Servers whose clients have no certificate.
 
 fn operator(world: &World) -> Tls {
     let identity = SpiffeId::operator(TRUST_DOMAIN).unwrap();
@@ -209,28 +208,28 @@ async fn start(tls: &Tls, protocols: Protocols) -> Greeter {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_taken_as_nobody() {
+async fn anonymous_port_accepts_clients_without_identity() {
     let world = World::new();
     let tls = operator(&world);
     for protocols in [Protocols::Grpc, Protocols::Http] {
         let server = start(&tls, protocols).await;
-        assert_eq!(attack(&server, world.raw_client(None)).await.unwrap(), "nobody");
-        // Nobody asks for it, so it is not shown either.
-        let shown = world.raw_client(Some(world.shown()));
-        assert_eq!(attack(&server, shown).await.unwrap(), "nobody");
+        assert_eq!(raw_handshake(&server, world.raw_client(None)).await.unwrap(), "anonymous");
+        // The server does not request a certificate, so the client does not send it.
+        let client_cert = world.raw_client(Some(world.client_cert()));
+        assert_eq!(raw_handshake(&server, client_cert).await.unwrap(), "anonymous");
     }
     let strict = Greeter::start(&tls).await;
-    attack(&strict, world.raw_client(None)).await.unwrap_err();
+    raw_handshake(&strict, world.raw_client(None)).await.unwrap_err();
     strict.refused(&[(Reason::NoCertificate, 1)]).await;
     assert_eq!(tls.status().handshakes, 4);
 }
 
 #[tokio::test]
-async fn http_1_is_for_http_ports_only() {
+async fn http_1_is_only_accepted_on_http_ports() {
     let world = World::new();
     let tls = operator(&world);
     let (grpc, http) = (start(&tls, Protocols::Grpc).await, start(&tls, Protocols::Http).await);
-    for (protocols, is_taken) in [
+    for (protocols, is_accepted) in [
         (vec![b"h2".to_vec()], true),
         (vec![b"http/1.1".to_vec(), b"h2".to_vec()], true),
         (vec![b"http/1.1".to_vec()], false),
@@ -241,28 +240,28 @@ async fn http_1_is_for_http_ports_only() {
             config.alpn_protocols.clone_from(&protocols);
             config
         };
-        assert_eq!(attack(&grpc, client()).await.is_ok(), is_taken, "{protocols:?}");
-        assert_eq!(attack(&http, client()).await.unwrap(), "nobody", "{protocols:?}");
+        assert_eq!(raw_handshake(&grpc, client()).await.is_ok(), is_accepted, "{protocols:?}");
+        assert_eq!(raw_handshake(&http, client()).await.unwrap(), "anonymous", "{protocols:?}");
     }
     grpc.refused(&[(Reason::Protocol, 2)]).await;
     let mut other = world.raw_client(None);
     other.alpn_protocols = vec![b"spdy/3".to_vec()];
-    attack(&http, other).await.unwrap_err();
+    raw_handshake(&http, other).await.unwrap_err();
     http.refused(&[(Reason::Protocol, 3)]).await;
 }
 
 #[tokio::test]
-async fn an_old_client_is_refused_there_too() {
+async fn anonymous_port_refuses_tls_1_2() {
     let world = World::new();
     let tls = operator(&world);
     let server = start(&tls, Protocols::Http).await;
-    attack(&server, world.raw_client_of(&[&TLS12], None)).await.unwrap_err();
+    raw_handshake(&server, world.raw_client_of(&[&TLS12], None)).await.unwrap_err();
     server.refused(&[(Reason::Incompatible, 1)]).await;
-    assert_eq!(attack(&server, world.raw_client(None)).await.unwrap(), "nobody");
+    assert_eq!(raw_handshake(&server, world.raw_client(None)).await.unwrap(), "anonymous");
 }
 
 #[tokio::test]
-async fn a_reload_that_is_asked_for_is_in_use_at_once() {
+async fn explicit_reload_takes_effect_immediately() {
     let world = World::new();
     let tls = operator(&world);
     assert!(!tls.reload().await.unwrap());
@@ -274,17 +273,17 @@ async fn a_reload_that_is_asked_for_is_in_use_at_once() {
     assert!(tls.reload().await.unwrap());
     assert_ne!(tls.status().serial, serial);
     let server = start(&tls, Protocols::Grpc).await;
-    assert_eq!(attack(&server, world.raw_client(None)).await.unwrap(), "nobody");
+    assert_eq!(raw_handshake(&server, world.raw_client(None)).await.unwrap(), "anonymous");
 }
 
 #[tokio::test]
-async fn a_program_without_a_certificate_knows_the_operator() {
+async fn anonymous_client_verifies_the_server_identity() {
     let world = World::new();
     let tls = operator(&world);
     let server = start(&tls, Protocols::Grpc).await;
     let bundle = world.authority.bundle_pem();
     let clock: Arc<dyn Clock> = world.clock.clone();
-    for (expected, is_taken) in
+    for (expected, is_accepted) in
         [(SpiffeId::operator(TRUST_DOMAIN).unwrap(), true), (writer_id(), false)]
     {
         let tcp = Arc::new(TcpConnect);
@@ -292,9 +291,9 @@ async fn a_program_without_a_certificate_knows_the_operator() {
             connect_without_identity(bundle, Path::new("ca.crt"), expected, &clock, tcp).unwrap();
         let address = format!("localhost:{}", server.address.port());
         let connected = with_stopped_clock(connect.connect(&address)).await;
-        assert_eq!(connected.is_ok(), is_taken);
+        assert_eq!(connected.is_ok(), is_accepted);
         if let Ok(io) = connected {
-            assert_eq!(greeting(io).await.unwrap(), "nobody");
+            assert_eq!(greeting(io).await.unwrap(), "anonymous");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Mutual TLS over real sockets: who gets in, who does not, and what each is told.
+//! Tests of mutual TLS over real sockets: which peers are accepted, and which errors the others
+//! get.
 //!
-//! Rows A1 to A7 are those of the list of attacks; each refusal has, in the same test, a connection
-//! that differs in one thing and is taken.
+//! A1 to A7 refer to the attacks in `docs/security.md`. Each test of a refusal also checks that a
+//! connection which differs in one detail is accepted.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 

@@ -1,4 +1,4 @@
-//! New files without a restart: rows A6 and A7.
+//! Tests of reloading without a restart (attacks A6 and A7) and of validity periods (attack A3).
 
 use std::fs;
 use std::path::Path;
@@ -12,14 +12,14 @@ use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::forge::attack;
+use crate::forge::raw_handshake;
 use crate::world::{
     DAY, Greeter, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, World, authority, echoes, eventually,
-    greeted, greeting, open, user_id, user_request, why, writer_request,
+    greeted, greeting, open, user_id, user_request, connect_error, writer_request,
 };
 
-/// Looks often, so that tests are quick.
-const EVERY: Duration = Duration::from_millis(10);
+/// A short poll interval keeps the tests fast.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 struct Watched {
     tls: Tls,
@@ -32,7 +32,7 @@ impl Watched {
         let shutdown = CancellationToken::new();
         let mut watching = JoinSet::new();
         let (watched, stop) = (tls.clone(), shutdown.clone());
-        watching.spawn(async move { watched.watch(EVERY, stop).await });
+        watching.spawn(async move { watched.watch(POLL_INTERVAL, stop).await });
         Self { tls, shutdown, watching }
     }
 
@@ -45,7 +45,7 @@ impl Watched {
         self.tls.status()
     }
 
-    /// Watching has come around at least twice more.
+    /// Stops the watch task and returns the final status.
     async fn stop(mut self) -> Status {
         self.shutdown.cancel();
         while self.watching.join_next().await.is_some() {}
@@ -58,7 +58,7 @@ fn write(path: &Path, by: &Authority, request: &Request, bundle: &str, world: &W
 }
 
 #[tokio::test]
-async fn a_new_leaf_is_used_for_new_connections_and_old_ones_go_on() {
+async fn new_leaf_applies_only_to_new_connections() {
     let world = World::new();
     let watched = Watched::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
@@ -75,9 +75,9 @@ async fn a_new_leaf_is_used_for_new_connections_and_old_ones_go_on() {
     assert_eq!(watched.stop().await.reloads, 1);
 }
 
-/// A6: the way an authority is exchanged.
+/// Attack A6: the steps of a CA rotation.
 #[tokio::test]
-async fn with_two_roots_both_authorities_are_believed_and_then_only_the_new_one() {
+async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let world = World::new();
     let next = authority(&world.clock);
     let (old_pem, new_pem) = (world.authority.bundle_pem(), next.bundle_pem());
@@ -92,7 +92,7 @@ async fn with_two_roots_both_authorities_are_believed_and_then_only_the_new_one(
     let (of_old, of_new) = (directory("old", &world.authority), directory("new", &next));
 
     greeted(&of_old, &server).await;
-    assert!(matches!(why(open(&of_new, &server).await), ConnectError::OursUntrusted { .. }));
+    assert!(matches!(connect_error(open(&of_new, &server).await), ConnectError::ClientCertUntrusted { .. }));
 
     write(&path, &world.authority, &writer_request(), &both, &world);
     let status = watched.until(1, 0).await;
@@ -109,15 +109,15 @@ async fn with_two_roots_both_authorities_are_believed_and_then_only_the_new_one(
 
     write(&path, &next, &writer_request(), new_pem, &world);
     watched.until(3, 0).await;
-    assert!(matches!(why(open(&of_old, &server).await), ConnectError::OursUntrusted { .. }));
+    assert!(matches!(connect_error(open(&of_old, &server).await), ConnectError::ClientCertUntrusted { .. }));
     greeted(&of_new, &server).await;
-    assert!(echoes(&mut opened_before).await, "an open connection goes on");
+    assert!(echoes(&mut opened_before).await, "an open connection should stay usable");
     server.refused(&[(Reason::Untrusted, 2)]).await;
 }
 
-/// A6: a client reloads as a server does.
+/// Attack A6: clients reload just like servers.
 #[tokio::test]
-async fn a_client_believes_a_root_that_was_added() {
+async fn client_trusts_a_newly_added_root() {
     let world = World::new();
     let next = authority(&world.clock);
     let both = bundle::join(&[world.authority.bundle_pem(), next.bundle_pem()]).unwrap();
@@ -125,15 +125,15 @@ async fn a_client_believes_a_root_that_was_added() {
     let server =
         Greeter::start(&Tls::open(&world.path("next"), world.clock.clone()).unwrap()).await;
     let watched = Watched::new(world.user());
-    assert!(matches!(why(open(&watched.tls, &server).await), ConnectError::Untrusted { .. }));
+    assert!(matches!(connect_error(open(&watched.tls, &server).await), ConnectError::Untrusted { .. }));
     world.write_with("user", &user_request(), &both);
     watched.until(1, 0).await;
     greeted(&watched.tls, &server).await;
 }
 
-/// A7: the files change one after another.
+/// Attack A7: the files are replaced one at a time.
 #[tokio::test]
-async fn a_half_written_directory_keeps_the_old_until_it_is_whole() {
+async fn partial_update_keeps_the_old_certificate() {
     let world = World::new();
     let watched = Watched::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
@@ -146,7 +146,7 @@ async fn a_half_written_directory_keeps_the_old_until_it_is_whole() {
         fs::write(path.join(name), text).unwrap();
     };
     replace("tls.key", &issued.key_pem);
-    // Between removing and writing, the file is missing: that is a second bad state, if seen.
+    // The watch may also see the file missing, which counts as a second failure.
     let failures = || watched.tls.status().reload_failures;
     eventually(|| failures() >= 1, || "a failure".to_owned()).await;
     assert_eq!(watched.tls.status().serial, before);
@@ -158,7 +158,7 @@ async fn a_half_written_directory_keeps_the_old_until_it_is_whole() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_used_keeps_the_old_and_is_counted_once() {
+async fn invalid_update_is_ignored_and_counted_once() {
     let world = World::new();
     let watched = Watched::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
@@ -180,16 +180,16 @@ async fn what_cannot_be_used_keeps_the_old_and_is_counted_once() {
     watched.until(0, 4).await;
     greeted(&client, &server).await;
     let now = watched.tls.status();
-    assert_eq!(Status { reload_failures: 0, handshakes: 0, ..now }, before, "the old is in use");
+    assert_eq!(Status { reload_failures: 0, handshakes: 0, ..now }, before, "the old certificate should stay in use");
     write(&path, &world.authority, &writer_request(), bundle, &world);
     watched.until(1, 4).await;
     greeted(&client, &server).await;
     assert_eq!(watched.stop().await.reload_failures, 4);
 }
 
-/// A reader in the middle of a change sees all of the old or all of the new.
+/// A reader that races with a write sees either the old or the new content.
 #[tokio::test]
-async fn a_directory_written_again_and_again_is_never_seen_half() {
+async fn repeated_writes_are_never_seen_partially() {
     let world = World::new();
     let watched = Watched::new(world.writer());
     for _ in 0..50 {
@@ -197,16 +197,13 @@ async fn a_directory_written_again_and_again_is_never_seen_half() {
         tokio::task::yield_now().await;
     }
     let last = Tls::open(&world.path("writer"), world.clock.clone()).unwrap().status().serial;
-    eventually(|| watched.tls.status().serial == last, || "the last".to_owned()).await;
+    eventually(|| watched.tls.status().serial == last, || "the latest certificate".to_owned()).await;
     assert_eq!(watched.stop().await.reload_failures, 0);
     let io = open(&world.user(), &Greeter::start(&world.writer()).await).await.unwrap();
     greeting(io).await.unwrap();
 }
 
-// Time: row A3.
-
-/// A server and a client with clocks of their own, both right at first. Certificates hold for
-/// twelve hours.
+/// A server and a client with separate clocks that start in sync. Certificates last twelve hours.
 struct Clocks {
     server: Arc<TestClock>,
     client: Arc<TestClock>,
@@ -227,38 +224,38 @@ impl Clocks {
 
 /// A3.
 #[tokio::test]
-async fn a_client_whose_certificate_has_expired_is_refused_and_told_so() {
+async fn expired_client_certificate_is_refused() {
     let world = World::new();
     let clocks = Clocks::new(&world).await;
-    // The server's certificate is as old, but the client, whose clock is behind, believes it.
+    // The server's certificate has expired too, but the client's clock is slow, so it accepts it.
     clocks.server.forward(DAY);
-    let why = why(open(&clocks.user, &clocks.greeter).await);
-    assert!(matches!(why, ConnectError::OursExpired { .. }), "{why}");
-    assert!(why.to_string().contains("by ours until 2026-08-01T12:00:00Z"), "{why}");
+    let connect_error = connect_error(open(&clocks.user, &clocks.greeter).await);
+    assert!(matches!(connect_error, ConnectError::ClientCertExpired { .. }), "{connect_error}");
+    assert!(connect_error.to_string().contains("expires at 2026-08-01T12:00:00Z"), "{connect_error}");
     clocks.greeter.refused(&[(Reason::Expired, 1)]).await;
 }
 
 /// A3.
 #[tokio::test]
-async fn a_server_whose_certificate_has_expired_is_refused_with_both_times() {
+async fn expired_server_certificate_error_shows_both_times() {
     let world = World::new();
     let clocks = Clocks::new(&world).await;
     clocks.client.forward(DAY);
     assert_eq!(
-        why(open(&clocks.user, &clocks.greeter).await).to_string(),
-        "the server's certificate expired at 2026-08-01T12:00:00Z, now it is \
-         2026-08-02T00:00:00Z; renew it, or is this machine's clock wrong?"
+        connect_error(open(&clocks.user, &clocks.greeter).await).to_string(),
+        "the server's certificate expired at 2026-08-01T12:00:00Z and the local time is \
+         2026-08-02T00:00:00Z; renew it or check this machine's clock"
     );
 }
 
 /// A3.
 #[tokio::test]
-async fn certificates_of_the_future_are_refused_by_both_ends() {
+async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let world = World::new();
     let tomorrow = World::new();
     tomorrow.clock.forward(DAY);
     let clock = || TestClock::at(NOW_MS + 24 * 3_600_000);
-    // Both believe one authority that was made today.
+    // Both trust the same CA, which was created today.
     let write = |name: &str, request: &Request| {
         let issued = world.authority.issue(request, &*clock()).unwrap();
         let path = tomorrow.path(name);
@@ -269,35 +266,35 @@ async fn certificates_of_the_future_are_refused_by_both_ends() {
     let user_of_tomorrow = Tls::open(&write("user", &user_request()), clock()).unwrap();
 
     let server = Greeter::start(&world.writer()).await;
-    let refused = why(open(&user_of_tomorrow, &server).await);
-    // The client's clock is a day ahead: it is the first to see that something is wrong.
+    let refused = connect_error(open(&user_of_tomorrow, &server).await);
+    // The client's clock is a day ahead, so it rejects the server's certificate first.
     assert!(matches!(refused, ConnectError::Expired { .. }), "{refused}");
-    // A day-long certificate of the server passes there, and the server sees it.
+    // With a longer-lived server certificate, the handshake reaches the server's check.
     let long = Request { life: 2 * DAY, ..writer_request() };
     let server = Greeter::start(&world.open("long", &long)).await;
-    let refused = why(open(&user_of_tomorrow, &server).await);
-    assert!(matches!(refused, ConnectError::OursExpired { .. }), "{refused}");
+    let refused = connect_error(open(&user_of_tomorrow, &server).await);
+    assert!(matches!(refused, ConnectError::ClientCertExpired { .. }), "{refused}");
     server.refused(&[(Reason::NotYetValid, 1)]).await;
     greeted(&world.user(), &server).await;
 
     let server = Greeter::start(&writer_of_tomorrow).await;
     assert_eq!(
-        why(open(&world.user(), &server).await).to_string(),
-        "the server's certificate is not valid before 2026-08-01T23:55:00Z, now it is \
-         2026-08-01T00:00:00Z; is this machine's clock wrong?"
+        connect_error(open(&world.user(), &server).await).to_string(),
+        "the server's certificate is not valid before 2026-08-01T23:55:00Z and the local time is \
+         2026-08-01T00:00:00Z; check this machine's clock"
     );
     greeted(&user_of_tomorrow, &server).await;
 }
 
-/// A3: what a wrong clock does not break.
+/// Attack A3: a small clock skew is tolerated.
 #[tokio::test]
-async fn clocks_may_differ_by_five_minutes() {
+async fn clock_skew_of_five_minutes_is_tolerated() {
     let world = World::new();
     let server = Greeter::start(&world.writer()).await;
-    for (behind_ms, is_taken) in [(300_000, true), (301_000, false)] {
-        let clock = TestClock::at(world.clock.wall_ms() - behind_ms);
+    for (skew_ms, is_accepted) in [(300_000, true), (301_000, false)] {
+        let clock = TestClock::at(world.clock.wall_ms() - skew_ms);
         let opened = Tls::open(&world.write("user", &user_request()), clock);
-        assert_eq!(opened.is_ok(), is_taken, "{behind_ms} ms");
+        assert_eq!(opened.is_ok(), is_accepted, "{skew_ms} ms");
         if let Ok(client) = opened {
             greeted(&client, &server).await;
         }
@@ -306,40 +303,40 @@ async fn clocks_may_differ_by_five_minutes() {
 
 /// A3.
 #[tokio::test]
-async fn a_directory_that_does_not_hold_now_is_not_opened() {
+async fn directory_outside_its_validity_is_not_loaded() {
     let world = World::new();
     let path = world.write("user", &user_request());
     let open = |ms: u64| Tls::open(&path, TestClock::at(ms)).map_err(|error| error.to_string());
-    let shown = path.display();
+    let client_cert = path.display();
     let twelve_hours = u64::try_from(12 * HOUR.as_millis()).unwrap();
     assert_eq!(
         open(NOW_MS + twelve_hours + 1000).unwrap_err(),
-        format!("{shown}: tls.crt expired at 2026-08-01T12:00:00Z; renew it")
+        format!("{client_cert}: tls.crt expired at 2026-08-01T12:00:00Z; renew it")
     );
     assert_eq!(
         open(NOW_MS - 301_000).unwrap_err(),
         format!(
-            "{shown}: tls.crt is not valid before 2026-07-31T23:55:00Z; wait, or is this \
-             machine's clock wrong?"
+            "{client_cert}: tls.crt is not valid before 2026-07-31T23:55:00Z; wait or check this \
+             machine's clock"
         )
     );
     open(NOW_MS + twelve_hours).unwrap();
     open(NOW_MS - 300_000).unwrap();
 }
 
-/// A3: resuming a session would skip the certificate.
+/// Attack A3: session resumption would skip the certificate check.
 #[tokio::test]
-async fn a_client_that_was_here_before_is_checked_again() {
+async fn returning_client_is_verified_again() {
     let world = World::new();
     let clock = TestClock::at(NOW_MS);
     let writer = Tls::open(&world.write("writer", &writer_request()), clock.clone()).unwrap();
     let server = Greeter::start(&writer).await;
-    // Its clones share what they remember of earlier sessions.
-    let client = world.raw_client(Some(world.shown()));
+    // Clones of the configuration share the session cache.
+    let client = world.raw_client(Some(world.client_cert()));
     for _ in 0..2 {
-        attack(&server, client.clone()).await.unwrap();
+        raw_handshake(&server, client.clone()).await.unwrap();
     }
     clock.forward(DAY);
-    attack(&server, client).await.unwrap_err();
+    raw_handshake(&server, client).await.unwrap_err();
     server.refused(&[(Reason::Expired, 1)]).await;
 }

@@ -1,4 +1,4 @@
-//! An authority, directories made by it, servers that greet, and clients that listen.
+//! The test fixture: a CA, TLS directories, and a server that greets clients with their identity.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,10 +21,10 @@ use tokio::time::{interval, pause, resume, timeout};
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
-/// Ends a test that waits in vain. Nothing takes this long on a busy machine.
+/// The deadline for all waits, which is generous enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// A clock that stands still until it is told.
+/// A clock that only advances manually.
 #[derive(Debug)]
 pub(crate) struct TestClock(AtomicU64);
 
@@ -47,25 +47,25 @@ impl Clock for TestClock {
 /// 2026-08-01T00:00:00Z.
 pub(crate) const NOW_MS: u64 = 1_785_542_400_000;
 
-/// One authority and a place for directories.
+/// A CA and a temporary directory for TLS directories.
 pub(crate) struct World {
     pub(crate) clock: Arc<TestClock>,
     pub(crate) authority: Authority,
-    folder: TempDir,
+    temp_dir: TempDir,
 }
 
 impl World {
     pub(crate) fn new() -> Self {
         let clock = TestClock::at(NOW_MS);
         let authority = authority(&clock);
-        Self { clock, authority, folder: TempDir::new().unwrap() }
+        Self { clock, authority, temp_dir: TempDir::new().unwrap() }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
-    /// Writes a directory that believes this authority.
+    /// Writes a TLS directory that trusts this CA.
     pub(crate) fn write(&self, name: &str, request: &Request) -> PathBuf {
         self.write_with(name, request, self.authority.bundle_pem())
     }
@@ -80,12 +80,12 @@ impl World {
         Tls::open(&self.write(name, request), self.clock.clone()).unwrap()
     }
 
-    /// A Writer of this world, at `localhost` and 127.0.0.1.
+    /// Returns the TLS state of a Writer at `localhost` and 127.0.0.1.
     pub(crate) fn writer(&self) -> Tls {
         self.open("writer", &writer_request())
     }
 
-    /// A client of this world.
+    /// Returns the TLS state of a client.
     pub(crate) fn user(&self) -> Tls {
         self.open("user", &user_request())
     }
@@ -123,7 +123,7 @@ pub(crate) fn user_request() -> Request {
     }
 }
 
-/// Greets each connection with the identity of its client, and then echoes. Ends when dropped.
+/// A server that sends each client its identity and then echoes. It stops when dropped.
 pub(crate) struct Greeter {
     pub(crate) address: SocketAddr,
     pub(crate) tls: Tls,
@@ -146,14 +146,14 @@ impl Greeter {
         Self { address, tls: tls.clone(), _serving: serving }
     }
 
-    /// Waits until the refusals are exactly these.
+    /// Waits until the refusal counters equal `expected`.
     pub(crate) async fn refused(&self, expected: &[(Reason, u64)]) {
         let refused = || refused(&self.tls);
         eventually(|| refused() == expected, || format!("{:?}, not {expected:?}", refused())).await;
     }
 }
 
-/// The refusals that there were.
+/// Returns the refusal counters that are not zero.
 pub(crate) fn refused(tls: &Tls) -> Vec<(Reason, u64)> {
     tls.status().refused.into_iter().filter(|(_, count)| *count > 0).collect()
 }
@@ -164,7 +164,7 @@ pub(crate) async fn greet(accept: impl Accept) {
         let mut connection = accept.accept().await.unwrap();
         connections.spawn(async move {
             let identity = connection.peer().identity.clone();
-            let name = identity.map_or_else(|| "nobody".to_owned(), |id| id.to_string());
+            let name = identity.map_or_else(|| "anonymous".to_owned(), |id| id.to_string());
             let greeting = format!("{name}\n");
             if connection.write_all(greeting.as_bytes()).await.is_err() {
                 return;
@@ -179,19 +179,19 @@ pub(crate) async fn greet(accept: impl Accept) {
     }
 }
 
-/// Leads every address to one server.
-struct To(SocketAddr);
+/// A connector that routes every address to one server.
+struct FixedTarget(SocketAddr);
 
 #[async_trait::async_trait]
-impl Connect for To {
+impl Connect for FixedTarget {
     async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
         TcpConnect.connect(&self.0.to_string()).await
     }
 }
 
-/// Connects as `client` to `server`, which is called `host` here.
+/// Connects `client` to `server` under the name `host`.
 pub(crate) async fn open_at(client: &Tls, host: &str, server: SocketAddr) -> io::Result<BoxIo> {
-    let connect = client.connect(Arc::new(To(server)));
+    let connect = client.connect(Arc::new(FixedTarget(server)));
     let address = format!("{host}:{}", server.port());
     with_stopped_clock(connect.connect(&address)).await
 }
@@ -200,22 +200,22 @@ pub(crate) async fn open(client: &Tls, server: &Greeter) -> io::Result<BoxIo> {
     open_at(client, "localhost", server.address).await
 }
 
-/// Who the server says that we are.
+/// Returns the identity that the server sees for `client`.
 pub(crate) async fn greeted(client: &Tls, server: &Greeter) -> String {
     greeting(open(client, server).await.unwrap()).await.unwrap()
 }
 
-/// Why the client of ours did not get a connection.
-pub(crate) fn why(result: io::Result<BoxIo>) -> ConnectError {
-    let error = result.err().expect("a connection was taken that must not be");
+/// Extracts the error of a connection attempt that must have failed.
+pub(crate) fn connect_error(result: io::Result<BoxIo>) -> ConnectError {
+    let error = result.err().expect("the connection should have been refused");
     let error = error.into_inner().expect("the error has a cause");
-    *error.downcast::<ConnectError>().expect("the cause is of TLS")
+    *error.downcast::<ConnectError>().expect("the cause is a TLS error")
 }
 
-/// The first line that the server says, whoever it is.
+/// Reads the first line from the server.
 pub(crate) async fn greeting(io: impl AsyncRead + Unpin) -> io::Result<String> {
     let mut line = String::new();
-    in_time(BufReader::new(io).read_line(&mut line)).await?;
+    with_deadline(BufReader::new(io).read_line(&mut line)).await?;
     if line.ends_with('\n') {
         Ok(line.trim_end().to_owned())
     } else {
@@ -223,10 +223,10 @@ pub(crate) async fn greeting(io: impl AsyncRead + Unpin) -> io::Result<String> {
     }
 }
 
-/// Sends something and gets it back, after the greeting was read.
+/// Returns whether the connection echoes. The greeting must have been read already.
 pub(crate) async fn echoes(io: &mut BoxIo) -> bool {
     let mut back = [0; 4];
-    in_time(async {
+    with_deadline(async {
         io.write_all(b"ping").await.is_ok()
             && io.flush().await.is_ok()
             && io.read_exact(&mut back).await.is_ok()
@@ -235,33 +235,32 @@ pub(crate) async fn echoes(io: &mut BoxIo) -> bool {
         && back == *b"ping"
 }
 
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    timeout(DEADLINE, work).await.expect("it hangs")
+async fn with_deadline<T>(work: impl Future<Output = T>) -> T {
+    timeout(DEADLINE, work).await.expect("timed out")
 }
 
-/// Stops the clock of this test while the work is done, so that neither end gives up a handshake
-/// because the machine is busy.
+/// Pauses the tokio clock during `work`, so that a busy machine cannot cause a handshake timeout.
 pub(crate) async fn with_stopped_clock<T>(work: impl Future<Output = T>) -> T {
-    // A paused clock jumps ahead whenever everything waits, but not while a blocking task runs. This
-    // one ends with the work. It also ends at the deadline, and then all that hangs is given up.
-    let (running, ended) = mpsc::channel::<()>();
-    let blocking = spawn_blocking(move || ended.recv_timeout(DEADLINE));
+    // A paused clock auto-advances when all tasks are idle, but not while a blocking task runs.
+    // This task exits with the work, or at the deadline, which lets pending timeouts fire.
+    let (running, finished) = mpsc::channel::<()>();
+    let blocking = spawn_blocking(move || finished.recv_timeout(DEADLINE));
     pause();
     let result = work.await;
     resume();
     drop(running);
-    // Its result says only that the work has ended.
+    // The result only confirms that the work has finished.
     drop(blocking.await);
     result
 }
 
-/// Waits for a condition.
-pub(crate) async fn eventually(mut is_so: impl FnMut() -> bool, what: impl Fn() -> String) {
-    let mut looks = interval(Duration::from_millis(5));
-    let looking = async {
-        while !is_so() {
-            looks.tick().await;
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(mut condition: impl FnMut() -> bool, what: impl Fn() -> String) {
+    let mut ticks = interval(Duration::from_millis(5));
+    let polling = async {
+        while !condition() {
+            ticks.tick().await;
         }
     };
-    assert!(timeout(DEADLINE, looking).await.is_ok(), "never came: {}", what());
+    assert!(timeout(DEADLINE, polling).await.is_ok(), "timed out waiting for {}", what());
 }

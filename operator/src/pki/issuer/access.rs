@@ -1,4 +1,4 @@
-//! Which service accounts access lists name.
+//! A cache of the service accounts that appear in the access lists of Streams and Subscriptions.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -16,61 +16,62 @@ use tokio_util::sync::CancellationToken;
 
 use crate::kubernetes::pages;
 
-/// What was read, or that it cannot be read: then it names nobody.
+/// An object that may have failed to deserialize, in which case it grants no access.
 type Guarded<K> = DeserializeGuard<K>;
 
-/// All Streams and Subscriptions. Clones share them.
+/// The access lists of all Streams and Subscriptions. Clones share them.
 #[derive(Clone)]
 pub struct Access {
     streams: Arc<Mutex<Streams>>,
     subscriptions: Store<Guarded<Subscription>>,
 }
 
-/// Fills the Streams of an [`Access`].
+/// The watch that keeps the Streams of an [`Access`] up to date.
 pub struct Watch {
     streams: Arc<Mutex<Streams>>,
-    /// The part of a new listing that has arrived.
+    /// The Streams received so far while a list is in progress.
     listed: Lists,
 }
 
-/// The access lists of Streams, by namespace and name. Every replica has those of the whole cluster, so
-/// nothing else of a Stream is kept.
-type Lists = HashMap<(String, String), Named>;
+/// The access lists of Streams, by namespace and name. Every replica caches them for the whole
+/// cluster, so the rest of each Stream is dropped.
+type Lists = HashMap<(String, String), AccessList>;
 
 #[derive(Default)]
 struct Streams {
     lists: Lists,
-    /// Whether all Streams have been read once.
-    is_complete: bool,
+    /// Whether the initial list has completed.
+    is_synced: bool,
 }
 
-/// The service accounts that the lists of one Stream name.
-struct Named {
-    /// All of the Stream's namespace, because a list is absent.
+/// The service accounts that one Stream grants access to.
+struct AccessList {
+    /// Whether a list is omitted, which grants access to the Stream's whole namespace.
     has_own_namespace: bool,
     accounts: Box<[Account]>,
 }
 
-impl Named {
+impl AccessList {
     fn of(stream: Stream) -> Self {
         let spec = stream.spec;
-        // Without a list, no identity manages a Stream.
+        // An omitted `managers` list grants no access, unlike the other two.
         let has_own_namespace = spec.appenders.is_none() || spec.subscribers.is_none();
         let lists = [spec.appenders, spec.subscribers, spec.managers];
         Self { has_own_namespace, accounts: lists.into_iter().flatten().flatten().collect() }
     }
 
-    fn names(&self, own: &str, namespace: &str, account: &str) -> bool {
-        let is_named = |named: &Account| {
+    fn allows(&self, own: &str, namespace: &str, account: &str) -> bool {
+        let matches = |named: &Account| {
             named.namespace_from(own) == namespace
                 && [account, ANY_ACCOUNT].contains(&named.service_account.as_str())
         };
-        (self.has_own_namespace && namespace == own) || self.accounts.iter().any(is_named)
+        (self.has_own_namespace && namespace == own) || self.accounts.iter().any(matches)
     }
 }
 
 impl Access {
-    /// With a cache of Subscriptions that another fills, and what fills the Streams.
+    /// Creates the cache from an existing Subscription store. The returned watch fills in the
+    /// Streams.
     #[must_use]
     pub fn new(subscriptions: Store<Guarded<Subscription>>) -> (Self, Watch) {
         let streams = Arc::<Mutex<Streams>>::default();
@@ -78,13 +79,13 @@ impl Access {
         (Self { streams, subscriptions }, watch)
     }
 
-    /// Nothing is read yet.
+    /// Returns a cache that has not synced.
     #[cfg(test)]
-    pub(crate) fn unread() -> Self {
+    pub(crate) fn unsynced() -> Self {
         Self::new(kube::runtime::reflector::store().0).0
     }
 
-    /// All that there is.
+    /// Returns a synced cache with the given objects.
     #[cfg(test)]
     pub(crate) fn filled(streams: Vec<Stream>, subscriptions: Vec<Subscription>) -> Self {
         let (store, mut writer) = kube::runtime::reflector::store();
@@ -102,29 +103,29 @@ impl Access {
         access
     }
 
-    /// Whether everything has been read once.
+    /// Returns whether both caches have synced.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let subscriptions = self.subscriptions.wait_until_ready().now_or_never();
-        lock(&self.streams).is_complete && matches!(subscriptions, Some(Ok(())))
+        lock(&self.streams).is_synced && matches!(subscriptions, Some(Ok(())))
     }
 
-    /// Whether some list names the account. A list that is absent names all accounts of its
+    /// Returns whether any list includes the account. An omitted list includes all accounts of its
     /// namespace.
-    pub(crate) fn names(&self, namespace: &str, account: &str) -> bool {
+    pub(crate) fn allows(&self, namespace: &str, account: &str) -> bool {
         let streams = lock(&self.streams);
-        if streams.lists.iter().any(|((own, _), named)| named.names(own, namespace, account)) {
+        if streams.lists.iter().any(|((own, _), named)| named.allows(own, namespace, account)) {
             return true;
         }
         drop(streams);
         let subscriptions = self.subscriptions.state();
         let mut subscriptions = subscriptions.iter().filter_map(|it| it.0.as_ref().ok());
-        subscriptions.any(|it| subscription_names(it, namespace, account))
+        subscriptions.any(|it| subscription_allows(it, namespace, account))
     }
 }
 
 impl Watch {
-    /// Runs until `shutdown`.
+    /// Watches Streams until `shutdown`.
     pub async fn run(mut self, client: Client, shutdown: CancellationToken) {
         let api = Api::<Guarded<Stream>>::all(client);
         let mut events = pin!(watcher(api, pages()).default_backoff());
@@ -132,7 +133,7 @@ impl Watch {
             match event {
                 Ok(event) => self.apply(event),
                 Err(error) => {
-                    tracing::warn!(%error, "the watch of Streams broke and is taken up again");
+                    tracing::warn!(%error, "Stream watch failed, retrying");
                 }
             }
         }
@@ -146,17 +147,17 @@ impl Watch {
             Event::Init => self.listed = Lists::new(),
             Event::InitApply(guarded) => {
                 let key = key(&guarded);
-                self.listed.extend(guarded.0.ok().map(|stream| (key, Named::of(stream))));
+                self.listed.extend(guarded.0.ok().map(|stream| (key, AccessList::of(stream))));
             }
             Event::InitDone => {
                 let lists = std::mem::take(&mut self.listed);
-                *lock(&self.streams) = Streams { lists, is_complete: true };
+                *lock(&self.streams) = Streams { lists, is_synced: true };
             }
             Event::Apply(guarded) => {
                 let key = key(&guarded);
                 let mut streams = lock(&self.streams);
                 match guarded.0 {
-                    Ok(stream) => streams.lists.insert(key, Named::of(stream)),
+                    Ok(stream) => streams.lists.insert(key, AccessList::of(stream)),
                     Err(_) => streams.lists.remove(&key),
                 };
             }
@@ -171,7 +172,7 @@ fn lock(streams: &Mutex<Streams>) -> MutexGuard<'_, Streams> {
     streams.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn subscription_names(subscription: &Subscription, namespace: &str, account: &str) -> bool {
+fn subscription_allows(subscription: &Subscription, namespace: &str, account: &str) -> bool {
     let accounts = subscription.spec.service_accounts.as_ref();
     subscription.metadata.namespace.as_deref() == Some(namespace)
         && accounts.is_none_or(|accounts| accounts.iter().any(|named| named == account))
@@ -205,11 +206,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_names_accounts_and_an_absent_one_those_of_its_namespace() {
-        let nobody = json!({"appenders": [], "subscribers": []});
+    fn omitted_list_allows_the_streams_own_namespace() {
+        let empty = json!({"appenders": [], "subscribers": []});
         for (spec, named) in [
             (json!({}), "shop/web shop/other"),
-            (nobody.clone(), ""),
+            (empty.clone(), ""),
             (json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []}), "shop/web"),
             (json!({"appenders": [], "subscribers": [{"serviceAccount": "web"}]}), "shop/web"),
             (
@@ -231,7 +232,7 @@ mod tests {
                 .into_iter()
                 .filter(|full| {
                     let (namespace, account) = full.split_once('/').unwrap();
-                    access.names(namespace, account)
+                    access.allows(namespace, account)
                 })
                 .collect();
             assert_eq!(found.join(" "), named, "{spec}");
@@ -239,44 +240,44 @@ mod tests {
     }
 
     #[test]
-    fn a_subscription_names_accounts_of_its_namespace() {
+    fn subscription_allows_accounts_of_its_namespace() {
         let streams = json!([{"name": "orders"}]);
-        let names = |spec: &Value, namespace: &str, account: &str| {
-            Access::filled(Vec::new(), vec![subscription(spec)]).names(namespace, account)
+        let allows = |spec: &Value, namespace: &str, account: &str| {
+            Access::filled(Vec::new(), vec![subscription(spec)]).allows(namespace, account)
         };
         let open = json!({"streams": streams});
-        assert!(names(&open, "shop", "web"));
-        assert!(!names(&open, "bank", "web"));
+        assert!(allows(&open, "shop", "web"));
+        assert!(!allows(&open, "bank", "web"));
         let closed = json!({"streams": streams, "serviceAccounts": ["web"]});
-        assert!(names(&closed, "shop", "web"));
-        assert!(!names(&closed, "shop", "other"));
-        assert!(!names(&closed, "bank", "web"));
+        assert!(allows(&closed, "shop", "web"));
+        assert!(!allows(&closed, "shop", "other"));
+        assert!(!allows(&closed, "bank", "web"));
     }
 
     #[test]
-    fn the_lists_follow_the_streams() {
+    fn cache_follows_stream_changes() {
         let (store, mut writer) = reflector::store();
         let (access, mut watch) = Access::new(store);
         let named = |account: &str| {
             let accounts = json!([{"serviceAccount": account}]);
             DeserializeGuard(Ok(stream(&json!({"appenders": accounts, "subscribers": []}))))
         };
-        let names = |account| access.names("shop", account);
+        let allows = |account| access.allows("shop", account);
         watch.apply(Event::InitDone);
         assert!(!access.is_ready());
         writer.apply_watcher_event(&Event::InitDone);
         assert!(access.is_ready());
         watch.apply(Event::Apply(named("web")));
-        assert!(names("web") && !names("clerk"));
+        assert!(allows("web") && !allows("clerk"));
         watch.apply(Event::Apply(named("clerk")));
-        assert!(!names("web") && names("clerk"));
+        assert!(!allows("web") && allows("clerk"));
         watch.apply(Event::Delete(named("clerk")));
-        assert!(!names("clerk"));
-        // A new listing counts when it is complete.
+        assert!(!allows("clerk"));
+        // A relist takes effect only when it is complete.
         watch.apply(Event::Init);
         watch.apply(Event::InitApply(named("web")));
-        assert!(access.is_ready() && !names("web"));
+        assert!(access.is_ready() && !allows("web"));
         watch.apply(Event::InitDone);
-        assert!(names("web"));
+        assert!(allows("web"));
     }
 }

@@ -1,4 +1,4 @@
-//! Who holds a token, as the API server says it.
+//! Identifies the holder of a token, from its claims and from the API server's token review.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -15,12 +15,12 @@ use serde_json::Value;
 use super::Error;
 use crate::metrics::Issue;
 
-/// Begins the name of a service account as the API server has it.
+/// The prefix of service account user names.
 pub(super) const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 const POD_UID: &str = "authentication.kubernetes.io/pod-uid";
 
-/// A service account, perhaps in a pod.
+/// A service account and the Pod that its token is bound to, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Holder {
     pub(super) namespace: String,
@@ -28,32 +28,32 @@ pub(super) struct Holder {
     pub(super) pod: Option<BoundPod>,
 }
 
-/// The pod that a token was made for.
+/// The Pod that a token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BoundPod {
     pub(super) name: String,
     pub(super) uid: String,
 }
 
-/// Which certificate there is.
+/// The kind of certificate to issue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grant {
-    /// That of a pod that asks for Pyramid.
+    /// The certificate for a Pod that requests a pusher.
     Pod,
-    /// That of anybody else who may have one.
+    /// The short-lived certificate for any other authorized holder.
     Unbound,
 }
 
 impl Holder {
-    /// Reads the answer to a review.
+    /// Extracts the holder from the result of a token review.
     pub(super) fn read(status: TokenReviewStatus) -> Result<Self, Error> {
         let TokenReviewStatus { audiences, authenticated, error, user } = status;
-        let refused = |why: &str| Error::Token { why: why.to_owned(), flaw: flaw(why) };
-        // A refusal is an answer too: `authenticated` is then absent.
+        let refused = |reason: &str| Error::Token { reason: reason.to_owned(), outcome: outcome(reason) };
+        // `authenticated` is omitted when the review fails.
         if authenticated != Some(true) {
-            return Err(refused(error.as_deref().unwrap_or("the API server does not know it")));
+            return Err(refused(error.as_deref().unwrap_or("the API server does not recognize it")));
         }
-        // An API server that knows nothing of audiences leaves them out, and has checked none.
+        // An API server without audience support omits the field and has not checked the audience.
         if !audiences.is_some_and(|audiences| audiences.iter().any(|it| it == ISSUER_AUDIENCE)) {
             return Err(refused("it is for another audience"));
         }
@@ -62,19 +62,19 @@ impl Holder {
         let (namespace, account) = username
             .strip_prefix(ACCOUNT_PREFIX)
             .and_then(|rest| rest.split_once(':'))
-            .ok_or_else(|| refused("it is not of a service account"))?;
+            .ok_or_else(|| refused("it does not belong to a service account"))?;
         let extra = extra.unwrap_or_default();
         let pod = match (only(&extra, POD_NAME), only(&extra, POD_UID)) {
             (Some(name), Some(uid)) => Some(BoundPod { name, uid }),
             (None, None) => None,
             (Some(_), None) | (None, Some(_)) => {
-                return Err(refused("it names half of a pod"));
+                return Err(refused("its pod binding is incomplete"));
             }
         };
         Ok(Self { namespace: namespace.to_owned(), account: account.to_owned(), pod })
     }
 
-    /// By what requests are counted.
+    /// Returns the key for rate limiting.
     pub(super) fn key(&self) -> String {
         match &self.pod {
             Some(pod) => pod.uid.clone(),
@@ -83,77 +83,75 @@ impl Holder {
     }
 }
 
-/// What is wrong with a token, from the words of the API server: it has no codes for it.
-fn flaw(why: &str) -> Issue {
+/// Classifies a token error by its message, because the API server has no error codes for this.
+fn outcome(reason: &str) -> Issue {
     let words = [
         ("audience", Issue::OtherAudience),
         ("expired", Issue::ExpiredToken),
-        // Its pod.
+        // The Pod was deleted.
         ("invalidated", Issue::InvalidatedToken),
-        // Its account.
+        // The service account was deleted.
         ("not found", Issue::InvalidatedToken),
-        // Either, and another one has the name.
+        // The Pod or the service account was recreated under the same name.
         ("does not match", Issue::InvalidatedToken),
     ];
-    let found = words.into_iter().find(|(word, _)| why.contains(word));
+    let found = words.into_iter().find(|(word, _)| reason.contains(word));
     found.map_or(Issue::BadToken, |(_, issue)| issue)
 }
 
-/// The value of a list of one.
+/// Returns the value of a single-element list.
 fn only(extra: &BTreeMap<String, Vec<String>>, key: &str) -> Option<String> {
     extra.get(key)?.first().cloned()
 }
 
-/// What a holder may have because of its pod; `None` if only an access list can help it.
+/// Returns the grant that the holder's Pod justifies, or `None` if an access list has to decide.
 pub(super) fn grant(holder: &Holder, found: Option<&Pod>) -> Result<Option<Grant>, Error> {
     let Some(bound) = &holder.pod else { return Ok(None) };
     let names = || (holder.namespace.clone(), bound.name.clone());
-    // One of the same name may be another: a StatefulSet makes such.
+    // A Pod with the same name may be a different one, for example in a StatefulSet.
     let is_replaced = found.is_some_and(|pod| pod.metadata.uid.as_ref() != Some(&bound.uid));
     let found = found.filter(|pod| pod.metadata.uid.as_ref() == Some(&bound.uid));
     let Some(pod) = found else {
         let (namespace, pod) = names();
         return Err(Error::PodGone { namespace, pod, is_replaced });
     };
-    // A pod that is being deleted still works and may need to renew; one that has ended does not.
+    // A terminating Pod is still running and may need to renew, unlike a finished Pod.
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     if matches!(phase, Some("Succeeded" | "Failed")) {
         let (namespace, pod) = names();
         return Err(Error::PodFinished { namespace, pod });
     }
     let annotations = pod.metadata.annotations.as_ref();
-    let asks = [annotation::SUBSCRIPTIONS, annotation::APPEND]
+    let is_annotated = [annotation::SUBSCRIPTIONS, annotation::APPEND]
         .iter()
         .any(|name| annotations.is_some_and(|annotations| annotations.contains_key(*name)));
-    Ok(asks.then_some(Grant::Pod))
+    Ok(is_annotated.then_some(Grant::Pod))
 }
 
-// What a token says about itself, read before the API server is asked.
-//
-// Nothing of it is proved, so it never helps a caller. It saves questions whose answer is known, and names the
-// namespace whose uid is read before the token is reviewed.
-// Who has issued the token is not compared: a cluster that changes its issuer accepts two for a while.
-
-/// The clocks of operator and API server may differ by this much; closer to the end of a token the API
-/// server decides. Unit: seconds.
+/// The tolerated clock skew between the operator and the API server. Within this margin, the API
+/// server decides whether a token has expired.
 const CLOCK_SKEW_SECONDS: u64 = 300;
 
 #[derive(Deserialize)]
 struct Claims {
-    /// A text, or a list of them.
+    /// A string or a list of strings.
     #[serde(default)]
     aud: Value,
-    /// Unit: seconds since 1970.
+    /// The expiry in seconds since the Unix epoch.
     exp: Option<u64>,
-    /// `system:serviceaccount:<namespace>:<name>`.
+    /// The subject, in the form `system:serviceaccount:<namespace>:<name>`.
     #[serde(default)]
     sub: String,
 }
 
-/// Refuses a token that the API server would refuse. Returns the namespace of its service account.
+/// Refuses a token that the API server would certainly refuse, and returns the token's namespace.
+///
+/// The claims are unverified, so they never grant anything. They only avoid pointless reviews and
+/// identify the namespace whose UID is read before the review. The token's issuer is not checked,
+/// because a cluster that changes its issuer accepts two for a while.
 pub(super) fn check(token: &str, now_ms: u64) -> Result<String, Error> {
-    let refused = |why: &str, flaw| Err(Error::Token { why: why.to_owned(), flaw });
-    let other = "it is not a token of a service account";
+    let refused = |reason: &str, outcome| Err(Error::Token { reason: reason.to_owned(), outcome });
+    let other = "it is not a service account token";
     let Some(Claims { aud, exp, sub }) = read(token) else {
         return refused(other, Issue::BadToken);
     };
@@ -171,7 +169,7 @@ pub(super) fn check(token: &str, now_ms: u64) -> Result<String, Error> {
     )
 }
 
-/// The second of the three parts of a JSON Web Token.
+/// Decodes the payload of a JSON Web Token.
 fn read(token: &str) -> Option<Claims> {
     let mut parts = token.split('.');
     let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
@@ -221,24 +219,24 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_a_pod_names_account_and_pod() {
+    fn bound_token_identifies_account_and_pod() {
         assert_eq!(read_with(|_| {}), Ok(holder()));
         assert_eq!(holder().key(), "uid-1");
     }
 
     #[test]
-    fn a_token_without_a_pod_names_the_account() {
+    fn unbound_token_identifies_the_account() {
         let unbound = Holder { pod: None, ..holder() };
         assert_eq!(unbound.key(), "shop/web");
         assert_eq!(read_with(|status| extra(status).clear()), Ok(unbound));
     }
 
     #[test]
-    fn a_token_that_is_not_for_us_is_refused_with_the_reason() {
+    fn failed_review_is_refused_with_its_reason() {
         type Change = fn(&mut TokenReviewStatus);
         let changes: [(Change, &str); 7] = [
-            (|it| it.authenticated = None, "the API server does not know it"),
-            (|it| it.authenticated = Some(false), "the API server does not know it"),
+            (|it| it.authenticated = None, "the API server does not recognize it"),
+            (|it| it.authenticated = Some(false), "the API server does not recognize it"),
             (
                 |it| {
                     it.authenticated = None;
@@ -250,24 +248,24 @@ mod tests {
             (|it| it.audiences = Some(vec!["api".to_owned()]), "it is for another audience"),
             (
                 |it| it.user.as_mut().unwrap().username = Some("kubernetes-admin".to_owned()),
-                "it is not of a service account",
+                "it does not belong to a service account",
             ),
             (
                 |it| {
                     extra(it).remove(POD_UID);
                 },
-                "it names half of a pod",
+                "its pod binding is incomplete",
             ),
         ];
-        for (change, why) in changes {
+        for (change, reason) in changes {
             let text = read_with(change).unwrap_err();
-            assert!(text.starts_with(&format!("the token is refused: {why}; use")), "{text}");
+            assert!(text.starts_with(&format!("invalid token: {reason}; use")), "{text}");
         }
     }
 
     #[test]
-    fn flaws_of_tokens_and_pods_are_counted_apart() {
-        for (said, issue) in [
+    fn token_and_pod_errors_have_distinct_outcomes() {
+        for (message, issue) in [
             (
                 "token audiences [\"a\"] is invalid for the target audiences [\"b\"]",
                 Issue::OtherAudience,
@@ -286,8 +284,8 @@ mod tests {
         ] {
             let mut status = status();
             status.authenticated = None;
-            status.error = Some(format!("[invalid bearer token, {said}]"));
-            assert_eq!(Holder::read(status).unwrap_err().result(), issue, "{said}");
+            status.error = Some(format!("[invalid bearer token, {message}]"));
+            assert_eq!(Holder::read(status).unwrap_err().result(), issue, "{message}");
         }
         let gone = |found: Option<&Pod>| grant(&holder(), found).unwrap_err().result();
         let mut replaced = pod(&[annotation::APPEND]);
@@ -311,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_asks_for_pyramid_has_a_certificate() {
+    fn annotated_pod_is_granted_a_certificate() {
         for name in ["pyramid.dev/subscriptions", "pyramid.dev/append"] {
             assert_eq!(granted(Some(&pod(&[name]))), Ok(Some(Grant::Pod)), "{name}");
         }
@@ -323,8 +321,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_gone_has_none() {
-        let gone = Err("the pod shop/web-0 of this token does not exist any more".to_owned());
+    fn deleted_pod_is_refused() {
+        let gone = Err("the pod shop/web-0 that this token is bound to no longer exists".to_owned());
         let mut replaced = pod(&[annotation::APPEND]);
         assert_eq!(granted(Some(&replaced)), Ok(Some(Grant::Pod)));
         replaced.metadata.uid = Some("uid-2".to_owned());
@@ -333,22 +331,22 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_has_finished_has_none_and_one_that_ends_has_one() {
+    fn finished_pod_is_refused_but_terminating_pod_is_not() {
         let in_phase = |phase: &str| {
             let mut pod = pod(&[annotation::APPEND]);
             pod.status.as_mut().unwrap().phase = Some(phase.to_owned());
             granted(Some(&pod))
         };
-        let finished = Err("the pod shop/web-0 of this token has finished".to_owned());
+        let finished = Err("the pod shop/web-0 that this token is bound to has finished".to_owned());
         assert_eq!(in_phase("Succeeded"), finished);
         assert_eq!(in_phase("Failed"), finished);
         assert_eq!(in_phase("Pending"), Ok(Some(Grant::Pod)));
-        let mut ending = pod(&[annotation::APPEND]);
-        ending.metadata.deletion_timestamp = Some(Time(jiff::Timestamp::UNIX_EPOCH));
-        assert_eq!(granted(Some(&ending)), Ok(Some(Grant::Pod)));
+        let mut terminating = pod(&[annotation::APPEND]);
+        terminating.metadata.deletion_timestamp = Some(Time(jiff::Timestamp::UNIX_EPOCH));
+        assert_eq!(granted(Some(&terminating)), Ok(Some(Grant::Pod)));
     }
 
-    /// Of a token of the service account shop/web with these other claims.
+    /// Checks a token for the service account `shop/web` with these additional claims.
     fn checked(claims: &Value, now_seconds: u64) -> Result<(), Issue> {
         let mut claims = claims.clone();
         claims["sub"] = json!("system:serviceaccount:shop:web");
@@ -358,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_another_user_is_refused() {
+    fn token_of_a_regular_user_is_refused() {
         let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "kubernetes-admin"});
         let claims = URL_SAFE_NO_PAD.encode(claims.to_string());
         let error = check(&format!("e30.{claims}.c2ln"), 0).unwrap_err();
@@ -366,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_for_others_is_refused_without_a_question() {
+    fn wrong_audience_is_refused_without_review() {
         for (audience, expected) in [
             (json!("pyramid-issuer"), Ok(())),
             (json!(["api", "pyramid-issuer"]), Ok(())),
@@ -380,14 +378,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_expired_long_ago_is_refused_without_a_question() {
+    fn long_expired_token_is_refused_without_review() {
         let claims = json!({"aud": [ISSUER_AUDIENCE], "exp": 1000, "iss": "any"});
         assert_eq!(checked(&claims, 1300), Ok(()));
         assert_eq!(checked(&claims, 1301), Err(Issue::ExpiredToken));
     }
 
     #[test]
-    fn a_text_that_is_no_token_is_refused() {
+    fn malformed_token_is_refused() {
         for token in ["", "junk", "a.b", "a.!.c", "a.e30", "e30.W10.c2ln", "e30.e.c2ln"] {
             assert_eq!(check(token, 0).unwrap_err().result(), Issue::BadToken, "{token}");
         }

@@ -1,4 +1,4 @@
-//! [`Asked`]: what a pod asks for, read from its annotations once.
+//! Parses and validates the injection annotations of a Pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +13,10 @@ use super::container::PORTS;
 use super::refusal::Refusal;
 use crate::kubernetes::quantity::Quantity;
 
-/// In front of all annotations.
+/// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
-/// Those that a user gives.
-pub(super) const GIVEN: [&str; 9] = [
+/// The annotations that users may set.
+pub(super) const KNOWN: [&str; 9] = [
     SUBSCRIPTIONS,
     APPEND,
     INJECT,
@@ -28,62 +28,61 @@ pub(super) const GIVEN: [&str; 9] = [
     MEMORY_LIMIT,
 ];
 
-/// Subscriptions of one pod.
+/// The maximum number of Subscriptions per Pod.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 16;
-/// Streams that one pod names for appending; more are reached with `*`.
+/// The maximum number of Streams in the append annotation. A Pod that needs more uses `*`.
 pub(super) const APPENDS_MAX: usize = 64;
-/// Length of the name of a Stream, a Subscription or a namespace. Unit: bytes.
+/// The maximum length of a Stream, Subscription or namespace name, in bytes.
 const NAME_LEN_MAX: usize = 63;
-/// Memory below which the container's runtime cannot start the pusher.
+/// The container runtime cannot start the pusher with a lower memory limit.
 const MEMORY_LIMIT_MIN: &str = "16Mi";
-/// Unknown annotations that are warned of.
+/// The maximum number of warnings about unknown annotations.
 const UNKNOWN_MAX: usize = 8;
-/// Of a wrong value this much is repeated. Unit: characters.
-const SHOWN_MAX: usize = 64;
+/// The number of characters of an invalid value that an error message quotes.
+const QUOTED_CHARS_MAX: usize = 64;
 
-/// What the annotations mean together.
+/// Whether the annotations request injection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Wish {
-    /// None of those that ask is there.
-    Nothing,
-    /// They ask and opt out.
+pub(super) enum InjectionMode {
+    /// Neither the subscriptions annotation nor the append annotation is set.
+    Disabled,
+    /// The Pod is annotated but has opted out.
     OptOut,
-    /// They ask.
-    Inject(Asked),
+    /// The Pod requests a pusher.
+    Inject(InjectionRequest),
 }
 
-/// Valid, and not empty: there is a Subscription or a Stream.
+/// A validated request for a pusher, with at least one Subscription or Stream.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Asked {
-    /// Names in the pod's namespace, in the pod's order, each once.
+pub(super) struct InjectionRequest {
+    /// Unique Subscription names in the Pod's namespace, in annotation order.
     pub(super) subscriptions: Vec<String>,
-    /// `name`, `namespace/name` or only `*`, in the pod's order, each once.
+    /// Unique Streams as `name` or `namespace/name` in annotation order, or just `*`.
     pub(super) append: Vec<String>,
-    /// Where all of the pod's subscriptions are pushed to; `None`: each says it itself.
+    /// The port that all Subscriptions push to. With `None`, each Subscription's own port applies.
     pub(super) app_port: Option<u16>,
-    /// When the pod is ready.
     pub(super) readiness: Readiness,
-    pub(super) cpu: Amounts,
-    pub(super) memory: Amounts,
-    /// Annotations of ours that nobody knows, or the first [`UNKNOWN_MAX`] of them.
+    pub(super) cpu: ResourceOverride,
+    pub(super) memory: ResourceOverride,
+    /// Up to [`UNKNOWN_MAX`] unknown annotations with the Pyramid prefix.
     pub(super) unknown: Vec<String>,
 }
 
-/// When the pod is ready, as the pusher names it.
+/// The condition under which the pusher reports ready.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Readiness {
-    /// The pusher works.
+    /// The pusher is running.
     #[default]
     Local,
-    /// Its subscriptions are connected.
+    /// All subscriptions are connected.
     Connected,
-    /// They have caught up once.
+    /// All subscriptions have caught up at least once.
     CaughtUp,
 }
 
-/// Of one resource, as the annotations write it.
+/// The request and limit for one resource, as written in the annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Amounts {
+pub(super) struct ResourceOverride {
     pub(super) request: Option<String>,
     pub(super) limit: Option<String>,
 }
@@ -98,35 +97,35 @@ impl Readiness {
     }
 }
 
-impl Asked {
-    /// Reads a pod's annotations.
+impl InjectionRequest {
+    /// Parses a Pod's annotations.
     ///
     /// # Errors
     ///
-    /// A value that means nothing, or too many names.
-    pub(super) fn read(annotations: &BTreeMap<&str, &str>) -> Result<Wish, Refusal> {
+    /// Fails if a value is invalid or a list is too long.
+    pub(super) fn read(annotations: &BTreeMap<&str, &str>) -> Result<InjectionMode, Refusal> {
         let value = |name| annotations.get(name).map(|value| value.trim());
         let (subscriptions, append) = (value(SUBSCRIPTIONS), value(APPEND));
         if subscriptions.is_none() && append.is_none() {
-            return Ok(Wish::Nothing);
+            return Ok(InjectionMode::Disabled);
         }
         match value(INJECT) {
             None | Some(TRUE) => {}
-            Some(FALSE) => return Ok(Wish::OptOut),
+            Some(FALSE) => return Ok(InjectionMode::OptOut),
             Some(other) => {
-                return Err(refusal(INJECT, other, "give \"false\" to opt out, or remove it"));
+                return Err(refusal(INJECT, other, "use \"false\" to opt out, or remove it"));
             }
         }
-        let asked = Self {
+        let requested = Self {
             subscriptions: read_subscriptions(subscriptions.unwrap_or_default())?,
             append: read_append(append.unwrap_or_default())?,
             app_port: value(APP_PORT).map(read_port).transpose()?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
-            cpu: Amounts {
+            cpu: ResourceOverride {
                 request: value(CPU_REQUEST).map(|text| read_cpu(CPU_REQUEST, text)).transpose()?,
                 limit: value(CPU_LIMIT).map(|text| read_cpu(CPU_LIMIT, text)).transpose()?,
             },
-            memory: Amounts {
+            memory: ResourceOverride {
                 request: value(MEMORY_REQUEST)
                     .map(|text| read_memory(MEMORY_REQUEST, text))
                     .transpose()?,
@@ -139,43 +138,42 @@ impl Asked {
                 .map(|name| (*name).to_owned())
                 .collect(),
         };
-        if asked.subscriptions.is_empty() && asked.append.is_empty() {
-            return Err(Refusal::AsksNothing);
+        if requested.subscriptions.is_empty() && requested.append.is_empty() {
+            return Err(Refusal::EmptyAnnotations);
         }
-        Ok(Wish::Inject(asked))
+        Ok(InjectionMode::Inject(requested))
     }
 }
 
-fn refusal(annotation: &'static str, value: &str, remedy: &'static str) -> Refusal {
-    Refusal::Annotation { annotation, value: shown(value), remedy }
+fn refusal(annotation: &'static str, value: &str, hint: &'static str) -> Refusal {
+    Refusal::Annotation { annotation, value: abbreviate(value), hint }
 }
 
-/// The beginning of a long text.
-fn shown(value: &str) -> String {
-    let mut shown: String = value.chars().take(SHOWN_MAX).collect();
-    if shown.len() < value.len() {
-        shown.push('…');
+/// Truncates a value for an error message.
+fn abbreviate(value: &str) -> String {
+    let mut abbreviate: String = value.chars().take(QUOTED_CHARS_MAX).collect();
+    if abbreviate.len() < value.len() {
+        abbreviate.push('…');
     }
-    shown
+    abbreviate
 }
 
-/// Whether it is one of ours that means nothing.
 fn is_unknown(annotation: &str) -> bool {
-    annotation.starts_with(PREFIX) && annotation != INJECTED_BY && !GIVEN.contains(&annotation)
+    annotation.starts_with(PREFIX) && annotation != INJECTED_BY && !KNOWN.contains(&annotation)
 }
 
-/// The elements of a comma list; an empty text has none.
+/// Splits a comma-separated list. An empty string has no elements.
 fn elements(text: &str) -> Vec<&str> {
     if text.is_empty() { Vec::new() } else { text.split(',').map(str::trim).collect() }
 }
 
 fn read_subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
     let names = elements(text);
-    let remedy = "give names of Subscriptions in the pod's namespace, separated by commas";
-    all_named(SUBSCRIPTIONS, &names, flaw, remedy)?;
-    once(SUBSCRIPTIONS, &names)?;
+    let hint = "use a comma-separated list of Subscriptions in the pod's namespace";
+    check_names(SUBSCRIPTIONS, &names, problem, hint)?;
+    check_unique(SUBSCRIPTIONS, &names)?;
     if names.len() > SUBSCRIPTIONS_MAX {
-        return Err(Refusal::TooManySubscriptions { given: names.len() });
+        return Err(Refusal::TooManySubscriptions { count: names.len() });
     }
     Ok(names.into_iter().map(str::to_owned).collect())
 }
@@ -185,49 +183,48 @@ fn read_append(text: &str) -> Result<Vec<String>, Refusal> {
     if names == ["*"] {
         return Ok(vec!["*".to_owned()]);
     }
-    let flaw_of_stream = |text: &str| match text.split_once('/') {
-        Some((namespace, _)) if namespace.contains('.') => Some("has a point in its namespace"),
-        Some((namespace, name)) => flaw(namespace).or_else(|| flaw(name)),
-        None => flaw(text),
+    let stream_problem = |text: &str| match text.split_once('/') {
+        Some((namespace, _)) if namespace.contains('.') => Some("has a dot in its namespace"),
+        Some((namespace, name)) => problem(namespace).or_else(|| problem(name)),
+        None => problem(text),
     };
-    let remedy = "give names of Streams, as name or namespace/name, separated by commas, or only \
-                  \"*\"";
-    all_named(APPEND, &names, flaw_of_stream, remedy)?;
-    once(APPEND, &names)?;
+    let hint = "use a comma-separated list of Streams (name or namespace/name), or just \"*\"";
+    check_names(APPEND, &names, stream_problem, hint)?;
+    check_unique(APPEND, &names)?;
     if names.len() > APPENDS_MAX {
-        return Err(Refusal::TooManyAppends { given: names.len() });
+        return Err(Refusal::TooManyAppends { count: names.len() });
     }
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
-fn once(annotation: &'static str, names: &[&str]) -> Result<(), Refusal> {
+fn check_unique(annotation: &'static str, names: &[&str]) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
     match names.iter().find(|name| !seen.insert(**name)) {
-        Some(twice) => Err(refusal(annotation, twice, "name it once")),
+        Some(duplicate) => Err(refusal(annotation, duplicate, "remove the duplicate")),
         None => Ok(()),
     }
 }
 
-/// All of a list are names.
-fn all_named(
+/// Checks that every element is a valid name.
+fn check_names(
     annotation: &'static str,
     names: &[&str],
-    flaw: impl Fn(&str) -> Option<&'static str>,
-    remedy: &'static str,
+    problem: impl Fn(&str) -> Option<&'static str>,
+    hint: &'static str,
 ) -> Result<(), Refusal> {
     for name in names {
         if name.is_empty() {
-            return Err(Refusal::EmptyName { annotation, remedy });
+            return Err(Refusal::EmptyName { annotation, hint });
         }
-        if let Some(flaw) = flaw(name) {
-            return Err(Refusal::Name { annotation, name: shown(name), flaw, remedy });
+        if let Some(problem) = problem(name) {
+            return Err(Refusal::Name { annotation, name: abbreviate(name), problem, hint });
         }
     }
     Ok(())
 }
 
-/// What keeps an object from having that name: labels of DNS with points between them.
-fn flaw(name: &str) -> Option<&'static str> {
+/// Returns why `name` is not a valid object name, which consists of dot-separated DNS labels.
+fn problem(name: &str) -> Option<&'static str> {
     let is_known = |byte: u8| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.'
     };
@@ -237,21 +234,21 @@ fn flaw(name: &str) -> Option<&'static str> {
     } else if name.len() > NAME_LEN_MAX {
         Some("is longer than 63 characters")
     } else if !name.split('.').all(is_label) {
-        Some("must begin and end with a letter or digit, also beside a point")
+        Some("must have a letter or digit at both ends and around each dot")
     } else {
         None
     }
 }
 
 fn read_port(text: &str) -> Result<u16, Refusal> {
-    let remedy = "give the port of the application, a number from 1 to 65535";
-    // `parse` would take a sign.
+    let hint = "use the application's port, a number from 1 to 65535";
+    // `parse` alone would accept a leading `+`.
     let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
     let port = text.parse().ok().filter(|port| is_number && *port != 0);
-    let port: u16 = port.ok_or_else(|| refusal(APP_PORT, text, remedy))?;
+    let port: u16 = port.ok_or_else(|| refusal(APP_PORT, text, hint))?;
     if PORTS.contains(&port.into()) {
-        let remedy = "that is a port of the pusher, give the application another one";
-        return Err(refusal(APP_PORT, text, remedy));
+        let hint = "the pusher reserves this port, use a different one";
+        return Err(refusal(APP_PORT, text, hint));
     }
     Ok(port)
 }
@@ -259,45 +256,43 @@ fn read_port(text: &str) -> Result<u16, Refusal> {
 fn read_readiness(text: &str) -> Result<Readiness, Refusal> {
     let all = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
     let named = all.into_iter().find(|readiness| readiness.name() == text);
-    named.ok_or_else(|| refusal(READINESS, text, "give Local, Connected or CaughtUp"))
+    named.ok_or_else(|| refusal(READINESS, text, "use Local, Connected or CaughtUp"))
 }
 
 fn read_cpu(annotation: &'static str, text: &str) -> Result<String, Refusal> {
     let is_some = Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero());
-    let remedy = "give an amount of CPU such as 100m or 0.5";
-    if is_some { Ok(text.to_owned()) } else { Err(refusal(annotation, text, remedy)) }
+    let hint = "use a CPU quantity such as 100m or 0.5";
+    if is_some { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
 }
 
 fn read_memory(annotation: &'static str, text: &str) -> Result<String, Refusal> {
     let is_some =
         Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero() && quantity.is_whole());
-    let remedy = "give an amount of memory in whole bytes such as 128Mi";
-    if is_some { Ok(text.to_owned()) } else { Err(refusal(annotation, text, remedy)) }
+    let hint = "use a memory quantity in whole bytes such as 128Mi";
+    if is_some { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
 }
 
 fn read_memory_limit(text: &str) -> Result<String, Refusal> {
     let limit = read_memory(MEMORY_LIMIT, text)?;
     if Quantity::parse(&limit) < Quantity::parse(MEMORY_LIMIT_MIN) {
-        let remedy = "give 16Mi or more, with less the pusher cannot start";
-        return Err(refusal(MEMORY_LIMIT, text, remedy));
+        let hint = "the pusher needs at least 16Mi to start";
+        return Err(refusal(MEMORY_LIMIT, text, hint));
     }
     Ok(limit)
 }
 
-// What is said of an annotation of ours that nobody knows: which one may have been meant.
+/// The maximum edit distance at which a known annotation is suggested.
+const EDIT_DISTANCE_MAX: usize = 3;
 
-/// Letters to add, take away or exchange, by which a name may differ from the one that was meant.
-const SLIPS_MAX: usize = 3;
-
-/// The warning.
+/// Returns the warning for an unknown annotation, with a suggestion if one is close.
 pub(super) fn warning(annotation: &str) -> String {
-    let given = annotation.strip_prefix(PREFIX).unwrap_or(annotation);
-    let known = || GIVEN.into_iter().map(|name| name.strip_prefix(PREFIX).unwrap_or(name));
-    let nearest = known().map(|name| (levenshtein(given, name), name)).min();
-    let text = format!("annotation {annotation} is unknown and does nothing");
-    match nearest.filter(|(slips, _)| *slips <= SLIPS_MAX) {
-        Some((_, name)) => format!("{text}; {PREFIX}{name} is known"),
-        None => format!("{text}; known are {}", known().collect::<Vec<_>>().join(", ")),
+    let count = annotation.strip_prefix(PREFIX).unwrap_or(annotation);
+    let known = || KNOWN.into_iter().map(|name| name.strip_prefix(PREFIX).unwrap_or(name));
+    let nearest = known().map(|name| (levenshtein(count, name), name)).min();
+    let text = format!("annotation {annotation} is unknown and ignored");
+    match nearest.filter(|(distance, _)| *distance <= EDIT_DISTANCE_MAX) {
+        Some((_, name)) => format!("{text}; did you mean {PREFIX}{name}?"),
+        None => format!("{text}; valid names: {}", known().collect::<Vec<_>>().join(", ")),
     }
 }
 
@@ -305,81 +300,80 @@ pub(super) fn warning(annotation: &str) -> String {
 mod tests {
     use super::*;
 
-    fn read(annotations: &[(&'static str, &str)]) -> Result<Wish, Refusal> {
-        Asked::read(&annotations.iter().copied().collect())
+    fn read(annotations: &[(&'static str, &str)]) -> Result<InjectionMode, Refusal> {
+        InjectionRequest::read(&annotations.iter().copied().collect())
     }
 
-    /// What a pod that wants something asks for.
-    fn asked(wish: Wish) -> Asked {
-        let Wish::Inject(asked) = wish else { panic!("{wish:?}") };
-        asked
+    fn requested(mode: InjectionMode) -> InjectionRequest {
+        let InjectionMode::Inject(requested) = mode else { panic!("{mode:?}") };
+        requested
     }
 
-    fn with(name: &'static str, value: &str) -> Result<Asked, Refusal> {
-        Ok(asked(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
+    fn with(name: &'static str, value: &str) -> Result<InjectionRequest, Refusal> {
+        Ok(requested(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
     }
 
     fn subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
-        Ok(asked(read(&[(SUBSCRIPTIONS, text), (APPEND, "*")])?).subscriptions)
+        Ok(requested(read(&[(SUBSCRIPTIONS, text), (APPEND, "*")])?).subscriptions)
     }
 
     fn append(text: &str) -> Result<Vec<String>, Refusal> {
-        with(APPEND, text).map(|asked| asked.append)
+        with(APPEND, text).map(|requested| requested.append)
     }
 
-    fn wrong<T>(annotation: &'static str, value: &str, remedy: &'static str) -> Result<T, Refusal> {
-        Err(Refusal::Annotation { annotation, value: value.to_owned(), remedy })
+    fn invalid_value<T>(annotation: &'static str, value: &str, hint: &'static str) -> Result<T, Refusal> {
+        Err(Refusal::Annotation { annotation, value: value.to_owned(), hint })
     }
 
     const SUBSCRIPTION_NAMES: &str =
-        "give names of Subscriptions in the pod's namespace, separated by commas";
+        "use a comma-separated list of Subscriptions in the pod's namespace";
     const STREAM_NAMES: &str =
-        "give names of Streams, as name or namespace/name, separated by commas, or only \"*\"";
-    const STRANGE: &str = "has characters other than a-z, 0-9, \"-\" and \".\"";
-    const ENDS: &str = "must begin and end with a letter or digit, also beside a point";
+        "use a comma-separated list of Streams (name or namespace/name), or just \"*\"";
+    const BAD_CHARACTERS: &str = "has characters other than a-z, 0-9, \"-\" and \".\"";
+    const BAD_BOUNDARY: &str = "must have a letter or digit at both ends and around each dot";
 
-    fn unfit<T>(
+    fn invalid_name<T>(
         annotation: &'static str,
         name: &str,
-        flaw: &'static str,
-        remedy: &'static str,
+        problem: &'static str,
+        hint: &'static str,
     ) -> Result<T, Refusal> {
-        Err(Refusal::Name { annotation, name: name.to_owned(), flaw, remedy })
+        Err(Refusal::Name { annotation, name: name.to_owned(), problem, hint })
     }
 
     #[test]
-    fn a_pod_asks_with_either_of_two_annotations() {
-        assert_eq!(read(&[]), Ok(Wish::Nothing));
-        assert_eq!(read(&[(APP_PORT, "nonsense"), (INJECT, "nonsense")]), Ok(Wish::Nothing));
-        let subscriptions = Asked { subscriptions: vec!["a".to_owned()], ..Asked::default() };
-        assert_eq!(read(&[(SUBSCRIPTIONS, "a")]), Ok(Wish::Inject(subscriptions)));
-        let append = Asked { append: vec!["a".to_owned()], ..Asked::default() };
-        assert_eq!(read(&[(APPEND, "a")]), Ok(Wish::Inject(append)));
+    fn either_annotation_requests_injection() {
+        assert_eq!(read(&[]), Ok(InjectionMode::Disabled));
+        assert_eq!(read(&[(APP_PORT, "nonsense"), (INJECT, "nonsense")]), Ok(InjectionMode::Disabled));
+        let subscriptions = InjectionRequest { subscriptions: vec!["a".to_owned()], ..InjectionRequest::default() };
+        assert_eq!(read(&[(SUBSCRIPTIONS, "a")]), Ok(InjectionMode::Inject(subscriptions)));
+        let append = InjectionRequest { append: vec!["a".to_owned()], ..InjectionRequest::default() };
+        assert_eq!(read(&[(APPEND, "a")]), Ok(InjectionMode::Inject(append)));
     }
 
     #[test]
-    fn empty_annotations_ask_for_nothing() {
+    fn empty_annotations_are_refused() {
         for annotations in
             [&[(SUBSCRIPTIONS, "")][..], &[(APPEND, " ")], &[(SUBSCRIPTIONS, " \t"), (APPEND, "")]]
         {
-            assert_eq!(read(annotations), Err(Refusal::AsksNothing), "{annotations:?}");
+            assert_eq!(read(annotations), Err(Refusal::EmptyAnnotations), "{annotations:?}");
         }
-        assert!(matches!(read(&[(SUBSCRIPTIONS, ""), (APPEND, "a")]), Ok(Wish::Inject(_))));
+        assert!(matches!(read(&[(SUBSCRIPTIONS, ""), (APPEND, "a")]), Ok(InjectionMode::Inject(_))));
     }
 
     #[test]
-    fn only_the_word_false_opts_out() {
+    fn only_false_opts_out() {
         let inject = |value| read(&[(SUBSCRIPTIONS, "a"), (INJECT, value)]);
-        assert_eq!(inject("false"), Ok(Wish::OptOut));
-        assert!(matches!(inject("true"), Ok(Wish::Inject(_))));
+        assert_eq!(inject("false"), Ok(InjectionMode::OptOut));
+        assert!(matches!(inject("true"), Ok(InjectionMode::Inject(_))));
         for value in ["", "no", "False", "0"] {
-            let remedy = "give \"false\" to opt out, or remove it";
-            assert_eq!(inject(value), wrong(INJECT, value, remedy));
+            let hint = "use \"false\" to opt out, or remove it";
+            assert_eq!(inject(value), invalid_value(INJECT, value, hint));
         }
     }
 
     #[test]
-    fn names_are_those_of_objects() {
+    fn names_must_be_valid_object_names() {
         let longest = "a".repeat(NAME_LEN_MAX);
         for name in ["a", "0", "a-b", "a.b-c.d", "9z", &longest] {
             assert_eq!(subscriptions(name), Ok(vec![name.to_owned()]));
@@ -387,160 +381,160 @@ mod tests {
             let full = format!("shop/{name}");
             assert_eq!(append(&full), Ok(vec![full]));
         }
-        for (name, flaw) in [
-            ("A", STRANGE),
-            ("a_b", STRANGE),
-            ("ä", STRANGE),
-            ("a b", STRANGE),
-            ("a=1", STRANGE),
-            ("-a", ENDS),
-            ("a-", ENDS),
-            ("a..b", ENDS),
-            (".a", ENDS),
-            ("a.", ENDS),
-            ("a-.b", ENDS),
+        for (name, problem) in [
+            ("A", BAD_CHARACTERS),
+            ("a_b", BAD_CHARACTERS),
+            ("ä", BAD_CHARACTERS),
+            ("a b", BAD_CHARACTERS),
+            ("a=1", BAD_CHARACTERS),
+            ("-a", BAD_BOUNDARY),
+            ("a-", BAD_BOUNDARY),
+            ("a..b", BAD_BOUNDARY),
+            (".a", BAD_BOUNDARY),
+            ("a.", BAD_BOUNDARY),
+            ("a-.b", BAD_BOUNDARY),
         ] {
-            assert_eq!(subscriptions(name), unfit(SUBSCRIPTIONS, name, flaw, SUBSCRIPTION_NAMES));
-            assert_eq!(append(name), unfit(APPEND, name, flaw, STREAM_NAMES));
+            assert_eq!(subscriptions(name), invalid_name(SUBSCRIPTIONS, name, problem, SUBSCRIPTION_NAMES));
+            assert_eq!(append(name), invalid_name(APPEND, name, problem, STREAM_NAMES));
         }
         let too_long = format!("{longest}a");
-        let cut = format!("{}…", "a".repeat(SHOWN_MAX));
+        let cut = format!("{}…", "a".repeat(QUOTED_CHARS_MAX));
         let long =
-            |name| unfit(SUBSCRIPTIONS, name, "is longer than 63 characters", SUBSCRIPTION_NAMES);
+            |name| invalid_name(SUBSCRIPTIONS, name, "is longer than 63 characters", SUBSCRIPTION_NAMES);
         assert_eq!(subscriptions(&too_long), long(&too_long));
         assert_eq!(subscriptions(&format!("{too_long}a")), long(&cut));
         assert_eq!(
             subscriptions("shop/a"),
-            unfit(SUBSCRIPTIONS, "shop/a", STRANGE, SUBSCRIPTION_NAMES)
+            invalid_name(SUBSCRIPTIONS, "shop/a", BAD_CHARACTERS, SUBSCRIPTION_NAMES)
         );
-        for (name, flaw) in [
-            ("/a", ENDS),
-            ("shop/", ENDS),
-            ("a/b/c", STRANGE),
-            ("a.b/c", "has a point in its namespace"),
-            ("*/a", STRANGE),
-            ("a/*", STRANGE),
+        for (name, problem) in [
+            ("/a", BAD_BOUNDARY),
+            ("shop/", BAD_BOUNDARY),
+            ("a/b/c", BAD_CHARACTERS),
+            ("a.b/c", "has a dot in its namespace"),
+            ("*/a", BAD_CHARACTERS),
+            ("a/*", BAD_CHARACTERS),
         ] {
-            assert_eq!(append(name), unfit(APPEND, name, flaw, STREAM_NAMES));
+            assert_eq!(append(name), invalid_name(APPEND, name, problem, STREAM_NAMES));
         }
     }
 
     #[test]
-    fn lists_keep_their_order_and_lose_their_spaces() {
+    fn lists_are_trimmed_and_keep_their_order() {
         let expected = Ok(vec!["b".to_owned(), "a".to_owned()]);
         assert_eq!(subscriptions(" b ,\ta\n"), expected);
         assert_eq!(append("b,  a"), expected);
     }
 
     #[test]
-    fn an_element_is_neither_empty_nor_there_twice() {
+    fn empty_and_duplicate_elements_are_refused() {
         for text in ["a,", ",a", "a,,b"] {
-            let remedy = SUBSCRIPTION_NAMES;
-            let empty = Refusal::EmptyName { annotation: SUBSCRIPTIONS, remedy };
+            let hint = SUBSCRIPTION_NAMES;
+            let empty = Refusal::EmptyName { annotation: SUBSCRIPTIONS, hint };
             assert_eq!(subscriptions(text), Err(empty));
-            let empty = Refusal::EmptyName { annotation: APPEND, remedy: STREAM_NAMES };
+            let empty = Refusal::EmptyName { annotation: APPEND, hint: STREAM_NAMES };
             assert_eq!(append(text), Err(empty));
         }
-        assert_eq!(subscriptions("a,b,a"), wrong(SUBSCRIPTIONS, "a", "name it once"));
-        assert_eq!(append("a,b,b"), wrong(APPEND, "b", "name it once"));
+        assert_eq!(subscriptions("a,b,a"), invalid_value(SUBSCRIPTIONS, "a", "remove the duplicate"));
+        assert_eq!(append("a,b,b"), invalid_value(APPEND, "b", "remove the duplicate"));
     }
 
     #[test]
-    fn all_streams_stands_alone() {
+    fn wildcard_cannot_be_combined_with_names() {
         assert_eq!(append("*"), Ok(vec!["*".to_owned()]));
-        assert_eq!(append("a,*"), unfit(APPEND, "*", STRANGE, STREAM_NAMES));
+        assert_eq!(append("a,*"), invalid_name(APPEND, "*", BAD_CHARACTERS, STREAM_NAMES));
     }
 
     #[test]
-    fn a_pod_names_at_most_16_subscriptions_and_64_streams() {
+    fn at_most_16_subscriptions_and_64_streams() {
         let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         assert_eq!(subscriptions(&names(16)).unwrap().len(), 16);
-        assert_eq!(subscriptions(&names(17)), Err(Refusal::TooManySubscriptions { given: 17 }));
+        assert_eq!(subscriptions(&names(17)), Err(Refusal::TooManySubscriptions { count: 17 }));
         assert_eq!(append(&names(64)).unwrap().len(), 64);
-        assert_eq!(append(&names(65)), Err(Refusal::TooManyAppends { given: 65 }));
+        assert_eq!(append(&names(65)), Err(Refusal::TooManyAppends { count: 65 }));
     }
 
     #[test]
-    fn a_port_is_one_that_the_pusher_does_not_have() {
+    fn app_port_must_be_valid_and_unreserved() {
         for port in [1, 7409, 7412, 65_535] {
             assert_eq!(with(APP_PORT, &port.to_string()).unwrap().app_port, Some(port));
         }
         for text in ["", "0", "65536", "+1", "-1", "1.0", "http"] {
-            let remedy = "give the port of the application, a number from 1 to 65535";
-            assert_eq!(with(APP_PORT, text), wrong(APP_PORT, text, remedy));
+            let hint = "use the application's port, a number from 1 to 65535";
+            assert_eq!(with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
         }
         for text in ["7410", "7411"] {
-            let remedy = "that is a port of the pusher, give the application another one";
-            assert_eq!(with(APP_PORT, text), wrong(APP_PORT, text, remedy));
+            let hint = "the pusher reserves this port, use a different one";
+            assert_eq!(with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
         }
     }
 
     #[test]
-    fn readiness_is_chosen_by_its_name() {
+    fn readiness_is_parsed_by_name() {
         assert_eq!(with(INJECT, "true").unwrap().readiness, Readiness::Local);
         for readiness in [Readiness::Local, Readiness::Connected, Readiness::CaughtUp] {
             assert_eq!(with(READINESS, readiness.name()).unwrap().readiness, readiness);
         }
         for text in ["", "local", "Ready"] {
-            let remedy = "give Local, Connected or CaughtUp";
-            assert_eq!(with(READINESS, text), wrong(READINESS, text, remedy));
+            let hint = "use Local, Connected or CaughtUp";
+            assert_eq!(with(READINESS, text), invalid_value(READINESS, text, hint));
         }
     }
 
     #[test]
-    fn amounts_are_some_cpu_and_whole_bytes() {
+    fn resources_must_be_positive_quantities() {
         let amount = |text: &str| Some(text.to_owned());
-        let none = Amounts::default();
-        let asked = |name, text| with(name, text).map(|asked| (asked.cpu, asked.memory));
-        let request = |text| Amounts { request: amount(text), limit: None };
-        let limit = |text| Amounts { request: None, limit: amount(text) };
-        assert_eq!(asked(CPU_REQUEST, "50m"), Ok((request("50m"), none.clone())));
-        assert_eq!(asked(CPU_LIMIT, "0.5"), Ok((limit("0.5"), none.clone())));
-        assert_eq!(asked(MEMORY_REQUEST, "64Mi"), Ok((none.clone(), request("64Mi"))));
-        assert_eq!(asked(MEMORY_LIMIT, "64M"), Ok((none, limit("64M"))));
+        let none = ResourceOverride::default();
+        let requested = |name, text| with(name, text).map(|requested| (requested.cpu, requested.memory));
+        let request = |text| ResourceOverride { request: amount(text), limit: None };
+        let limit = |text| ResourceOverride { request: None, limit: amount(text) };
+        assert_eq!(requested(CPU_REQUEST, "50m"), Ok((request("50m"), none.clone())));
+        assert_eq!(requested(CPU_LIMIT, "0.5"), Ok((limit("0.5"), none.clone())));
+        assert_eq!(requested(MEMORY_REQUEST, "64Mi"), Ok((none.clone(), request("64Mi"))));
+        assert_eq!(requested(MEMORY_LIMIT, "64M"), Ok((none, limit("64M"))));
         for text in ["", "0", "-1", "much"] {
-            let cpu = "give an amount of CPU such as 100m or 0.5";
-            let memory = "give an amount of memory in whole bytes such as 128Mi";
-            assert_eq!(asked(CPU_REQUEST, text), wrong(CPU_REQUEST, text, cpu));
-            assert_eq!(asked(CPU_LIMIT, text), wrong(CPU_LIMIT, text, cpu));
-            assert_eq!(asked(MEMORY_REQUEST, text), wrong(MEMORY_REQUEST, text, memory));
-            assert_eq!(asked(MEMORY_LIMIT, text), wrong(MEMORY_LIMIT, text, memory));
+            let cpu = "use a CPU quantity such as 100m or 0.5";
+            let memory = "use a memory quantity in whole bytes such as 128Mi";
+            assert_eq!(requested(CPU_REQUEST, text), invalid_value(CPU_REQUEST, text, cpu));
+            assert_eq!(requested(CPU_LIMIT, text), invalid_value(CPU_LIMIT, text, cpu));
+            assert_eq!(requested(MEMORY_REQUEST, text), invalid_value(MEMORY_REQUEST, text, memory));
+            assert_eq!(requested(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, memory));
         }
-        // The common slip: it means an eighth of a byte.
-        let memory = "give an amount of memory in whole bytes such as 128Mi";
-        assert_eq!(asked(MEMORY_LIMIT, "128m"), wrong(MEMORY_LIMIT, "128m", memory));
+        // A common mistake: `128m` means 0.128 bytes.
+        let memory = "use a memory quantity in whole bytes such as 128Mi";
+        assert_eq!(requested(MEMORY_LIMIT, "128m"), invalid_value(MEMORY_LIMIT, "128m", memory));
     }
 
     #[test]
-    fn the_pusher_gets_16_mib_of_memory_or_more() {
+    fn memory_limit_must_be_at_least_16_mib() {
         for text in ["16Mi", "16777216", "17M"] {
             assert_eq!(with(MEMORY_LIMIT, text).unwrap().memory.limit.as_deref(), Some(text));
         }
         for text in ["16777215", "16M", "1Mi"] {
-            let remedy = "give 16Mi or more, with less the pusher cannot start";
-            assert_eq!(with(MEMORY_LIMIT, text), wrong(MEMORY_LIMIT, text, remedy));
+            let hint = "the pusher needs at least 16Mi to start";
+            assert_eq!(with(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, hint));
         }
-        // What is asked for is no limit.
+        // The minimum does not apply to the request.
         assert!(with(MEMORY_REQUEST, "1Mi").is_ok());
     }
 
     #[test]
-    fn only_annotations_of_ours_are_called_unknown() {
-        let asked = with("pyramid.dev/subscription", "a").unwrap();
-        assert_eq!(asked.unknown, ["pyramid.dev/subscription"]);
+    fn only_pyramid_annotations_are_reported_unknown() {
+        let requested = with("pyramid.dev/subscription", "a").unwrap();
+        assert_eq!(requested.unknown, ["pyramid.dev/subscription"]);
         assert_eq!(with("example.org/subscription", "a").unwrap().unknown, [""; 0]);
-        for known in GIVEN.into_iter().chain([INJECTED_BY]) {
+        for known in KNOWN.into_iter().chain([INJECTED_BY]) {
             assert!(known.starts_with(PREFIX));
             assert_eq!(with(INJECTED_BY, known).unwrap().unknown, [""; 0]);
         }
     }
 
     #[test]
-    fn eight_unknown_annotations_are_warned_of() {
+    fn at_most_eight_unknown_annotations_are_reported() {
         let unknown = |count: usize| {
             let names: Vec<String> = (0..count).map(|n| format!("pyramid.dev/a{n}")).collect();
             let names = names.iter().map(|name| (name.as_str(), ""));
-            asked(Asked::read(&names.chain([(APPEND, "*")]).collect()).unwrap()).unknown.len()
+            requested(InjectionRequest::read(&names.chain([(APPEND, "*")]).collect()).unwrap()).unknown.len()
         };
         assert_eq!([unknown(7), unknown(8), unknown(9)], [7, 8, 8]);
     }
@@ -561,22 +555,22 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_name_is_told_or_all_are() {
-        for (given, meant) in [
+    fn warning_suggests_the_closest_annotation() {
+        for (count, suggested) in [
             ("subscription", "subscriptions"),
             ("appendxyz", "append"),
             ("appport", "app-port"),
             ("pusher-memory-limits", "pusher-memory-limit"),
         ] {
             let expected = format!(
-                "annotation pyramid.dev/{given} is unknown and does nothing; pyramid.dev/{meant} is \
-                 known"
+                "annotation pyramid.dev/{count} is unknown and ignored; did you mean \
+                 pyramid.dev/{suggested}?"
             );
-            assert_eq!(warning(&format!("pyramid.dev/{given}")), expected);
+            assert_eq!(warning(&format!("pyramid.dev/{count}")), expected);
         }
-        let all = "annotation pyramid.dev/appendwxyz is unknown and does nothing; known are \
-                   subscriptions, append, inject, app-port, readiness, pusher-cpu-request, \
-                   pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
+        let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
+             subscriptions, append, inject, app-port, readiness, pusher-cpu-request, \
+             pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
         assert_eq!(warning("pyramid.dev/appendwxyz"), all);
     }
 }

@@ -1,5 +1,4 @@
-//! The cache of Subscriptions that the webhook answers from. Every replica has one, also the ones
-//! that do not lead.
+//! The Subscription cache that the webhook reads. Every replica has one, not just the leader.
 
 use std::pin::pin;
 
@@ -10,13 +9,13 @@ use kube::runtime::reflector::{self, ObjectRef, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use pyramid_crds::Subscription;
 
-use super::{Standing, Subscriptions};
+use super::{SubscriptionAccess, Subscriptions};
 use crate::kubernetes::{make_bare, pages};
 
-/// One that cannot be read is there all the same.
+/// A Subscription that fails to deserialize still counts as existing.
 type Guarded = DeserializeGuard<Subscription>;
 
-/// The cache, and what fills it for as long as it is polled. The webhook is ready once
+/// Returns the cache and the future that fills it. The webhook is ready once
 /// [`Store::wait_until_ready`] has returned.
 pub(crate) fn watch(client: kube::Client) -> (Store<Guarded>, impl Future<Output = ()> + Send) {
     let (store, writer) = reflector::store();
@@ -27,15 +26,15 @@ pub(crate) fn watch(client: kube::Client) -> (Store<Guarded>, impl Future<Output
         while let Some(event) = events.next().await {
             if let Err(error) = event {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "the watch of Subscriptions broke and is taken up again");
+                tracing::warn!(error, "Subscription watch failed, retrying");
             }
         }
     };
     (store, fill)
 }
 
-/// Keeps which service accounts may use the Subscription. Every replica has this cache, and a tenant decides
-/// how long the rest is.
+/// Drops everything but the allowed service accounts. Every replica holds this cache, and tenants
+/// control the size of the other fields.
 fn keep_accounts(guarded: &mut Guarded) {
     make_bare(guarded);
     if let Ok(subscription) = &mut guarded.0 {
@@ -46,15 +45,15 @@ fn keep_accounts(guarded: &mut Guarded) {
 }
 
 impl Subscriptions for Store<Guarded> {
-    fn standing(&self, namespace: &str, name: &str, account: &str) -> Standing {
+    fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         let Some(guarded) = self.get(&ObjectRef::new(name).within(namespace)) else {
-            return Standing::Missing;
+            return SubscriptionAccess::Missing;
         };
-        // What is wrong with one that cannot be read is told at the object itself.
-        let Ok(subscription) = &guarded.0 else { return Standing::Allows };
+        // The controller reports an invalid Subscription in its status.
+        let Ok(subscription) = &guarded.0 else { return SubscriptionAccess::Allowed };
         match &subscription.spec.service_accounts {
-            Some(accounts) if accounts.iter().all(|named| named != account) => Standing::Refuses,
-            Some(_) | None => Standing::Allows,
+            Some(accounts) if accounts.iter().all(|named| named != account) => SubscriptionAccess::Denied,
+            Some(_) | None => SubscriptionAccess::Allowed,
         }
     }
 }
@@ -77,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subscription_is_kept_with_its_service_accounts_only() {
+    fn cache_keeps_only_service_accounts() {
         let spec = json!({
             "streams": [{ "name": "orders" }],
             "selector": { "matchLabels": { "team": "shop" } },
@@ -91,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_knows_who_may_have_a_subscription() {
+    fn cache_reports_access_per_service_account() {
         let streams = json!([{ "name": "orders" }]);
         let (store, mut writer) = reflector::store();
         for object in [
@@ -101,12 +100,12 @@ mod tests {
         ] {
             writer.apply_watcher_event(&watcher::Event::Apply(object));
         }
-        let standing = |namespace, name, account| store.standing(namespace, name, account);
-        assert_eq!(standing("shop", "open", "clerk"), Standing::Allows);
-        assert_eq!(standing("shop", "audit", "auditor"), Standing::Allows);
-        assert_eq!(standing("shop", "audit", "clerk"), Standing::Refuses);
-        assert_eq!(standing("shop", "unreadable", "clerk"), Standing::Allows);
-        assert_eq!(standing("shop", "none", "clerk"), Standing::Missing);
-        assert_eq!(standing("bank", "open", "clerk"), Standing::Missing);
+        let access = |namespace, name, account| store.access(namespace, name, account);
+        assert_eq!(access("shop", "open", "clerk"), SubscriptionAccess::Allowed);
+        assert_eq!(access("shop", "audit", "auditor"), SubscriptionAccess::Allowed);
+        assert_eq!(access("shop", "audit", "clerk"), SubscriptionAccess::Denied);
+        assert_eq!(access("shop", "unreadable", "clerk"), SubscriptionAccess::Allowed);
+        assert_eq!(access("shop", "none", "clerk"), SubscriptionAccess::Missing);
+        assert_eq!(access("bank", "open", "clerk"), SubscriptionAccess::Missing);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Template`]: the container that is added, and the volumes that it needs.
+//! The template for the injected pusher container and its volumes.
 
 use std::collections::BTreeMap;
 
@@ -10,41 +10,42 @@ use sha2::{Digest, Sha256};
 
 use crate::settings;
 
-use super::annotations::{Amounts, Asked};
+use super::annotations::{ResourceOverride, InjectionRequest};
 use super::refusal::Refusal;
 use crate::kubernetes::quantity::Quantity;
 
-/// Its name. Nobody else's container may have it.
+/// The name of the pusher container, which no other container may use.
 pub(crate) const CONTAINER: &str = "pyramid-pusher";
-/// Where the application appends.
+/// The URL at which the application appends.
 pub(super) const APPEND_ENDPOINT: &str = "http://127.0.0.1:7410";
-/// The application appends and reads here, on loopback.
+/// The loopback port on which the application appends and reads.
 const APPEND_PORT: u64 = 7410;
-/// Health and metrics, on the pod's address.
+/// The port for health probes and metrics, on the Pod's address.
 const OPS_PORT: u64 = 7411;
-/// Ports that no other container of the pod can have.
+/// The ports that no other container in the Pod may use.
 pub(super) const PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
-/// What Kubernetes gives a pod that does not say how long it needs to stop. Unit: seconds.
+/// The Kubernetes default for `terminationGracePeriodSeconds`.
 pub(super) const GRACE_SECONDS: u64 = 30;
 
 const BOOTSTRAP_VOLUME: &str = "pyramid-bootstrap";
 const TOKEN_VOLUME: &str = "pyramid-token";
 const IDENTITY_VOLUME: &str = "pyramid-identity";
-/// Covers the path at which every container would get the API token of the pod.
+/// An empty volume that masks the path at which the Pod's API token would be mounted.
 const NO_TOKEN_VOLUME: &str = "pyramid-no-token";
-/// Names of the volumes that are added.
+/// The names of the injected volumes.
 pub(super) const VOLUMES: [&str; 4] =
     [BOOTSTRAP_VOLUME, TOKEN_VOLUME, IDENTITY_VOLUME, NO_TOKEN_VOLUME];
-/// Those of them that lie on the node. Nothing in them is needed after the pod.
+/// The injected volumes that are local to the node. Their content is not needed after the Pod
+/// exits.
 pub(super) const LOCAL_VOLUMES: [&str; 2] = [IDENTITY_VOLUME, NO_TOKEN_VOLUME];
 
-/// The user of the image.
+/// The user ID of the pusher image.
 const USER: u32 = 65_532;
 
-/// Life of the token that is exchanged at the issuer; kubelet renews it. Unit: seconds.
+/// The lifetime of the token for the issuer. The kubelet renews it.
 const TOKEN_SECONDS: u64 = 3_600;
 
-/// What the chart says of every pusher.
+/// The chart's settings for all pushers.
 #[derive(Clone, Debug)]
 pub(crate) struct Template {
     pusher: settings::Pusher,
@@ -52,11 +53,11 @@ pub(crate) struct Template {
 }
 
 impl Template {
-    /// `version` is the operator's.
+    /// Creates the template. `version` is the operator's version.
     pub(crate) fn new(version: &str, pusher: settings::Pusher) -> Self {
         let mut template = Self { pusher, injected_by: String::new() };
         let resources = template.pusher.resources.clone();
-        let blank = template.container_with(&Asked::default(), GRACE_SECONDS, &resources);
+        let blank = template.container_with(&InjectionRequest::default(), GRACE_SECONDS, &resources);
         let secrets = &template.pusher.image_pull_secrets;
         let all = json!({ "container": blank, "volumes": volumes(), "secrets": secrets });
         let hash: String = Sha256::digest(all.to_string().as_bytes())
@@ -68,7 +69,7 @@ impl Template {
         template
     }
 
-    /// The operator's version and a hash of all that is the same in every pod.
+    /// Returns the operator's version and a hash of the parts that are the same in every Pod.
     pub(crate) fn injected_by(&self) -> &str {
         &self.injected_by
     }
@@ -77,22 +78,22 @@ impl Template {
         self.pusher.image_pull_secrets.iter().map(String::as_str)
     }
 
-    /// The container for one pod. If the whole pod runs as root, the container names its own user: it
-    /// would get the pod's, and be refused by its node.
+    /// Builds the container for one Pod. If the Pod runs as root, the container sets its own user,
+    /// because it would otherwise inherit root and the kubelet would refuse to start it.
     ///
     /// # Errors
     ///
-    /// Request and limit do not go together.
+    /// Fails if a resource request exceeds its limit.
     pub(super) fn container(
         &self,
-        asked: &Asked,
+        requested: &InjectionRequest,
         grace_seconds: u64,
         pod_runs_as_root: bool,
     ) -> Result<Value, Refusal> {
         let mut resources = self.pusher.resources.clone();
-        set(&mut resources, "cpu", &asked.cpu)?;
-        set(&mut resources, "memory", &asked.memory)?;
-        let mut container = self.container_with(asked, grace_seconds, &resources);
+        apply_override(&mut resources, "cpu", &requested.cpu)?;
+        apply_override(&mut resources, "memory", &requested.memory)?;
+        let mut container = self.container_with(requested, grace_seconds, &resources);
         let security = container.get_mut("securityContext").and_then(Value::as_object_mut);
         if let Some(security) = security.filter(|_| pod_runs_as_root) {
             security.insert("runAsUser".to_owned(), json!(USER));
@@ -102,7 +103,7 @@ impl Template {
 
     fn container_with(
         &self,
-        asked: &Asked,
+        requested: &InjectionRequest,
         grace_seconds: u64,
         resources: &ResourceRequirements,
     ) -> Value {
@@ -114,7 +115,7 @@ impl Template {
             "imagePullPolicy": pull_policy,
             "restartPolicy": "Always",
             "args": ["run"],
-            "env": env(asked, grace_seconds, log_level),
+            "env": env(requested, grace_seconds, log_level),
             "ports": [{ "name": "pyramid-ops", "containerPort": OPS_PORT }],
             "startupProbe": {
                 "httpGet": { "path": "/startupz", "port": OPS_PORT },
@@ -164,8 +165,8 @@ impl Template {
     }
 }
 
-/// What the pusher is told. A list that is empty is left out.
-fn env(asked: &Asked, grace_seconds: u64, log_level: &str) -> Vec<Value> {
+/// Returns the pusher's environment variables. Empty lists are omitted.
+fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec<Value> {
     let field = |name: &str, path: &str| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": path } } });
     let fields = [
         field("PYRAMID_POD_NAME", "metadata.name"),
@@ -174,13 +175,13 @@ fn env(asked: &Asked, grace_seconds: u64, log_level: &str) -> Vec<Value> {
     ];
     let list = |names: &[String]| (!names.is_empty()).then(|| names.join(","));
     let values = [
-        ("PYRAMID_SUBSCRIPTIONS", list(&asked.subscriptions)),
-        ("PYRAMID_APPEND", list(&asked.append)),
-        ("PYRAMID_APP_PORT", asked.app_port.map(|port| port.to_string())),
+        ("PYRAMID_SUBSCRIPTIONS", list(&requested.subscriptions)),
+        ("PYRAMID_APPEND", list(&requested.append)),
+        ("PYRAMID_APP_PORT", requested.app_port.map(|port| port.to_string())),
         ("PYRAMID_APPEND_PORT", Some(APPEND_PORT.to_string())),
         ("PYRAMID_OPS_PORT", Some(OPS_PORT.to_string())),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),
-        ("PYRAMID_READINESS", Some(asked.readiness.name().to_owned())),
+        ("PYRAMID_READINESS", Some(requested.readiness.name().to_owned())),
         ("PYRAMID_LOG", Some(log_level.to_owned())),
     ];
     let values = values
@@ -189,12 +190,12 @@ fn env(asked: &Asked, grace_seconds: u64, log_level: &str) -> Vec<Value> {
     fields.into_iter().chain(values).collect()
 }
 
-/// What the pod says wins. A limit alone is the request too, as it is for every container: what is
-/// asked for is then what is there, and two limits leave a `Guaranteed` pod as it was.
-fn set(
+/// Applies the Pod's override for one resource. As for any container, a limit without a request
+/// also sets the request, so setting both limits keeps a Pod `Guaranteed`.
+fn apply_override(
     resources: &mut ResourceRequirements,
     resource: &'static str,
-    amounts: &Amounts,
+    amounts: &ResourceOverride,
 ) -> Result<(), Refusal> {
     let put = |amounts: &mut Option<BTreeMap<String, Text>>, value: &Option<String>| {
         if let Some(value) = value {
@@ -213,21 +214,21 @@ fn set(
     let (Some(request), Some(limit)) = (text(&resources.requests), text(&resources.limits)) else {
         return Ok(());
     };
-    // What the chart gives may be of no known form; that the API server will say.
+    // The chart's values may not parse. In that case the API server reports the error.
     match (Quantity::parse(&request), Quantity::parse(&limit)) {
-        (Some(least), Some(most)) if least > most => {
+        (Some(parsed_request), Some(parsed_limit)) if parsed_request > parsed_limit => {
             Err(Refusal::RequestAboveLimit { resource, request, limit })
         }
         (_, _) => Ok(()),
     }
 }
 
-/// What the container mounts.
+/// Returns the volumes that the pusher mounts.
 pub(super) fn volumes() -> Vec<Value> {
     vec![
         json!({
             "name": BOOTSTRAP_VOLUME,
-            // A pod may start before the operator has written it.
+            // The Pod may start before the operator has created the ConfigMap.
             "configMap": { "name": CONFIG_MAP, "optional": true },
         }),
         json!({
@@ -244,7 +245,7 @@ pub(super) fn volumes() -> Vec<Value> {
         }),
         json!({
             "name": IDENTITY_VOLUME,
-            // Keys are never written to a disk.
+            // Private keys must never be written to disk.
             "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" },
         }),
         json!({ "name": NO_TOKEN_VOLUME, "emptyDir": { "sizeLimit": "1Ki" } }),

@@ -1,7 +1,7 @@
-//! [`Pod`]: the fields of a pod that injection looks at, read from JSON.
+//! A view of the Pod fields that injection depends on, read from JSON.
 //!
-//! `null` counts as absent, as it does for the API server. A field of the wrong kind is a
-//! [`Refusal::Malformed`]: nothing can be said about what is beside it.
+//! As in the API server, `null` counts as absent. A field of the wrong type is a
+//! [`Refusal::Malformed`], because the rest of the Pod cannot be interpreted reliably.
 
 use std::collections::BTreeMap;
 
@@ -12,50 +12,49 @@ use super::refusal::Refusal;
 
 type Object = Map<String, Value>;
 
-/// What injection looks at.
+/// The fields of a Pod that injection depends on.
 #[derive(Debug)]
 pub(super) struct Pod<'a> {
     pub(super) annotations: BTreeMap<&'a str, &'a str>,
     pub(super) has_labels: bool,
     pub(super) host_network: bool,
     pub(super) windows: bool,
-    /// All its containers do that name no other user.
+    /// Whether containers run as root unless they set their own user.
     pub(super) runs_as_root: bool,
     pub(super) service_account: &'a str,
-    /// Unit: seconds.
     pub(super) grace_seconds: Option<u64>,
     pub(super) has_init_containers: bool,
     pub(super) init_containers: Vec<Container<'a>>,
     pub(super) containers: Vec<Container<'a>>,
     pub(super) has_volumes: bool,
-    /// Their names.
+    /// The names of the Pod's volumes.
     pub(super) volumes: Vec<&'a str>,
     pub(super) has_image_pull_secrets: bool,
-    /// Their names.
+    /// The names of the Pod's image pull Secrets.
     pub(super) image_pull_secrets: Vec<&'a str>,
 }
 
-/// One container, also one of those that run first.
+/// A regular container or an init container.
 #[derive(Debug)]
 pub(super) struct Container<'a> {
     pub(super) name: Option<&'a str>,
-    /// It runs as long as the pod. Means something for init containers only.
+    /// Whether this is a native sidecar. Only meaningful for init containers.
     pub(super) native: bool,
-    /// The names of the volumes that it mounts.
+    /// The names of the volumes that the container mounts.
     pub(super) mounts: Vec<&'a str>,
-    /// The TCP ports that it says it listens on.
+    /// The TCP ports that the container declares.
     pub(super) ports: Vec<u64>,
     pub(super) has_env: bool,
-    /// Their names.
+    /// The names of the container's environment variables.
     pub(super) variables: Vec<&'a str>,
 }
 
 impl<'a> Pod<'a> {
-    /// Reads a pod.
+    /// Extracts the relevant fields from a Pod.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Malformed`].
+    /// Returns [`Refusal::Malformed`] if a field has the wrong type.
     pub(super) fn read(pod: &'a Value) -> Result<Self, Refusal> {
         let pod = pod.as_object().ok_or_else(|| malformed("", "an object"))?;
         let metadata = object(pod, "metadata", "metadata")?;
@@ -71,7 +70,7 @@ impl<'a> Pod<'a> {
             windows: is_windows(spec)?,
             runs_as_root: spec.get("securityContext").and_then(|of| of.get("runAsUser"))
                 == Some(&Value::from(0)),
-            // The older of the two names still works in manifests.
+            // The deprecated `serviceAccount` field still works in manifests.
             service_account: text(spec, "serviceAccountName")
                 .or_else(|| text(spec, "serviceAccount"))
                 .unwrap_or("default"),
@@ -86,7 +85,6 @@ impl<'a> Pod<'a> {
         })
     }
 
-    /// Who injected, if somebody did.
     pub(super) fn injected_by(&self) -> Option<&'a str> {
         self.annotations.get(annotation::INJECTED_BY).copied()
     }
@@ -123,14 +121,14 @@ fn text<'a>(parent: &'a Object, name: &str) -> Option<&'a str> {
 fn texts(object: Option<&Object>) -> Result<BTreeMap<&str, &str>, Refusal> {
     let read = |(name, value): (&'_ String, &'_ Value)| match value.as_str() {
         Some(_) => Ok(()),
-        None => Err(malformed(&format!("metadata.annotations[{name:?}]"), "a text")),
+        None => Err(malformed(&format!("metadata.annotations[{name:?}]"), "a string")),
     };
     object.into_iter().flatten().try_for_each(read)?;
     let texts = object.into_iter().flatten();
     Ok(texts.filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))).collect())
 }
 
-/// The names of named elements; what has none cannot be in anybody's way.
+/// Returns the names of the elements. Unnamed elements are skipped because they cannot conflict.
 fn names(elements: Option<&[Value]>) -> Vec<&str> {
     let elements = elements.into_iter().flatten();
     elements.filter_map(|element| element.get("name")?.as_str()).collect()

@@ -1,4 +1,4 @@
-//! [`Refusal`]: why a pod is not let in, and what to change.
+//! The reasons for refusing a Pod, with advice for the user.
 
 use pyramid_crds::annotation::{APPEND, SUBSCRIPTIONS};
 use pyramid_telemetry::metrics::Label;
@@ -6,136 +6,118 @@ use pyramid_telemetry::metrics::Label;
 use super::annotations::{APPENDS_MAX, SUBSCRIPTIONS_MAX};
 use super::container::CONTAINER;
 
-/// A pod is not let in. Its text goes to who creates the pod.
+/// The reason why a Pod is refused. The text is returned to the client that creates the Pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    /// The pusher's loopback port would be open to everything on the node.
+    /// With host networking, the pusher's loopback port would be open to the whole node.
     #[error(
-        "the pod uses the network of its node, where everybody could append through the pusher; \
-         set hostNetwork to false, or remove the annotations {SUBSCRIPTIONS} and {APPEND}"
+        "the pod uses the host network, where any process on the node could append through the \
+         pusher; set hostNetwork to false, or remove the annotations {SUBSCRIPTIONS} and {APPEND}"
     )]
     HostNetwork,
-    /// The image is for Linux.
+    /// The pusher image only exists for Linux.
     #[error(
-        "the pusher runs on Linux only and the pod asks for Windows; run it on Linux, or remove \
+        "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or remove \
          the annotations {SUBSCRIPTIONS} and {APPEND}"
     )]
     Windows,
-    /// See the text.
+    /// A container declares one of the pusher's ports.
     #[error(
-        "container {container:?} has port {port}, which is the pusher's; give the container \
-         another port"
+        "container {container:?} uses port {port}, which the pusher reserves; use a different port"
     )]
     Port {
-        /// Whose.
         container: String,
-        /// Which one.
         port: u64,
     },
-    /// Nobody but the operator puts it there.
-    #[error("container {CONTAINER:?} was not injected by the operator; give it another name")]
+    /// Another container uses the pusher's name.
+    #[error("container {CONTAINER:?} was not injected by the operator; rename it")]
     ContainerName,
-    /// See the text.
-    #[error("volume {name:?} is one that the operator adds; give it another name")]
+    /// A volume has the same name as an injected one.
+    #[error("volume {name:?} conflicts with an injected volume; rename it")]
     VolumeName {
-        /// Which one.
         name: &'static str,
     },
-    /// The key and the token of the pod's identity are for the pusher: an application that uses
-    /// them would lose them with the next version, and one that writes there stops the pusher.
+    /// A container mounts one of the pusher's volumes. These are not a stable interface, and an
+    /// application that wrote to them would break the pusher.
     #[error(
-        "container {container:?} mounts volume {name:?}, which is for the pusher alone; remove the \
-         mount"
+        "container {container:?} mounts volume {name:?}, which is reserved for the pusher; remove \
+         the mount"
     )]
     Mount {
-        /// Whose.
         container: String,
-        /// Which one.
         name: &'static str,
     },
-    /// A value that means nothing.
-    #[error("annotation {annotation} is {value:?}; {remedy}")]
+    /// An annotation has an invalid value.
+    #[error("annotation {annotation} is {value:?}; {hint}")]
     Annotation {
-        /// Which one.
         annotation: &'static str,
-        /// Its value, or the part of it that is wrong; cut if it is long.
+        /// The value or its invalid part, truncated if it is long.
         value: String,
-        /// What to give.
-        remedy: &'static str,
+        hint: &'static str,
     },
-    /// See the text.
-    #[error("annotation {annotation} has the name {name:?}, which {flaw}; {remedy}")]
+    /// A list contains an invalid name.
+    #[error("annotation {annotation} contains the name {name:?}, which {problem}; {hint}")]
     Name {
-        /// Which one.
         annotation: &'static str,
-        /// Cut if it is long.
+        /// The name, truncated if it is long.
         name: String,
-        /// What is wrong with it.
-        flaw: &'static str,
-        /// What to give.
-        remedy: &'static str,
+        problem: &'static str,
+        hint: &'static str,
     },
-    /// See the text.
+    /// A list contains an empty element.
     #[error(
-        "annotation {annotation} has a comma with no name before or behind it; remove the comma, or \
-         {remedy}"
+        "annotation {annotation} has an empty list element; remove the extra comma, or {hint}"
     )]
     EmptyName {
-        /// Which one.
         annotation: &'static str,
-        /// What to give.
-        remedy: &'static str,
+        hint: &'static str,
     },
-    /// See the text.
+    /// The Pod lists too many Subscriptions.
     #[error(
-        "annotation {SUBSCRIPTIONS} names {given} Subscriptions and a pod may have \
-         {SUBSCRIPTIONS_MAX}; join some of them: one Subscription may have several streams"
+        "annotation {SUBSCRIPTIONS} lists {count} Subscriptions, but the limit is \
+         {SUBSCRIPTIONS_MAX}; merge some of them, since one Subscription can have several streams"
     )]
     TooManySubscriptions {
-        /// How many there are.
-        given: usize,
+        count: usize,
     },
-    /// See the text.
+    /// The Pod lists too many Streams to append to.
     #[error(
-        "annotation {APPEND} names {given} Streams and may name {APPENDS_MAX}; give \"*\" for all \
-         that the pod's service account may append to"
+        "annotation {APPEND} lists {count} Streams, but the limit is {APPENDS_MAX}; use \"*\" for \
+         all Streams that the pod's service account may append to"
     )]
     TooManyAppends {
-        /// How many there are.
-        given: usize,
+        count: usize,
     },
-    /// The annotations are there and empty.
+    /// The annotations are present but empty.
     #[error(
-        "{SUBSCRIPTIONS} and {APPEND} name nothing; name a Subscription or a Stream, or remove the \
+        "{SUBSCRIPTIONS} and {APPEND} are empty; list a Subscription or a Stream, or remove the \
          annotations"
     )]
-    AsksNothing,
-    /// What is asked for, or what the chart gives where nothing is asked.
+    EmptyAnnotations,
+    /// A request exceeds its limit, after annotations and chart defaults are combined.
     #[error(
         "the pusher's {resource} request {request} is above its limit {limit}; raise \
          pyramid.dev/pusher-{resource}-limit or lower pyramid.dev/pusher-{resource}-request"
     )]
     RequestAboveLimit {
-        /// `cpu` or `memory`.
+        /// Either `cpu` or `memory`.
         resource: &'static str,
-        /// Its request.
         request: String,
-        /// Its limit.
         limit: String,
     },
-    /// Not a pod. The API server sends no such thing.
-    #[error("{path:?} of the pod is not {expected}; give a Pod of v1")]
+    /// The object is not a Pod. The API server never sends this.
+    #[error("{path:?} of the pod is not {expected}; expected a v1 Pod")]
     Malformed {
-        /// Where; empty: the pod itself.
+        /// The path of the field, or an empty string for the Pod itself.
         path: String,
-        /// What should be there.
+        /// The expected JSON type.
         expected: &'static str,
     },
 }
 
-/// A [`Refusal`] as metrics name it.
+/// The metric label for a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum RefusalReason {
     HostNetwork,
     Windows,
     Port,
@@ -143,12 +125,12 @@ pub(super) enum Why {
     Mount,
     Annotation,
     TooMany,
-    AsksNothing,
+    EmptyAnnotations,
     Resources,
     Malformed,
 }
 
-impl Label for Why {
+impl Label for RefusalReason {
     const NAME: &'static str = "reason";
     const ALL: &'static [Self] = &[
         Self::HostNetwork,
@@ -158,7 +140,7 @@ impl Label for Why {
         Self::Mount,
         Self::Annotation,
         Self::TooMany,
-        Self::AsksNothing,
+        Self::EmptyAnnotations,
         Self::Resources,
         Self::Malformed,
     ];
@@ -172,7 +154,7 @@ impl Label for Why {
             Self::Mount => "mount",
             Self::Annotation => "annotation",
             Self::TooMany => "too_many",
-            Self::AsksNothing => "asks_nothing",
+            Self::EmptyAnnotations => "empty_annotations",
             Self::Resources => "resources",
             Self::Malformed => "malformed",
         }
@@ -180,19 +162,18 @@ impl Label for Why {
 }
 
 impl Refusal {
-    /// As metrics name it.
-    pub(super) fn why(&self) -> Why {
+    pub(super) fn reason(&self) -> RefusalReason {
         match self {
-            Self::HostNetwork => Why::HostNetwork,
-            Self::Windows => Why::Windows,
-            Self::Port { .. } => Why::Port,
-            Self::ContainerName | Self::VolumeName { .. } => Why::Name,
-            Self::Mount { .. } => Why::Mount,
-            Self::Annotation { .. } | Self::Name { .. } | Self::EmptyName { .. } => Why::Annotation,
-            Self::TooManySubscriptions { .. } | Self::TooManyAppends { .. } => Why::TooMany,
-            Self::AsksNothing => Why::AsksNothing,
-            Self::RequestAboveLimit { .. } => Why::Resources,
-            Self::Malformed { .. } => Why::Malformed,
+            Self::HostNetwork => RefusalReason::HostNetwork,
+            Self::Windows => RefusalReason::Windows,
+            Self::Port { .. } => RefusalReason::Port,
+            Self::ContainerName | Self::VolumeName { .. } => RefusalReason::Name,
+            Self::Mount { .. } => RefusalReason::Mount,
+            Self::Annotation { .. } | Self::Name { .. } | Self::EmptyName { .. } => RefusalReason::Annotation,
+            Self::TooManySubscriptions { .. } | Self::TooManyAppends { .. } => RefusalReason::TooMany,
+            Self::EmptyAnnotations => RefusalReason::EmptyAnnotations,
+            Self::RequestAboveLimit { .. } => RefusalReason::Resources,
+            Self::Malformed { .. } => RefusalReason::Malformed,
         }
     }
 }

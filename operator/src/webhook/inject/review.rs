@@ -1,9 +1,10 @@
-//! The webhook: an `AdmissionReview` of `admission.k8s.io/v1` in, one out.
+//! The HTTP handler for `admission.k8s.io/v1` `AdmissionReview` requests.
 //!
-//! An answer is made from caches alone. It writes nothing, so a dry run is answered alike.
+//! The handler only reads caches and has no side effects, so dry runs need no special treatment.
 //!
-//! The review is decoded field by field and not as kube's type: a pod of a later Kubernetes must get
-//! through, and the patch goes out as the base64 text that the API describes.
+//! The review is decoded field by field rather than with kube's type, because Pods from newer
+//! Kubernetes versions must pass and the patch must be sent as the base64 string that the API
+//! specifies.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,32 +30,31 @@ use serde_json::value::RawValue;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::refusal::{Refusal, Why};
+use super::refusal::{Refusal, RefusalReason};
 use super::{Injection, Outcome, Subscriptions, Template, inject};
 
 const API_VERSION: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";
-/// The API server takes requests of 3 MiB, and etcd keeps objects of 1.5 MiB; a pod of a few hundred
-/// kilobytes is a very large one. So a longer review is of a pod that could hardly be stored. Unit:
-/// bytes.
+/// The size limit of a review in bytes. The API server accepts requests of 3 MiB and etcd stores
+/// objects of 1.5 MiB, while even a very large Pod has only a few hundred kilobytes.
 const BODY_LEN_MAX: usize = 3 << 20;
-/// Values of a pod, at any depth. A large pod has a few thousand. Decoded, so many take 25 MiB at
-/// most, besides their texts.
+/// The limit of JSON values in a Pod, at any depth; a large Pod has a few thousand. This many
+/// decoded values take at most 25 MiB, not counting string contents.
 const VALUES_MAX: usize = 1 << 16;
-/// Memory for all reviews that are not answered yet: sixteen of the longest ones, or more than an API
-/// server has under way of usual ones. Unit: bytes.
+/// The memory budget in bytes for all reviews in flight. It fits sixteen of the largest reviews, or
+/// more typical ones than an API server sends concurrently.
 const REVIEWS_LEN_MAX: usize = 16 * BODY_LEN_MAX;
-/// Memory of a request without its body. Unit: bytes.
+/// The memory in bytes that is charged for a request in addition to its body.
 const REQUEST_LEN: usize = 16 << 10;
-/// Reviews that are decoded at the same time. A very large one takes milliseconds of a core: however
-/// many come, the other threads keep the lease and whatever else must be in time.
-const DECODED_MAX: usize = 1;
-/// The API server has its whole review ready when it calls.
+/// The number of reviews that are decoded concurrently. A very large one takes milliseconds of CPU,
+/// and the other threads must stay free for time-critical work such as renewing the lease.
+const DECODERS_MAX: usize = 1;
+/// The timeout for the body. It is short because the API server sends the whole review immediately.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The API server cuts longer ones. Unit: bytes.
+/// The API server truncates warnings to this many bytes.
 const WARNING_LEN_MAX: usize = 256;
 
-/// What the webhook answers from. Clones share it.
+/// The state of the handler. Clones share it.
 #[derive(Clone)]
 pub(crate) struct State(Arc<Inner>);
 
@@ -63,11 +63,12 @@ struct Inner {
     subscriptions: Box<dyn Subscriptions>,
     metrics: InjectionMetrics,
     reviews: FairLimit,
-    decoded: Semaphore,
+    decoders: Semaphore,
 }
 
 impl State {
-    /// `subscriptions` is a cache: it is asked in the middle of an answer.
+    /// Creates the state. `subscriptions` must be a cache, because it is queried during each
+    /// request.
     pub(crate) fn new(
         template: Template,
         subscriptions: impl Subscriptions + 'static,
@@ -78,14 +79,14 @@ impl State {
             subscriptions: Box::new(subscriptions),
             metrics,
             reviews: FairLimit::new(REVIEWS_LEN_MAX),
-            decoded: Semaphore::new(DECODED_MAX),
+            decoders: Semaphore::new(DECODERS_MAX),
         }))
     }
 }
 
-/// Serves `POST /inject`.
+/// Returns a router that serves `POST /inject`.
 pub(crate) fn router(state: State) -> Router {
-    Router::new().route("/inject", post(answer)).with_state(state)
+    Router::new().route("/inject", post(handle_review)).with_state(state)
 }
 
 #[derive(Deserialize)]
@@ -97,7 +98,7 @@ struct Review<'a> {
     request: Request<'a>,
 }
 
-/// What is not looked at is skipped, `oldObject` above all.
+/// The request fields that the handler uses. All others are skipped, notably `oldObject`.
 #[derive(Deserialize)]
 struct Request<'a> {
     uid: String,
@@ -105,7 +106,7 @@ struct Request<'a> {
     resource: Resource,
     #[serde(default)]
     namespace: String,
-    /// Decoded only if somebody has to look into it.
+    /// The Pod, which is only decoded when needed.
     #[serde(borrow, default)]
     object: Option<&'a RawValue>,
 }
@@ -120,15 +121,15 @@ struct Resource {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Reviewed {
+struct ReviewResponse {
     api_version: &'static str,
     kind: &'static str,
-    response: Answer,
+    response: AdmissionResponse,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Answer {
+struct AdmissionResponse {
     uid: String,
     allowed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,33 +150,33 @@ struct Status {
     message: String,
 }
 
-/// What was sent is no review of a pod, or of one that is too large.
+/// The request is not a valid Pod review, or exceeds a limit.
 #[derive(Debug, thiserror::Error)]
-enum Bad {
-    #[error("the review is longer than {} MiB; make the Pod smaller", BODY_LEN_MAX >> 20)]
+enum ReviewError {
+    #[error("the review is larger than {} MiB; make the Pod smaller", BODY_LEN_MAX >> 20)]
     TooLong,
     #[error("the Pod has more than {VALUES_MAX} values; make it smaller")]
     TooManyValues,
-    #[error("the review did not come within {} s", BODY_TIMEOUT.as_secs())]
-    Slow,
-    #[error("other reviews need the memory of this one; send it again")]
-    Crowded,
+    #[error("the review was not received within {} s", BODY_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the webhook is overloaded; retry the request")]
+    Overloaded,
     #[error("read the review")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("decode the review")]
     Json(#[source] serde_json::Error),
-    #[error("{kind} of {api_version} is not reviewed here; send {KIND} of {API_VERSION}")]
+    #[error("{kind} of {api_version} is not supported; expected {KIND} of {API_VERSION}")]
     Kind { api_version: String, kind: String },
-    #[error("{resource} are not reviewed here; send pods of v1")]
+    #[error("{resource} are not supported; expected v1 pods")]
     Resource { resource: String },
 }
 
-impl Bad {
+impl ReviewError {
     fn code(&self) -> StatusCode {
         match self {
             Self::TooLong | Self::TooManyValues => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::Slow => StatusCode::REQUEST_TIMEOUT,
-            Self::Crowded => StatusCode::TOO_MANY_REQUESTS,
+            Self::Timeout => StatusCode::REQUEST_TIMEOUT,
+            Self::Overloaded => StatusCode::TOO_MANY_REQUESTS,
             Self::Body(_) | Self::Json(_) | Self::Kind { .. } | Self::Resource { .. } => {
                 StatusCode::BAD_REQUEST
             }
@@ -183,9 +184,9 @@ impl Bad {
     }
 }
 
-/// Any client may call, so one that sends halves of reviews must not keep out the API server: above the
-/// limit of memory the oldest review of the address that holds most is ended.
-async fn answer(Extract(state): Extract<State>, request: HttpRequest) -> Response {
+/// Handles one review. Any client can connect, so incomplete requests must not lock out the API
+/// server: above the memory budget, the oldest review of the address that uses the most is evicted.
+async fn handle_review(Extract(state): Extract<State>, request: HttpRequest) -> Response {
     let Inner { metrics, reviews, .. } = &*state.0;
     let source = Peer::source_of(request.extensions());
     let body = request.into_body();
@@ -193,72 +194,72 @@ async fn answer(Extract(state): Extract<State>, request: HttpRequest) -> Respons
     let len = announced.map_or(BODY_LEN_MAX, |len| len.min(BODY_LEN_MAX));
     let mut permit = reviews.grant(source, REQUEST_LEN + len);
     let turn = permit.turn();
-    let mut begun = Instant::now();
+    let mut started = Instant::now();
     let reviewed = tokio::select! {
         biased;
-        () = permit.revoked() => Err(Bad::Crowded),
+        () = permit.revoked() => Err(ReviewError::Overloaded),
         reviewed = async {
             let body = read(body).await;
-            begun = Instant::now();
+            started = Instant::now();
             state.0.review(&body?, &turn).await
         } => reviewed,
     };
-    let (ended, response) = reviewed.unwrap_or_else(|bad| {
-        // A line at `warn` for each would let any client fill the log.
-        tracing::debug!(error = &bad as &dyn std::error::Error, "a review cannot be answered");
-        let (code, text) = (bad.code(), bad.to_string());
-        if matches!(bad, Bad::Crowded) {
-            // With this header the API server sends it again.
-            (Ended::Crowded, (code, [(RETRY_AFTER, "1")], text).into_response())
+    let (outcome, response) = reviewed.unwrap_or_else(|error| {
+        // Logging this at `warn` would let any client flood the log.
+        tracing::debug!(error = &error as &dyn std::error::Error, "admission review failed");
+        let (code, text) = (error.code(), error.to_string());
+        if matches!(error, ReviewError::Overloaded) {
+            // This header makes the API server retry.
+            (ReviewOutcome::Overloaded, (code, [(RETRY_AFTER, "1")], text).into_response())
         } else {
-            (Ended::BadRequest, (code, text).into_response())
+            (ReviewOutcome::BadRequest, (code, text).into_response())
         }
     });
-    metrics.ended(ended, begun.elapsed());
+    metrics.outcome(outcome, started.elapsed());
     response
 }
 
-async fn read(body: Body) -> Result<Bytes, Bad> {
+async fn read(body: Body) -> Result<Bytes, ReviewError> {
     let read = timeout(BODY_TIMEOUT, Limited::new(body, BODY_LEN_MAX).collect()).await;
-    match read.map_err(|_elapsed| Bad::Slow)? {
+    match read.map_err(|_elapsed| ReviewError::Timeout)? {
         Ok(read) => Ok(read.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(Bad::TooLong),
-        Err(error) => Err(Bad::Body(error)),
+        Err(error) if error.is::<LengthLimitError>() => Err(ReviewError::TooLong),
+        Err(error) => Err(ReviewError::Body(error)),
     }
 }
 
-fn decode(body: &[u8]) -> Result<Request<'_>, Bad> {
-    let Review { api_version, kind, request } = serde_json::from_slice(body).map_err(Bad::Json)?;
+fn decode(body: &[u8]) -> Result<Request<'_>, ReviewError> {
+    let Review { api_version, kind, request } = serde_json::from_slice(body).map_err(ReviewError::Json)?;
     if api_version != API_VERSION || kind != KIND {
-        return Err(Bad::Kind { api_version, kind });
+        return Err(ReviewError::Kind { api_version, kind });
     }
     let Resource { group, version, resource } = &request.resource;
     if (group.as_str(), version.as_str(), resource.as_str()) != ("", "v1", "pods") {
-        return Err(Bad::Resource { resource: resource.clone() });
+        return Err(ReviewError::Resource { resource: resource.clone() });
     }
     Ok(request)
 }
 
 impl Request<'_> {
-    fn pod(&self) -> Result<Value, Bad> {
+    fn pod(&self) -> Result<Value, ReviewError> {
         let Some(object) = self.object else { return Ok(Value::Null) };
-        if !are_at_most(VALUES_MAX, object).map_err(Bad::Json)? {
-            return Err(Bad::TooManyValues);
+        if !has_at_most_values(VALUES_MAX, object).map_err(ReviewError::Json)? {
+            return Err(ReviewError::TooManyValues);
         }
-        serde_json::from_str(object.get()).map_err(Bad::Json)
+        serde_json::from_str(object.get()).map_err(ReviewError::Json)
     }
 }
 
 impl Inner {
-    /// Answers one review. Those of one address have one place in the queue, with `turn`: complete
-    /// reviews of one client must not hold up the API server either.
-    async fn review(&self, body: &[u8], turn: &Mutex<()>) -> Result<(Ended, Response), Bad> {
+    /// Processes one review. `turn` limits each address to one slot in the decoding queue, so that
+    /// one client's complete reviews cannot delay the API server either.
+    async fn review(&self, body: &[u8], turn: &Mutex<()>) -> Result<(ReviewOutcome, Response), ReviewError> {
         let _turn = turn.lock().await;
-        let _place = self.decoded.acquire().await.expect("it is never closed");
+        let _slot = self.decoders.acquire().await.expect("the semaphore is never closed");
         let request = decode(body)?;
         if request.operation != "CREATE" {
-            // Containers cannot be added to a pod that is there.
-            return Ok((Ended::NotCreated, allowed(request.uid, None, Vec::new())));
+            // Containers cannot be added to an existing Pod.
+            return Ok((ReviewOutcome::NotCreated, allowed(request.uid, None, Vec::new())));
         }
         let pod = request.pod()?;
         let decided = inject(&pod, &request.namespace, &*self.subscriptions, &self.template);
@@ -266,39 +267,39 @@ impl Inner {
             Ok(Injection { outcome, warnings }) => (Ok(outcome), warnings),
             Err(refusal) => (Err(refusal), Vec::new()),
         };
-        let ended = Ended::from(&decided);
+        let outcome = ReviewOutcome::from(&decided);
         let response = match decided {
             Ok(Outcome::Injected(patch)) => allowed(request.uid, Some(&patch), warnings),
-            Ok(Outcome::Present | Outcome::OptedOut | Outcome::NotAsked) => {
+            Ok(Outcome::Present | Outcome::OptedOut | Outcome::NotRequested) => {
                 allowed(request.uid, None, warnings)
             }
             Err(refusal) => refused(request.uid, refusal.to_string()),
         };
-        Ok((ended, response))
+        Ok((outcome, response))
     }
 }
 
 fn allowed(uid: String, patch: Option<&Patch>, warnings: Vec<String>) -> Response {
     let patch = patch.map(|patch| {
-        ByteString(serde_json::to_vec(patch).expect("paths and values have a form in JSON"))
+        ByteString(serde_json::to_vec(patch).expect("a JSON patch always serializes"))
     });
-    let warnings = warnings.into_iter().map(cut).collect();
+    let warnings = warnings.into_iter().map(truncate_warning).collect();
     let patch_type = patch.as_ref().map(|_| "JSONPatch");
-    send(Answer { uid, allowed: true, status: None, patch_type, patch, warnings })
+    send(AdmissionResponse { uid, allowed: true, status: None, patch_type, patch, warnings })
 }
 
 fn refused(uid: String, message: String) -> Response {
     let status = Some(Status { status: "Failure", code: 422, reason: "Invalid", message });
     let warnings = Vec::new();
-    send(Answer { uid, allowed: false, status, patch_type: None, patch: None, warnings })
+    send(AdmissionResponse { uid, allowed: false, status, patch_type: None, patch: None, warnings })
 }
 
-fn send(response: Answer) -> Response {
-    Json(Reviewed { api_version: API_VERSION, kind: KIND, response }).into_response()
+fn send(response: AdmissionResponse) -> Response {
+    Json(ReviewResponse { api_version: API_VERSION, kind: KIND, response }).into_response()
 }
 
-/// Shortens a warning where the API server would.
-fn cut(mut warning: String) -> String {
+/// Truncates a warning to the length that the API server allows.
+fn truncate_warning(mut warning: String) -> String {
     if warning.len() > WARNING_LEN_MAX {
         let end = warning.floor_char_boundary(WARNING_LEN_MAX - '…'.len_utf8());
         warning.truncate(end);
@@ -307,31 +308,30 @@ fn cut(mut warning: String) -> String {
     warning
 }
 
-// Counts the values of a JSON text before memory is given to them.
-//
-// Decoded, an object with one member takes about a hundred times as much memory as its seven
-// characters. A limit of length alone would have to be far below what pods need.
-
-/// Whether the text has at most `most` values; objects and lists count, and so does what is in them.
+/// Returns whether the JSON text has at most `max` values, counting containers and their elements.
+///
+/// This runs before decoding, because a decoded object with one member takes about a hundred times
+/// as much memory as its seven characters. A length limit alone would have to be far below what
+/// Pods need.
 ///
 /// # Errors
 ///
-/// It is nested too deep.
-fn are_at_most(most: usize, text: &RawValue) -> Result<bool, serde_json::Error> {
-    let mut left = Some(most);
+/// Fails if the text is nested too deeply.
+fn has_at_most_values(max: usize, text: &RawValue) -> Result<bool, serde_json::Error> {
+    let mut remaining = Some(max);
     let mut decoder = serde_json::Deserializer::from_str(text.get());
-    let counted = Count(&mut left).deserialize(&mut decoder);
-    if left.is_none() { Ok(false) } else { counted.map(|()| true) }
+    let counted = ValueCounter(&mut remaining).deserialize(&mut decoder);
+    if remaining.is_none() { Ok(false) } else { counted.map(|()| true) }
 }
 
-/// How many more there may be; `None`: there were too many.
-struct Count<'a>(&'a mut Option<usize>);
+/// A visitor that counts down the remaining values. `None` means that the limit was exceeded.
+struct ValueCounter<'a>(&'a mut Option<usize>);
 
-impl<'de> DeserializeSeed<'de> for Count<'_> {
+impl<'de> DeserializeSeed<'de> for ValueCounter<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<(), D::Error> {
-        *self.0 = self.0.and_then(|left| left.checked_sub(1));
+        *self.0 = self.0.and_then(|remaining| remaining.checked_sub(1));
         if self.0.is_none() {
             return Err(D::Error::custom("too many values"));
         }
@@ -339,7 +339,7 @@ impl<'de> DeserializeSeed<'de> for Count<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Count<'_> {
+impl<'de> Visitor<'de> for ValueCounter<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -371,72 +371,70 @@ impl<'de> Visitor<'de> for Count<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(Count(&mut *self.0))?.is_some() {}
+        while list.next_element_seed(ValueCounter(&mut *self.0))?.is_some() {}
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
         while object.next_key::<IgnoredAny>()?.is_some() {
-            object.next_value_seed(Count(&mut *self.0))?;
+            object.next_value_seed(ValueCounter(&mut *self.0))?;
         }
         Ok(())
     }
 }
 
-// [`InjectionMetrics`]: what the webhook counts.
-
-/// Clones share what they count.
+/// The metrics of the webhook. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InjectionMetrics {
-    injections: Counters<Ended>,
-    took: Histogram,
+    injections: Counters<ReviewOutcome>,
+    latency: Histogram,
 }
 
-/// How one request ended.
+/// The outcome of one request, as a metric key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
-    /// A pusher was added. The API server may ask once more about the same pod, which is then
-    /// [`Ended::Present`]; so pods are counted once.
+pub(super) enum ReviewOutcome {
+    /// A pusher was added. A second call for the same Pod counts as [`ReviewOutcome::Present`], so each Pod
+    /// is counted here only once.
     Injected,
     Present,
     OptedOut,
-    NotAsked,
-    /// Not the creation of a pod: let through as it is.
+    NotRequested,
+    /// The operation is not a Pod creation and is allowed unchanged.
     NotCreated,
-    Refused(Why),
-    /// What was sent is no review of a pod.
+    Refused(RefusalReason),
+    /// The request is not a valid Pod review.
     BadRequest,
-    /// Other reviews needed the memory.
-    Crowded,
+    /// The request was evicted to free memory for other reviews.
+    Overloaded,
 }
 
-impl From<&Result<Outcome, Refusal>> for Ended {
+impl From<&Result<Outcome, Refusal>> for ReviewOutcome {
     fn from(decided: &Result<Outcome, Refusal>) -> Self {
         match decided {
             Ok(Outcome::Injected(_)) => Self::Injected,
             Ok(Outcome::Present) => Self::Present,
             Ok(Outcome::OptedOut) => Self::OptedOut,
-            Ok(Outcome::NotAsked) => Self::NotAsked,
-            Err(refusal) => Self::Refused(refusal.why()),
+            Ok(Outcome::NotRequested) => Self::NotRequested,
+            Err(refusal) => Self::Refused(refusal.reason()),
         }
     }
 }
 
-impl Ended {
+impl ReviewOutcome {
     const OTHERS: [Self; 7] = [
         Self::Injected,
         Self::Present,
         Self::OptedOut,
-        Self::NotAsked,
+        Self::NotRequested,
         Self::NotCreated,
         Self::BadRequest,
-        Self::Crowded,
+        Self::Overloaded,
     ];
 }
 
-impl Key for Ended {
+impl Key for ReviewOutcome {
     fn all() -> Vec<Self> {
-        Self::OTHERS.into_iter().chain(Why::ALL.iter().map(|why| Self::Refused(*why))).collect()
+        Self::OTHERS.into_iter().chain(RefusalReason::ALL.iter().map(|reason| Self::Refused(*reason))).collect()
     }
 
     fn index(self) -> Option<usize> {
@@ -444,11 +442,11 @@ impl Key for Ended {
             Self::Injected => Some(0),
             Self::Present => Some(1),
             Self::OptedOut => Some(2),
-            Self::NotAsked => Some(3),
+            Self::NotRequested => Some(3),
             Self::NotCreated => Some(4),
             Self::BadRequest => Some(5),
-            Self::Crowded => Some(6),
-            Self::Refused(why) => Some(Self::OTHERS.len() + Key::index(why)?),
+            Self::Overloaded => Some(6),
+            Self::Refused(reason) => Some(Self::OTHERS.len() + Key::index(reason)?),
         }
     }
 
@@ -457,40 +455,40 @@ impl Key for Ended {
             Self::Injected => ("injected", ""),
             Self::Present => ("unchanged", "present"),
             Self::OptedOut => ("unchanged", "opted_out"),
-            Self::NotAsked => ("unchanged", "not_asked"),
+            Self::NotRequested => ("unchanged", "not_requested"),
             Self::NotCreated => ("unchanged", "not_created"),
-            Self::Refused(why) => ("refused", why.text()),
+            Self::Refused(reason) => ("refused", reason.text()),
             Self::BadRequest => ("failed", "bad_request"),
-            Self::Crowded => ("failed", "crowded"),
+            Self::Overloaded => ("failed", "overloaded"),
         };
         vec![("result", result), ("reason", reason)]
     }
 }
 
 impl InjectionMetrics {
-    /// Adds all to a registry with the prefix `pyramid`.
+    /// Registers the metrics. The registry must have the prefix `pyramid`.
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "injections",
-            "Pods that the webhook was asked about, by result and reason",
+            "Admission reviews of Pods, by result and reason",
             self.injections.clone(),
         );
         registry.register_with_unit(
             "injection",
-            "Time that the webhook took for one answer",
+            "Time to process an admission review",
             Unit::Seconds,
-            self.took.clone(),
+            self.latency.clone(),
         );
     }
 
-    pub(super) fn ended(&self, ended: Ended, took: Duration) {
-        self.injections.inc(ended);
-        self.took.observe(took);
+    pub(super) fn outcome(&self, outcome: ReviewOutcome, latency: Duration) {
+        self.injections.inc(outcome);
+        self.latency.observe(latency);
     }
 
     #[cfg(test)]
-    pub(super) fn count(&self, ended: Ended) -> u64 {
-        self.injections.get(ended)
+    pub(super) fn count(&self, outcome: ReviewOutcome) -> u64 {
+        self.injections.get(outcome)
     }
 }
 
@@ -504,15 +502,15 @@ mod tests {
 
     use super::*;
     use crate::settings;
-    use crate::webhook::inject::Standing;
-    use crate::webhook::inject::refusal::Why;
+    use crate::webhook::inject::SubscriptionAccess;
+    use crate::webhook::inject::refusal::RefusalReason;
 
-    /// No Subscription exists.
-    struct Nothing;
+    /// An empty Subscription cache.
+    struct Disabled;
 
-    impl Subscriptions for Nothing {
-        fn standing(&self, _: &str, _: &str, _: &str) -> Standing {
-            Standing::Missing
+    impl Subscriptions for Disabled {
+        fn access(&self, _: &str, _: &str, _: &str) -> SubscriptionAccess {
+            SubscriptionAccess::Missing
         }
     }
 
@@ -524,7 +522,7 @@ mod tests {
             resources: k8s_openapi::api::core::v1::ResourceRequirements::default(),
             image_pull_secrets: Vec::new(),
         };
-        State::new(Template::new("0.1.0", pusher), Nothing, InjectionMetrics::default())
+        State::new(Template::new("0.1.0", pusher), Disabled, InjectionMetrics::default())
     }
 
     fn pod(annotations: &Value) -> Value {
@@ -536,8 +534,8 @@ mod tests {
         })
     }
 
-    /// A review as an API server sends it.
-    fn asked(pod: &Value) -> Value {
+    /// Wraps a Pod in a review, as the API server would.
+    fn requested(pod: &Value) -> Value {
         json!({
             "kind": "AdmissionReview",
             "apiVersion": "admission.k8s.io/v1",
@@ -568,8 +566,7 @@ mod tests {
         (status, to_bytes(response.into_body(), usize::MAX).await.unwrap().to_vec())
     }
 
-    /// The `response` to a review.
-    async fn answer_to(state: &State, review: &Value) -> Value {
+    async fn response_to(state: &State, review: &Value) -> Value {
         let (status, body) = send_to(state, serde_json::to_vec(review).unwrap()).await;
         assert_eq!(status, StatusCode::OK);
         let mut body: Value = serde_json::from_slice(&body).unwrap();
@@ -579,11 +576,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_that_asks_gets_a_patch_in_base64_and_a_warning() {
+    async fn annotated_pod_gets_base64_patch_and_warning() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/subscriptions": "orders" }));
-        let mut answer = answer_to(&state, &asked(&pod)).await;
-        let patch: ByteString = serde_json::from_value(answer["patch"].take()).unwrap();
+        let mut handle_review = response_to(&state, &requested(&pod)).await;
+        let patch: ByteString = serde_json::from_value(handle_review["patch"].take()).unwrap();
         let patch: Patch = serde_json::from_slice(&patch.0).unwrap();
         let expected = json!({
             "uid": "0c9a8d74",
@@ -592,24 +589,24 @@ mod tests {
             "patch": null,
             "warnings": ["Subscription shop/orders does not exist; the pusher waits for it"],
         });
-        assert_eq!(answer, expected);
-        let decided = inject(&pod, "shop", &Nothing, &state.0.template).unwrap();
+        assert_eq!(handle_review, expected);
+        let decided = inject(&pod, "shop", &Disabled, &state.0.template).unwrap();
         assert_eq!(decided.outcome, Outcome::Injected(patch));
-        assert_eq!(state.0.metrics.count(Ended::Injected), 1);
+        assert_eq!(state.0.metrics.count(ReviewOutcome::Injected), 1);
     }
 
     #[tokio::test]
-    async fn a_dry_run_is_answered_alike() {
+    async fn dry_run_gets_the_same_response() {
         let state = state();
-        let mut review = asked(&pod(&json!({ "pyramid.dev/append": "*" })));
-        let wet = answer_to(&state, &review).await;
+        let mut review = requested(&pod(&json!({ "pyramid.dev/append": "*" })));
+        let regular = response_to(&state, &review).await;
         review["request"]["dryRun"] = json!(true);
-        assert_eq!(answer_to(&state, &review).await, wet);
-        assert!(wet["patch"].is_string());
+        assert_eq!(response_to(&state, &review).await, regular);
+        assert!(regular["patch"].is_string());
     }
 
     #[tokio::test]
-    async fn a_pod_that_is_refused_gets_code_422_and_the_text() {
+    async fn refused_pod_gets_422_with_message() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/append": "*", "pyramid.dev/readiness": "yes" }));
         let expected = json!({
@@ -619,35 +616,34 @@ mod tests {
                 "status": "Failure",
                 "code": 422,
                 "reason": "Invalid",
-                "message": "annotation pyramid.dev/readiness is \"yes\"; give Local, Connected or \
-                            CaughtUp",
+                "message": "annotation pyramid.dev/readiness is \"yes\"; use Local, Connected or CaughtUp",
             },
         });
-        assert_eq!(answer_to(&state, &asked(&pod)).await, expected);
-        assert_eq!(state.0.metrics.count(Ended::Refused(Why::Annotation)), 1);
+        assert_eq!(response_to(&state, &requested(&pod)).await, expected);
+        assert_eq!(state.0.metrics.count(ReviewOutcome::Refused(RefusalReason::Annotation)), 1);
     }
 
     #[tokio::test]
-    async fn what_needs_nothing_is_let_through_as_it_is() {
-        let asks = json!({ "pyramid.dev/append": "*" });
+    async fn irrelevant_review_is_allowed_unchanged() {
+        let annotations = json!({ "pyramid.dev/append": "*" });
         let opted_out = json!({ "pyramid.dev/append": "*", "pyramid.dev/inject": "false" });
-        let mut update = asked(&pod(&asks));
+        let mut update = requested(&pod(&annotations));
         update["request"]["operation"] = json!("UPDATE");
-        for (review, ended) in [
-            (asked(&pod(&json!({}))), Ended::NotAsked),
-            (asked(&pod(&opted_out)), Ended::OptedOut),
-            (update, Ended::NotCreated),
+        for (review, outcome) in [
+            (requested(&pod(&json!({}))), ReviewOutcome::NotRequested),
+            (requested(&pod(&opted_out)), ReviewOutcome::OptedOut),
+            (update, ReviewOutcome::NotCreated),
         ] {
             let state = state();
             let expected = json!({ "uid": "0c9a8d74", "allowed": true });
-            assert_eq!(answer_to(&state, &review).await, expected);
-            assert_eq!(state.0.metrics.count(ended), 1);
+            assert_eq!(response_to(&state, &review).await, expected);
+            assert_eq!(state.0.metrics.count(outcome), 1);
         }
     }
 
     #[tokio::test]
-    async fn a_bad_review_is_answered_with_400() {
-        let good = asked(&pod(&json!({})));
+    async fn invalid_review_gets_400() {
+        let good = requested(&pod(&json!({})));
         let changed = |pointer: &str, value: Value| {
             let mut review = good.clone();
             *review.pointer_mut(pointer).unwrap() = value;
@@ -661,76 +657,76 @@ mod tests {
             (changed("/request", json!(null)), "decode the review"),
             (
                 changed("/kind", json!("Pod")),
-                "Pod of admission.k8s.io/v1 is not reviewed here; send AdmissionReview of \
+                "Pod of admission.k8s.io/v1 is not supported; expected AdmissionReview of \
                  admission.k8s.io/v1",
             ),
             (
                 changed("/apiVersion", json!("admission.k8s.io/v1beta1")),
-                "AdmissionReview of admission.k8s.io/v1beta1 is not reviewed here; send \
+                "AdmissionReview of admission.k8s.io/v1beta1 is not supported; expected \
                  AdmissionReview of admission.k8s.io/v1",
             ),
             (
                 changed("/request/resource/resource", json!("services")),
-                "services are not reviewed here; send pods of v1",
+                "services are not supported; expected v1 pods",
             ),
         ];
         let state = state();
         for (body, text) in &cases {
-            let (status, said) = send_to(&state, body.clone()).await;
+            let (status, text) = send_to(&state, body.clone()).await;
             assert_eq!(
-                (status, String::from_utf8(said).unwrap().as_str()),
+                (status, String::from_utf8(text).unwrap().as_str()),
                 (StatusCode::BAD_REQUEST, *text)
             );
         }
-        assert_eq!(state.0.metrics.count(Ended::BadRequest), 7);
+        assert_eq!(state.0.metrics.count(ReviewOutcome::BadRequest), 7);
         assert_eq!(send_to(&state, serde_json::to_vec(&good).unwrap()).await.0, StatusCode::OK);
     }
 
     #[tokio::test]
-    async fn a_review_of_3_mib_is_read_and_a_longer_one_is_told_so() {
+    async fn review_size_is_limited_to_3_mib() {
         let state = state();
-        let mut body = serde_json::to_vec(&asked(&pod(&json!({})))).unwrap();
+        let mut body = serde_json::to_vec(&requested(&pod(&json!({})))).unwrap();
         body.resize(3 << 20, b' ');
         assert_eq!(send_to(&state, body.clone()).await.0, StatusCode::OK);
         body.push(b' ');
-        let (status, said) = send_to(&state, body).await;
+        let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
-        let said = String::from_utf8(said).unwrap();
-        assert_eq!(said, "the review is longer than 3 MiB; make the Pod smaller");
-        assert_eq!(state.0.metrics.count(Ended::BadRequest), 1);
+        let text = String::from_utf8(text).unwrap();
+        assert_eq!(text, "the review is larger than 3 MiB; make the Pod smaller");
+        assert_eq!(state.0.metrics.count(ReviewOutcome::BadRequest), 1);
     }
 
     #[tokio::test]
-    async fn a_pod_of_65536_values_is_read_and_one_of_more_is_told_so() {
+    async fn pod_is_limited_to_65536_values() {
         let state = state();
-        // The pod, its two texts, metadata with two, spec with a list, a container and its name.
+        // The Pod itself, two strings, metadata with two members, and the spec with its list,
+        // container and name.
         let others = 10;
         let with = |values: usize| {
             let mut pod = pod(&json!({}));
             pod["spec"]["more"] = json!(vec![0; values - others - 1]);
-            asked(&pod)
+            requested(&pod)
         };
-        let answer = answer_to(&state, &with(1 << 16)).await;
-        assert_eq!(answer, json!({ "uid": "0c9a8d74", "allowed": true }));
+        let handle_review = response_to(&state, &with(1 << 16)).await;
+        assert_eq!(handle_review, json!({ "uid": "0c9a8d74", "allowed": true }));
         let body = serde_json::to_vec(&with((1 << 16) + 1)).unwrap();
-        let (status, said) = send_to(&state, body).await;
+        let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
-        let said = String::from_utf8(said).unwrap();
-        assert_eq!(said, "the Pod has more than 65536 values; make it smaller");
+        let text = String::from_utf8(text).unwrap();
+        assert_eq!(text, "the Pod has more than 65536 values; make it smaller");
     }
 
     #[tokio::test]
-    async fn what_an_update_holds_is_not_looked_into() {
+    async fn update_is_not_decoded() {
         let state = state();
-        let mut review = asked(&json!([[[1, 2, 3]]]));
+        let mut review = requested(&json!([[[1, 2, 3]]]));
         review["request"]["oldObject"] = json!(vec![json!({ "a": 0 }); 1 << 16]);
-        assert_eq!(answer_to(&state, &review).await["status"]["code"], 422);
+        assert_eq!(response_to(&state, &review).await["status"]["code"], 422);
         review["request"]["operation"] = json!("UPDATE");
         let expected = json!({ "uid": "0c9a8d74", "allowed": true });
-        assert_eq!(answer_to(&state, &review).await, expected);
+        assert_eq!(response_to(&state, &review).await, expected);
     }
 
-    /// The answer to what a client with this address posts.
     fn post_from(
         state: &State,
         address: &str,
@@ -738,50 +734,51 @@ mod tests {
     ) -> impl Future<Output = Response> + use<> {
         let peer = Peer { address: address.to_owned(), ..Peer::default() };
         let request = http::Request::post("/inject").extension(peer).body(body).unwrap();
-        let answer = router(state.clone()).oneshot(request);
-        async { answer.await.unwrap() }
+        let handle_review = router(state.clone()).oneshot(request);
+        async { handle_review.await.unwrap() }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn half_sent_reviews_of_one_client_hold_up_no_others() {
-        let good = serde_json::to_vec(&asked(&pod(&json!({})))).unwrap();
+    async fn incomplete_reviews_do_not_block_other_clients() {
+        let good = serde_json::to_vec(&requested(&pod(&json!({})))).unwrap();
         let state = state();
         let mut flood = tokio::task::JoinSet::new();
         for _ in 0..200 {
-            let half = futures::stream::pending::<Result<Bytes, std::io::Error>>();
-            let answer = post_from(&state, "10.0.0.2:1", Body::from_stream(half));
+            let stalled = futures::stream::pending::<Result<Bytes, std::io::Error>>();
+            let handle_review = post_from(&state, "10.0.0.2:1", Body::from_stream(stalled));
             flood.spawn(async {
-                let answer = answer.await;
-                (answer.status(), answer.headers().contains_key(RETRY_AFTER))
+                let handle_review = handle_review.await;
+                (handle_review.status(), handle_review.headers().contains_key(RETRY_AFTER))
             });
             tokio::task::yield_now().await;
         }
         let start = Instant::now();
         for address in ["10.0.0.1:1", "10.0.0.2:2"] {
-            let answer = post_from(&state, address, good.clone().into()).await;
-            assert_eq!(answer.status(), StatusCode::OK, "{address}");
+            let handle_review = post_from(&state, address, good.clone().into()).await;
+            assert_eq!(handle_review.status(), StatusCode::OK, "{address}");
         }
         assert_eq!(start.elapsed(), Duration::ZERO);
-        // Fifteen may be of any length; the older ones made room for them at once.
-        let ended = flood.join_all().await;
-        let count = |end| ended.iter().filter(|ended| **ended == end).count();
-        let crowded = count((StatusCode::TOO_MANY_REQUESTS, true));
-        assert_eq!((crowded, count((StatusCode::REQUEST_TIMEOUT, false))), (185, 15));
-        assert_eq!(state.0.metrics.count(Ended::Crowded), 185);
+        // Fifteen reviews of unknown length fit in the budget. The older ones were evicted
+        // immediately.
+        let outcome = flood.join_all().await;
+        let count = |end| outcome.iter().filter(|outcome| **outcome == end).count();
+        let overloaded = count((StatusCode::TOO_MANY_REQUESTS, true));
+        assert_eq!((overloaded, count((StatusCode::REQUEST_TIMEOUT, false))), (185, 15));
+        assert_eq!(state.0.metrics.count(ReviewOutcome::Overloaded), 185);
     }
 
     #[tokio::test]
-    async fn complete_reviews_of_one_client_have_one_place_in_the_queue() {
-        let good = serde_json::to_vec(&asked(&pod(&json!({})))).unwrap();
+    async fn each_client_gets_one_slot_in_the_queue() {
+        let good = serde_json::to_vec(&requested(&pod(&json!({})))).unwrap();
         let state = state();
-        let busy = state.0.decoded.acquire().await.unwrap();
+        let busy = state.0.decoders.acquire().await.unwrap();
         let order = Arc::new(std::sync::Mutex::new(Vec::new()));
         let mut reviews = tokio::task::JoinSet::new();
         for address in ["10.0.0.2:1", "10.0.0.2:2", "10.0.0.2:3", "10.0.0.1:1"] {
-            let answer = post_from(&state, address, good.clone().into());
+            let handle_review = post_from(&state, address, good.clone().into());
             let order = Arc::clone(&order);
             reviews.spawn(async move {
-                assert_eq!(answer.await.status(), StatusCode::OK);
+                assert_eq!(handle_review.await.status(), StatusCode::OK);
                 order.lock().unwrap().push(address);
             });
             tokio::task::yield_now().await;
@@ -793,17 +790,17 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_is_cut_where_the_api_server_would() {
+    fn warning_is_truncated_to_the_api_server_limit() {
         let fits = "ä".repeat(128);
-        assert_eq!(cut(fits.clone()), fits);
-        let long = cut(format!("{fits}b"));
+        assert_eq!(truncate_warning(fits.clone()), fits);
+        let long = truncate_warning(format!("{fits}b"));
         assert_eq!(long, format!("{}…", "ä".repeat(126)));
         assert!(long.len() <= WARNING_LEN_MAX);
     }
 
-    fn are(most: usize, text: &str) -> Result<bool, String> {
+    fn fits_limit(max: usize, text: &str) -> Result<bool, String> {
         let text: &RawValue = serde_json::from_str(text).unwrap();
-        are_at_most(most, text).map_err(|error| error.to_string())
+        has_at_most_values(max, text).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -816,32 +813,32 @@ mod tests {
             ("[1, -1, 1.5, true]", 5),
             (r#"{"a": {"b": "c"}, "d": [null, {}]}"#, 6),
         ] {
-            assert_eq!(are(values, text), Ok(true), "{text}");
-            assert_eq!(are(values - 1, text), Ok(false), "{text}");
+            assert_eq!(fits_limit(values, text), Ok(true), "{text}");
+            assert_eq!(fits_limit(values - 1, text), Ok(false), "{text}");
         }
     }
 
     #[test]
-    fn what_is_nested_too_deep_is_told() {
+    fn deep_nesting_is_an_error() {
         let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
-        assert_eq!(are(1_000, &nested(127)), Ok(true));
-        let error = are(1_000, &nested(128)).unwrap_err();
+        assert_eq!(fits_limit(1_000, &nested(127)), Ok(true));
+        let error = fits_limit(1_000, &nested(128)).unwrap_err();
         assert!(error.contains("recursion limit"), "{error}");
     }
 
     #[test]
-    fn each_end_has_its_own_place() {
-        for (place, ended) in Ended::all().into_iter().enumerate() {
-            assert_eq!(ended.index(), Some(place), "{ended:?}");
+    fn each_outcome_has_a_unique_index() {
+        for (index, outcome) in ReviewOutcome::all().into_iter().enumerate() {
+            assert_eq!(outcome.index(), Some(index), "{outcome:?}");
         }
     }
 
     #[test]
-    fn an_injection_is_counted_and_timed() {
+    fn injection_is_counted_and_timed() {
         let metrics = InjectionMetrics::default();
         let mut registry = Registry::with_prefix("pyramid");
         metrics.register(&mut registry);
-        metrics.ended(Ended::Refused(Why::Port), Duration::from_millis(2));
+        metrics.outcome(ReviewOutcome::Refused(RefusalReason::Port), Duration::from_millis(2));
         let text = text(&registry);
         for line in [
             r#"pyramid_injections_total{result="refused",reason="port"} 1"#,

@@ -13,21 +13,21 @@ use serde_json::{Map, Value, json};
 use super::*;
 use crate::settings;
 
-/// Two Subscriptions in the namespace `shop`: `orders-projector` for every service account, and
-/// `audit` for `auditor` alone.
+/// A cache with two Subscriptions in the namespace `shop`: `orders-projector` allows every service
+/// account, and `audit` allows only `auditor`.
 struct Shop;
 
 impl Subscriptions for Shop {
-    fn standing(&self, namespace: &str, name: &str, account: &str) -> Standing {
+    fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (namespace, name, account) {
-            ("shop", "orders-projector", _) | ("shop", "audit", "auditor") => Standing::Allows,
-            ("shop", "audit", _) => Standing::Refuses,
-            (_, _, _) => Standing::Missing,
+            ("shop", "orders-projector", _) | ("shop", "audit", "auditor") => SubscriptionAccess::Allowed,
+            ("shop", "audit", _) => SubscriptionAccess::Denied,
+            (_, _, _) => SubscriptionAccess::Missing,
         }
     }
 }
 
-/// What a chart says that leaves everything as it comes.
+/// Returns the pusher settings of a chart with default values.
 fn pusher() -> settings::Pusher {
     let resources = json!({
         "requests": { "cpu": "20m", "memory": "32Mi" },
@@ -50,13 +50,13 @@ fn inject_shop(pod: &Value) -> Result<Injection, Refusal> {
     inject(pod, "shop", &Shop, &template())
 }
 
-/// What is added to a pod that must get something.
+/// Returns the patch, and panics if the Pod was not injected.
 fn patch_of(injection: Injection) -> Patch {
     let Outcome::Injected(patch) = injection.outcome else { panic!("{:?}", injection.outcome) };
     patch
 }
 
-/// The pod after injection.
+/// Returns the Pod after injection.
 fn injected(pod: &Value) -> Value {
     let patch = patch_of(inject_shop(pod).unwrap());
     let mut after = pod.clone();
@@ -64,7 +64,7 @@ fn injected(pod: &Value) -> Value {
     after
 }
 
-/// A pod of one container, with `spec` laid over it member by member.
+/// Returns a Pod with one container, with `spec` merged into its spec.
 fn pod(annotations: &Value, spec: &Value) -> Value {
     let mut pod = json!({
         "apiVersion": "v1",
@@ -76,7 +76,7 @@ fn pod(annotations: &Value, spec: &Value) -> Value {
     pod
 }
 
-fn asking() -> Value {
+fn subscriber() -> Value {
     json!({ "pyramid.dev/subscriptions": "orders-projector" })
 }
 
@@ -85,7 +85,7 @@ fn names(containers: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn the_pusher_stands_behind_the_last_native_sidecar_or_first() {
+fn pusher_follows_the_last_native_sidecar() {
     let native = |name| json!({ "name": name, "restartPolicy": "Always" });
     let plain = |name| json!({ "name": name });
     let cases = [
@@ -106,14 +106,14 @@ fn the_pusher_stands_behind_the_last_native_sidecar_or_first() {
         ),
     ];
     for (before, after) in cases {
-        let pod = pod(&asking(), &json!({ "initContainers": before }));
+        let pod = pod(&subscriber(), &json!({ "initContainers": before }));
         assert_eq!(names(&injected(&pod)["spec"]["initContainers"]), after);
     }
 }
 
 #[test]
-fn a_mesh_that_comes_later_in_front_leaves_the_order_mesh_pusher_application() {
-    let pod = pod(&asking(), &json!({ "initContainers": [{ "name": "migrate" }] }));
+fn mesh_proxy_injected_later_keeps_the_order() {
+    let pod = pod(&subscriber(), &json!({ "initContainers": [{ "name": "migrate" }] }));
     let mut meshed = injected(&pod);
     let mesh = json!({ "name": "linkerd-proxy", "restartPolicy": "Always" });
     meshed["spec"]["initContainers"].as_array_mut().unwrap().insert(0, mesh);
@@ -124,9 +124,9 @@ fn a_mesh_that_comes_later_in_front_leaves_the_order_mesh_pusher_application() {
 }
 
 #[test]
-fn the_neighbour_is_tested_before_the_pusher_is_put_beside_it() {
+fn patch_tests_the_neighboring_container() {
     let init = json!([{ "name": "mesh", "restartPolicy": "Always" }, { "name": "migrate" }]);
-    let before = pod(&asking(), &json!({ "initContainers": init }));
+    let before = pod(&subscriber(), &json!({ "initContainers": init }));
     let patch = patch_of(inject_shop(&before).unwrap());
     let mut other = before.clone();
     other["spec"]["initContainers"][0]["name"] = json!("proxy");
@@ -136,23 +136,23 @@ fn the_neighbour_is_tested_before_the_pusher_is_put_beside_it() {
 }
 
 #[test]
-fn a_pusher_of_another_version_is_kept_and_told_about() {
-    let before = pod(&asking(), &json!({}));
+fn pusher_of_another_version_is_kept_with_a_warning() {
+    let before = pod(&subscriber(), &json!({}));
     let older = Template::new("0.0.9", pusher());
     let mut after = before.clone();
     let patch = patch_of(inject(&before, "shop", &Shop, &older).unwrap());
     json_patch::patch(&mut after, &patch).unwrap();
     let by = older.injected_by();
     let warning = format!(
-        "the pod brings a pusher from {by}, and keeps it; to get the one of this operator, remove \
-         annotation pyramid.dev/injected-by and container pyramid-pusher"
+        "the pod already has a pusher injected by {by} and keeps it; to use the current version, \
+         remove annotation pyramid.dev/injected-by and container pyramid-pusher"
     );
     let expected = Injection { outcome: Outcome::Present, warnings: vec![warning] };
     assert_eq!(inject_shop(&after), Ok(expected));
 }
 
 #[test]
-fn the_hash_changes_with_each_setting() {
+fn hash_changes_with_each_setting() {
     let changed = |change: fn(&mut settings::Pusher)| {
         let mut pusher = pusher();
         change(&mut pusher);
@@ -172,7 +172,7 @@ fn the_hash_changes_with_each_setting() {
 }
 
 #[test]
-fn pull_secrets_of_the_chart_join_those_of_the_pod() {
+fn chart_pull_secrets_are_merged_into_the_pod() {
     let mut pusher = pusher();
     pusher.image_pull_secrets = vec!["registry".to_owned(), "mirror".to_owned()];
     let template = Template::new("0.1.0", pusher);
@@ -186,16 +186,16 @@ fn pull_secrets_of_the_chart_join_those_of_the_pod() {
     ];
     for (before, after) in cases {
         let spec = if before.is_array() { json!({ "imagePullSecrets": before }) } else { before };
-        let mut pod = pod(&asking(), &spec);
+        let mut pod = pod(&subscriber(), &spec);
         let patch = patch_of(inject(&pod, "shop", &Shop, &template).unwrap());
         json_patch::patch(&mut pod, &patch).unwrap();
         assert_eq!(pod["spec"]["imagePullSecrets"], after);
     }
 }
 
-// Whatever the pod is: no panic, and nothing of it is lost.
+// Property tests: injection never panics and never removes anything from a Pod.
 
-/// Words that mean something in a pod.
+/// Keys and values that are significant in a Pod.
 const WORDS: [&str; 24] = [
     "metadata",
     "annotations",
@@ -227,8 +227,8 @@ fn word() -> impl Strategy<Value = String> {
     prop_oneof![9 => select(&WORDS[..]).prop_map(str::to_owned), 1 => any::<String>()]
 }
 
-/// Any JSON, of words that could hurt.
-fn anything() -> impl Strategy<Value = Value> {
+/// Generates arbitrary JSON that is biased towards significant keys.
+fn arbitrary_json() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
         any::<bool>().prop_map(Value::from),
@@ -245,7 +245,7 @@ fn anything() -> impl Strategy<Value = Value> {
     })
 }
 
-/// A member that may be absent, null, or empty.
+/// Generates a member that may be absent, null or empty.
 fn maybe(list: impl Strategy<Value = Value> + 'static) -> impl Strategy<Value = Option<Value>> {
     prop_oneof![
         2 => Just(None),
@@ -256,8 +256,8 @@ fn maybe(list: impl Strategy<Value = Value> + 'static) -> impl Strategy<Value = 
 }
 
 fn object(members: Vec<(&'static str, Option<Value>)>) -> Value {
-    let there = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    Value::from(there.collect::<Map<_, _>>())
+    let present = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    Value::from(present.collect::<Map<_, _>>())
 }
 
 fn container() -> impl Strategy<Value = Value> {
@@ -265,7 +265,7 @@ fn container() -> impl Strategy<Value = Value> {
     let env = vec(variables.prop_map(|name| json!({ "name": name, "value": "x" })), 0..3);
     let native = prop_oneof![Just(None), Just(Some(json!("Always"))), Just(Some(json!("Never")))];
     let name = prop_oneof!["[a-z]{1,5}".prop_map(|name| Some(json!(name))), Just(None)];
-    (name, native, maybe(env.prop_map(Value::from)), anything()).prop_map(
+    (name, native, maybe(env.prop_map(Value::from)), arbitrary_json()).prop_map(
         |(name, native, env, other)| {
             let fixed = [("name", name), ("restartPolicy", native), ("env", env)];
             object(fixed.into_iter().chain([("other", Some(other))]).collect())
@@ -277,7 +277,7 @@ fn containers() -> impl Strategy<Value = Value> {
     vec(container(), 0..4).prop_map(Value::from)
 }
 
-/// A pod that is mostly in order, and asks.
+/// Generates a mostly valid Pod that requests a pusher.
 fn annotated_pod() -> impl Strategy<Value = Value> {
     let named = |name: &'static str| {
         vec("[a-z]{1,5}".prop_map(move |text| json!({ name: text })), 0..3).prop_map(Value::from)
@@ -293,7 +293,7 @@ fn annotated_pod() -> impl Strategy<Value = Value> {
         Just(json!({ "pyramid.dev/append": "a", "pyramid.dev/injected-by": "x", "other": "y" })),
     ];
     let lists = (maybe(containers()), containers(), maybe(named("name")), maybe(named("name")));
-    (labels, annotations, lists, anything()).prop_map(|(labels, annotations, lists, other)| {
+    (labels, annotations, lists, arbitrary_json()).prop_map(|(labels, annotations, lists, other)| {
         let (init, containers, volumes, secrets) = lists;
         let metadata = [("labels", labels), ("annotations", Some(annotations))];
         let spec = [
@@ -308,24 +308,24 @@ fn annotated_pod() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Whether everything of `before` is in `after`, lists in their order. Our own label and annotation
-/// may say something new, and what was null may be something.
-fn keeps(after: &Value, before: &Value) -> bool {
+/// Returns whether `after` contains all of `before`, with lists in order. The injection label and
+/// annotation may change, and `null` may be replaced.
+fn contains_all(after: &Value, before: &Value) -> bool {
     match (after, before) {
         (_, Value::Null) => true,
         (Value::Object(after), Value::Object(before)) => before.iter().all(|(name, value)| {
             let ours = [label::INJECTED, INJECTED_BY].contains(&name.as_str());
-            after.get(name).is_some_and(|now| ours || keeps(now, value))
+            after.get(name).is_some_and(|now| ours || contains_all(now, value))
         }),
         (Value::Array(after), Value::Array(before)) => {
             let mut after = after.iter();
-            before.iter().all(|value| after.any(|now| keeps(now, value)))
+            before.iter().all(|value| after.any(|now| contains_all(now, value)))
         }
         (after, before) => after == before,
     }
 }
 
-/// Checks one pod; says whether something was added.
+/// Checks the invariants for one Pod, and returns whether it was injected.
 fn check(pod: &Value) -> Result<bool, TestCaseError> {
     let Ok(injection) = inject_shop(pod) else { return Ok(false) };
     let Outcome::Injected(patch) = injection.outcome else { return Ok(false) };
@@ -335,7 +335,7 @@ fn check(pod: &Value) -> Result<bool, TestCaseError> {
     }
     let mut after = pod.clone();
     json_patch::patch(&mut after, &patch).map_err(|e| TestCaseError::fail(e.to_string()))?;
-    prop_assert!(keeps(&after, pod), "{after}");
+    prop_assert!(contains_all(&after, pod), "{after}");
     prop_assert_ne!(&after, pod);
     let again = inject_shop(&after).map(|injection| injection.outcome);
     prop_assert_eq!(again, Ok(Outcome::Present));
@@ -344,41 +344,41 @@ fn check(pod: &Value) -> Result<bool, TestCaseError> {
 
 proptest! {
     #[test]
-    fn any_json_is_read_without_a_panic(pod in anything()) {
+    fn arbitrary_json_does_not_panic(pod in arbitrary_json()) {
         check(&pod)?;
     }
 
     #[test]
-    fn a_pod_that_asks_loses_nothing_and_gets_one_pusher(pod in annotated_pod()) {
+    fn annotated_pod_keeps_its_fields_and_gets_one_pusher(pod in annotated_pod()) {
         prop_assert!(check(&pod)?);
     }
 }
 
 #[test]
-fn a_loss_is_noticed() {
+fn containment_check_detects_removals() {
     let before = json!({ "a": [1, { "b": 2 }], label::INJECTED: "no" });
     let same = json!({ "a": [0, 1, { "b": 2, "c": 3 }], label::INJECTED: "true" });
-    assert!(keeps(&same, &before));
+    assert!(contains_all(&same, &before));
     for after in [
         json!({ "a": [1], label::INJECTED: "true" }),
         json!({ "a": [{ "b": 2 }, 1], label::INJECTED: "true" }),
         json!({ "a": [1, { "b": 3 }], label::INJECTED: "true" }),
         json!({ "a": [1, { "b": 2 }] }),
     ] {
-        assert!(!keeps(&after, &before), "{after}");
+        assert!(!contains_all(&after, &before), "{after}");
     }
 }
 
-// Pods as they come and as they leave, `operator/tests/injection/<name>.yaml` and
-// `<name>.injected.yaml`, in the namespace `shop` of the other tests.
+// Golden tests: `operator/tests/injection/<name>.yaml` is a Pod in the namespace `shop`, and
+// `<name>.injected.yaml` is the expected result.
 //
-// `UPDATE_GENERATED=1 cargo test --workspace golden` rewrites the second of them.
+// `UPDATE_GENERATED=1 cargo test --workspace golden` regenerates the results.
 
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/injection")
 }
 
-/// Names without their endings: of pods, and of what became of them.
+/// Returns the base names of the input files and of the result files.
 fn files() -> (BTreeSet<String>, BTreeSet<String>) {
     let entries = fs::read_dir(directory()).unwrap();
     let files = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -398,7 +398,7 @@ fn golden_pod(name: &str) -> Value {
     serde_saphyr::from_str(&read(&format!("{name}.yaml"))).unwrap()
 }
 
-/// What becomes of a pod, in the form of the files, and the pod afterwards.
+/// Returns the result in the format of the golden files, and the patched Pod.
 fn outcome(pod: &Value) -> (Value, Value) {
     let injection = inject_shop(pod).unwrap();
     let mut after = pod.clone();
@@ -409,14 +409,14 @@ fn outcome(pod: &Value) -> (Value, Value) {
         }
         Outcome::Present => "present",
         Outcome::OptedOut => "opted out",
-        Outcome::NotAsked => "not asked",
+        Outcome::NotRequested => "not requested",
     };
     let warnings = injection.warnings;
     (json!({ "outcome": outcome, "warnings": warnings, "pod": after }), after)
 }
 
 #[test]
-fn pods_leave_as_the_files_say() {
+fn golden_files_match() {
     let (before, _) = files();
     assert!(before.len() >= 40, "{before:?}");
     for name in before {
@@ -425,21 +425,21 @@ fn pods_leave_as_the_files_say() {
         if std::env::var_os("UPDATE_GENERATED").is_some() {
             fs::write(directory().join(&file), &text).unwrap();
         }
-        assert_eq!(text, read(&file), "{file} is not what becomes of {name}.yaml");
-        // A form that reads back as something else would show nothing.
+        assert_eq!(text, read(&file), "{file} does not match the injection result for {name}.yaml");
+        // The comparison above is only meaningful if the YAML round-trips.
         let shown: Value = serde_saphyr::from_str(&text).unwrap();
         assert_eq!(shown, outcome(&golden_pod(&name)).0, "{file}");
     }
 }
 
 #[test]
-fn each_file_has_its_pod() {
+fn golden_files_come_in_pairs() {
     let (before, after) = files();
     assert_eq!(before, after);
 }
 
 #[test]
-fn a_second_call_adds_nothing() {
+fn injection_is_idempotent() {
     for name in files().0 {
         let (first, after) = outcome(&golden_pod(&name));
         let (second, unchanged) = outcome(&after);
@@ -451,7 +451,7 @@ fn a_second_call_adds_nothing() {
     }
 }
 
-// Each refusal with its whole text, and beside it the nearest pod that is let in.
+// Refusal tests: each checks the full message and a similar Pod that is admitted.
 
 fn refused(pod: &Value) -> String {
     inject_shop(pod).unwrap_err().to_string()
@@ -462,20 +462,20 @@ fn is_injected(pod: &Value) -> bool {
 }
 
 #[test]
-fn the_network_of_the_node() {
-    let text = "the pod uses the network of its node, where everybody could append through the \
-                pusher; set hostNetwork to false, or remove the annotations \
-                pyramid.dev/subscriptions and pyramid.dev/append";
-    assert_eq!(refused(&pod(&asking(), &json!({ "hostNetwork": true }))), text);
-    assert!(is_injected(&pod(&asking(), &json!({ "hostNetwork": false }))));
+fn host_network_is_refused() {
+    let text = "the pod uses the host network, where any process on the node could append through the \
+         pusher; set hostNetwork to false, or remove the annotations pyramid.dev/subscriptions and \
+         pyramid.dev/append";
+    assert_eq!(refused(&pod(&subscriber(), &json!({ "hostNetwork": true }))), text);
+    assert!(is_injected(&pod(&subscriber(), &json!({ "hostNetwork": false }))));
 }
 
 #[test]
-fn windows() {
-    let text = "the pusher runs on Linux only and the pod asks for Windows; run it on Linux, or \
-                remove the annotations pyramid.dev/subscriptions and pyramid.dev/append";
-    let os = |name| pod(&asking(), &json!({ "os": { "name": name } }));
-    let node = |name| pod(&asking(), &json!({ "nodeSelector": { "kubernetes.io/os": name } }));
+fn windows_is_refused() {
+    let text = "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or remove \
+         the annotations pyramid.dev/subscriptions and pyramid.dev/append";
+    let os = |name| pod(&subscriber(), &json!({ "os": { "name": name } }));
+    let node = |name| pod(&subscriber(), &json!({ "nodeSelector": { "kubernetes.io/os": name } }));
     assert_eq!(refused(&os("windows")), text);
     assert_eq!(refused(&node("windows")), text);
     assert!(is_injected(&os("linux")));
@@ -483,17 +483,17 @@ fn windows() {
 }
 
 #[test]
-fn a_port_of_the_pusher() {
+fn reserved_port_is_refused() {
     let with = |list: &str, port: u32, protocol: &str| {
         let ports =
             json!([{ "containerPort": 80 }, { "containerPort": port, "protocol": protocol }]);
-        pod(&asking(), &json!({ list: [{ "name": "app", "ports": ports }] }))
+        pod(&subscriber(), &json!({ list: [{ "name": "app", "ports": ports }] }))
     };
     for list in ["containers", "initContainers"] {
         for port in [7410, 7411] {
             let text = format!(
-                "container \"app\" has port {port}, which is the pusher's; give the container \
-                 another port"
+                "container \"app\" uses port {port}, which the pusher reserves; use a different \
+                 port"
             );
             assert_eq!(refused(&with(list, port, "TCP")), text);
             assert!(is_injected(&with(list, port, "UDP")));
@@ -503,57 +503,57 @@ fn a_port_of_the_pusher() {
         }
     }
     let without_protocol = json!([{ "name": "app", "ports": [{ "containerPort": 7410 }] }]);
-    assert!(inject_shop(&pod(&asking(), &json!({ "containers": without_protocol }))).is_err());
+    assert!(inject_shop(&pod(&subscriber(), &json!({ "containers": without_protocol }))).is_err());
 }
 
 #[test]
-fn the_name_of_the_pusher() {
+fn reserved_container_name_is_refused() {
     let text =
-        "container \"pyramid-pusher\" was not injected by the operator; give it another name";
+        "container \"pyramid-pusher\" was not injected by the operator; rename it";
     for list in ["containers", "initContainers"] {
-        let named = |name| pod(&asking(), &json!({ list: [{ "name": name }] }));
+        let named = |name| pod(&subscriber(), &json!({ list: [{ "name": name }] }));
         assert_eq!(refused(&named("pyramid-pusher")), text);
         assert!(is_injected(&named("pyramid-pushers")));
     }
-    // The annotation alone does not make an application's container ours.
-    let mut claimed = pod(&asking(), &json!({ "containers": [{ "name": "pyramid-pusher" }] }));
+    // The annotation alone does not turn an application container into a pusher.
+    let mut claimed = pod(&subscriber(), &json!({ "containers": [{ "name": "pyramid-pusher" }] }));
     claimed["metadata"]["annotations"]["pyramid.dev/injected-by"] = json!("me");
     assert_eq!(refused(&claimed), text);
 }
 
 #[test]
-fn the_name_of_a_volume() {
+fn reserved_volume_name_is_refused() {
     let names = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
     let named =
-        |name: &str| pod(&asking(), &json!({ "volumes": [{ "name": name, "emptyDir": {} }] }));
+        |name: &str| pod(&subscriber(), &json!({ "volumes": [{ "name": name, "emptyDir": {} }] }));
     for name in names {
-        let text = format!("volume \"{name}\" is one that the operator adds; give it another name");
+        let text = format!("volume \"{name}\" conflicts with an injected volume; rename it");
         assert_eq!(refused(&named(name)), text);
     }
     assert!(is_injected(&named("pyramid-data")));
-    // The four are all.
-    let before = pod(&asking(), &json!({}));
+    // No other volumes are injected.
+    let before = pod(&subscriber(), &json!({}));
     assert_eq!(self::names(&injected(&before)["spec"]["volumes"]), names);
 }
 
 #[test]
-fn a_mount_of_a_volume_of_the_pusher() {
+fn mount_of_a_pusher_volume_is_refused() {
     let names = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
     let with = |list: &str, name: &str| {
         let mounts = json!([{ "name": name, "mountPath": "/x" }]);
-        pod(&asking(), &json!({ list: [{ "name": "app", "volumeMounts": mounts }] }))
+        pod(&subscriber(), &json!({ list: [{ "name": "app", "volumeMounts": mounts }] }))
     };
     for list in ["containers", "initContainers"] {
         for name in names {
             let text = format!(
-                "container \"app\" mounts volume \"{name}\", which is for the pusher alone; \
+                "container \"app\" mounts volume \"{name}\", which is reserved for the pusher; \
                  remove the mount"
             );
             assert_eq!(refused(&with(list, name)), text);
         }
         assert!(is_injected(&with(list, "pyramid-data")));
     }
-    // The same of a pod that has its pusher already.
+    // The check also applies to a Pod that already has a pusher.
     let mut present = injected(&with("containers", "pyramid-data"));
     assert_eq!(inject_shop(&present).unwrap().outcome, Outcome::Present);
     present["spec"]["containers"][0]["volumeMounts"][0]["name"] = json!("pyramid-identity");
@@ -561,10 +561,10 @@ fn a_mount_of_a_volume_of_the_pusher() {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "a table of annotations and what is said of them")]
-fn annotations() {
+#[expect(clippy::too_many_lines, reason = "a table of annotations and their messages")]
+fn invalid_annotations_are_refused() {
     let with = |name: &str, value: &str| {
-        let mut annotations = asking();
+        let mut annotations = subscriber();
         annotations[name] = json!(value);
         pod(&annotations, &json!({}))
     };
@@ -573,79 +573,78 @@ fn annotations() {
         (
             "pyramid.dev/subscriptions",
             "Orders".to_owned(),
-            "annotation pyramid.dev/subscriptions has the name \"Orders\", which has characters \
-             other than a-z, 0-9, \"-\" and \".\"; give names of Subscriptions in the pod's \
-             namespace, separated by commas",
+            "annotation pyramid.dev/subscriptions contains the name \"Orders\", which has \
+             characters other than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of \
+             Subscriptions in the pod's namespace",
         ),
         (
             "pyramid.dev/subscriptions",
             "a,".to_owned(),
-            "annotation pyramid.dev/subscriptions has a comma with no name before or behind it; \
-             remove the comma, or give names of Subscriptions in the pod's namespace, separated by \
-             commas",
+            "annotation pyramid.dev/subscriptions has an empty list element; remove the extra \
+             comma, or use a comma-separated list of Subscriptions in the pod's namespace",
         ),
         (
             "pyramid.dev/subscriptions",
             "a,b,a".to_owned(),
-            "annotation pyramid.dev/subscriptions is \"a\"; name it once",
+            "annotation pyramid.dev/subscriptions is \"a\"; remove the duplicate",
         ),
         (
             "pyramid.dev/subscriptions",
             many[..17].join(","),
-            "annotation pyramid.dev/subscriptions names 17 Subscriptions and a pod may have 16; \
-             join some of them: one Subscription may have several streams",
+            "annotation pyramid.dev/subscriptions lists 17 Subscriptions, but the limit is 16; \
+             merge some of them, since one Subscription can have several streams",
         ),
         (
             "pyramid.dev/subscriptions",
             String::new(),
-            "pyramid.dev/subscriptions and pyramid.dev/append name nothing; name a Subscription \
-             or a Stream, or remove the annotations",
+            "pyramid.dev/subscriptions and pyramid.dev/append are empty; list a Subscription or a \
+             Stream, or remove the annotations",
         ),
         (
             "pyramid.dev/append",
             "*,a".to_owned(),
-            "annotation pyramid.dev/append has the name \"*\", which has characters other than \
-             a-z, 0-9, \"-\" and \".\"; give names of Streams, as name or namespace/name, \
-             separated by commas, or only \"*\"",
+            "annotation pyramid.dev/append contains the name \"*\", which has characters other \
+             than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of Streams (name or \
+             namespace/name), or just \"*\"",
         ),
         (
             "pyramid.dev/append",
             many.join(","),
-            "annotation pyramid.dev/append names 65 Streams and may name 64; give \"*\" for all \
-             that the pod's service account may append to",
+            "annotation pyramid.dev/append lists 65 Streams, but the limit is 64; use \"*\" for \
+             all Streams that the pod's service account may append to",
         ),
         (
             "pyramid.dev/inject",
             "no".to_owned(),
-            "annotation pyramid.dev/inject is \"no\"; give \"false\" to opt out, or remove it",
+            "annotation pyramid.dev/inject is \"no\"; use \"false\" to opt out, or remove it",
         ),
         (
             "pyramid.dev/app-port",
             "http".to_owned(),
-            "annotation pyramid.dev/app-port is \"http\"; give the port of the application, a \
-             number from 1 to 65535",
+            "annotation pyramid.dev/app-port is \"http\"; use the application's port, a number \
+             from 1 to 65535",
         ),
         (
             "pyramid.dev/app-port",
             "7410".to_owned(),
-            "annotation pyramid.dev/app-port is \"7410\"; that is a port of the pusher, give the \
-             application another one",
+            "annotation pyramid.dev/app-port is \"7410\"; the pusher reserves this port, use a \
+             different one",
         ),
         (
             "pyramid.dev/readiness",
             "Yes\n".to_owned(),
-            "annotation pyramid.dev/readiness is \"Yes\"; give Local, Connected or CaughtUp",
+            "annotation pyramid.dev/readiness is \"Yes\"; use Local, Connected or CaughtUp",
         ),
         (
             "pyramid.dev/pusher-cpu-limit",
             "a\"b".to_owned(),
-            "annotation pyramid.dev/pusher-cpu-limit is \"a\\\"b\"; give an amount of CPU such as \
+            "annotation pyramid.dev/pusher-cpu-limit is \"a\\\"b\"; use a CPU quantity such as \
              100m or 0.5",
         ),
         (
             "pyramid.dev/pusher-memory-limit",
             "128m".to_owned(),
-            "annotation pyramid.dev/pusher-memory-limit is \"128m\"; give an amount of memory in \
+            "annotation pyramid.dev/pusher-memory-limit is \"128m\"; use a memory quantity in \
              whole bytes such as 128Mi",
         ),
         (
@@ -662,22 +661,22 @@ fn annotations() {
 }
 
 #[test]
-fn what_is_no_pod() {
-    let metadata = json!({ "annotations": asking() });
+fn malformed_pod_is_refused() {
+    let metadata = json!({ "annotations": subscriber() });
     let cases = [
-        (json!(null), "\"\" of the pod is not an object; give a Pod of v1"),
-        (json!({}), "\"spec\" of the pod is not an object; give a Pod of v1"),
+        (json!(null), "\"\" of the pod is not an object; expected a v1 Pod"),
+        (json!({}), "\"spec\" of the pod is not an object; expected a v1 Pod"),
         (
             json!({ "metadata": metadata, "spec": { "containers": {} } }),
-            "\"spec.containers\" of the pod is not a list; give a Pod of v1",
+            "\"spec.containers\" of the pod is not a list; expected a v1 Pod",
         ),
         (
             json!({ "metadata": metadata, "spec": { "initContainers": [1] } }),
-            "\"spec.initContainers[0]\" of the pod is not an object; give a Pod of v1",
+            "\"spec.initContainers[0]\" of the pod is not an object; expected a v1 Pod",
         ),
         (
             json!({ "metadata": { "annotations": { "a": 1 } }, "spec": {} }),
-            "\"metadata.annotations[\\\"a\\\"]\" of the pod is not a text; give a Pod of v1",
+            "\"metadata.annotations[\\\"a\\\"]\" of the pod is not a string; expected a v1 Pod",
         ),
     ];
     for (pod, text) in cases {
@@ -699,7 +698,7 @@ fn resources(amounts: &[(&str, &str)]) -> Value {
 }
 
 #[test]
-fn annotations_win_over_the_chart() {
+fn annotations_override_chart_resources() {
     let cpu = "20m";
     let cases = [
         (
@@ -751,7 +750,7 @@ fn annotations_win_over_the_chart() {
 }
 
 #[test]
-fn a_request_above_the_limit_is_refused() {
+fn request_above_the_limit_is_refused() {
     let refused = inject_shop(&with_resources(&[("memory-request", "129Mi")])).unwrap_err();
     let expected = Refusal::RequestAboveLimit {
         resource: "memory",
@@ -766,7 +765,7 @@ fn a_request_above_the_limit_is_refused() {
 }
 
 #[test]
-fn a_chart_without_resources_leaves_them_to_the_annotations() {
+fn annotations_apply_without_chart_resources() {
     let mut pusher = pusher();
     pusher.resources = ResourceRequirements::default();
     let template = Template::new("0.1.0", pusher);
